@@ -201,6 +201,7 @@ class NodeFacts(_message.Message):
     MAY_BOOTSTRAP_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_TIME_FIELD_NUMBER: _builtins.int
     SCRUB_FIELD_NUMBER: _builtins.int
+    RUNNING_BACKUPS_FIELD_NUMBER: _builtins.int
     resident_bytes: _builtins.int
     election_ms: _builtins.int
     wall_clock: _builtins.float
@@ -225,6 +226,8 @@ class NodeFacts(_message.Message):
     def scrub(self) -> Global___ScrubFacts:
         """Absent if the node does not scrub."""
 
+    @_builtins.property
+    def running_backups(self) -> _containers.RepeatedCompositeFieldContainer[Global___RunningBackup]: ...
     def __init__(
         self,
         *,
@@ -237,16 +240,48 @@ class NodeFacts(_message.Message):
         may_bootstrap: _builtins.bool = ...,
         last_backup_time: _builtins.int | None = ...,
         scrub: Global___ScrubFacts | None = ...,
+        running_backups: _abc.Iterable[Global___RunningBackup] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time", "last_backup_time", b"last_backup_time", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time", "certificate_expiries", b"certificate_expiries", "election_ms", b"election_ms", "last_backup_time", b"last_backup_time", "log_syncs", b"log_syncs", "may_bootstrap", b"may_bootstrap", "resident_bytes", b"resident_bytes", "scrub", b"scrub", "shared_settings", b"shared_settings", "wall_clock", b"wall_clock"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time", "certificate_expiries", b"certificate_expiries", "election_ms", b"election_ms", "last_backup_time", b"last_backup_time", "log_syncs", b"log_syncs", "may_bootstrap", b"may_bootstrap", "resident_bytes", b"resident_bytes", "running_backups", b"running_backups", "scrub", b"scrub", "shared_settings", b"shared_settings", "wall_clock", b"wall_clock"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_backup_time: _TypeAlias = _typing.Literal["last_backup_time"]  # noqa: Y015
     _WhichOneofArgType__last_backup_time: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_backup_time) -> _WhichOneofReturnType__last_backup_time | None: ...
 
 Global___NodeFacts: _TypeAlias = NodeFacts  # noqa: Y015
+
+@_typing.final
+class RunningBackup(_message.Message):
+    """A backup that a client is downloading."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AGE_SECONDS_FIELD_NUMBER: _builtins.int
+    IDLE_SECONDS_FIELD_NUMBER: _builtins.int
+    SENT_BYTES_FIELD_NUMBER: _builtins.int
+    REMAINING_BYTES_FIELD_NUMBER: _builtins.int
+    age_seconds: _builtins.float
+    idle_seconds: _builtins.float
+    """The time since the client last took a part. 0 while it waits for the node."""
+    sent_bytes: _builtins.int
+    remaining_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        age_seconds: _builtins.float = ...,
+        idle_seconds: _builtins.float = ...,
+        sent_bytes: _builtins.int = ...,
+        remaining_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "idle_seconds", b"idle_seconds", "remaining_bytes", b"remaining_bytes", "sent_bytes", b"sent_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RunningBackup: _TypeAlias = RunningBackup  # noqa: Y015
 
 @_typing.final
 class ScrubFacts(_message.Message):

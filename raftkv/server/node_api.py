@@ -167,6 +167,7 @@ class NodeApi:
         self.transfer_leadership = consensus.transfer_leadership
         self.disk_budget = storage.budget
         self.open_backup = backups.open
+        self.running_backups = backups.running
         self.exit_fatal = storage.exit_fatal
 
     @property

@@ -9,6 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.server.errors import NoRoom
+from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY
 from tests.support.virtual.cluster import Cluster, Member
 from tests.support.virtual.disk import Sender
 
@@ -179,6 +180,19 @@ async def test_a_leader_without_room_for_a_snapshot_hands_over(cluster, monkeypa
     async with cluster.client(behind, timeout=30) as client:
         assert await client.get("bulk")
     assert cluster.leaders() == [other]
+
+
+@in_virtual_time
+async def test_a_postponed_defragmentation_begins_as_soon_as_there_is_room(cluster):
+    [member] = await start(cluster, 1)
+    state, merges = member.node.storage.state, []
+    await leave_free(5, member)
+    state.size_bytes, state.compact = lambda: 500 * MIB, lambda *bounds: merges.append(bounds)
+    state.next_part = lambda *_: (AFTER_EVERY_KEY, 50 * MIB)
+    await asyncio.sleep(5)
+    assert not merges
+    await leave_free(200, member)
+    assert merges
 
 
 @in_virtual_time

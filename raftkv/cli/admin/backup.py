@@ -45,9 +45,16 @@ def _check_target(ctx: click.Context, param: click.Parameter, value: str) -> Pat
     is_flag=True,
     help="Leave out the history, which a restore discards. etcd and nodes before 0.6.0 send it anyway.",
 )
+@click.option("--no-confirm", is_flag=True, help="Let the backup count only after `raftkv snapshot confirm`.")
 @client_command
 def save(
-    settings: Settings, file: Path, overwrite: bool, keep: int | None, min_free: int | None, compact: bool
+    settings: Settings,
+    file: Path,
+    overwrite: bool,
+    keep: int | None,
+    min_free: int | None,
+    compact: bool,
+    no_confirm: bool,
 ) -> None:
     """Save the state of the first endpoint to FILE. A failed save leaves no partial file.
 
@@ -57,10 +64,8 @@ def save(
     With --keep, the node needs a quorum. If the disk is short of space, the oldest backups are deleted early, but never
     the newest one that is intact.
     """
-    from raftkv._pb.maintenance_pb2 import ConfirmSnapshotRequest
     from raftkv.cli.printing.file_output import file_writer, is_stream
     from raftkv.cli.signals import exit_on_signals
-    from raftkv.client.methods import CONFIRM_SNAPSHOT
 
     if keep is None and min_free is not None:
         raise click.UsageError("--min-free needs --keep")
@@ -71,10 +76,29 @@ def save(
                 _receive(settings, compact, write)
         else:
             file = _save_in_directory(settings, file, keep, min_free, compact)
-    # etcd and older nodes do not know this call. If it fails otherwise, the backup is still good.
-    _call_node(settings, CONFIRM_SNAPSHOT, ConfirmSnapshotRequest())
+    if not no_confirm:
+        _confirm(settings)  # etcd and older nodes do not know the call. If it fails otherwise, the backup is still good
     if not is_stream(file):
         click.echo(f"{journal.prefix(1, 'info')}Snapshot saved at {file}")
+
+
+@click.command("confirm", cls=ClientCommand)
+@client_command
+def confirm(settings: Settings) -> None:
+    """Tell the first endpoint that a backup of it is safely stored.
+
+    Run this after `raftkv snapshot save - --no-confirm | ...` has succeeded, with the same endpoints. A pipe that fails
+    then does not silence the alert for overdue backups.
+    """
+    if error := _confirm(settings):
+        raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; the backup is not on record")
+
+
+def _confirm(settings: Settings) -> RaftkvError | None:
+    from raftkv._pb.maintenance_pb2 import ConfirmSnapshotRequest
+    from raftkv.client.methods import CONFIRM_SNAPSHOT
+
+    return _call_node(settings, CONFIRM_SNAPSHOT, ConfirmSnapshotRequest())
 
 
 def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int | None, compact: bool) -> Path:

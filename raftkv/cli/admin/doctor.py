@@ -40,7 +40,7 @@ def doctor(settings: Settings) -> int:
     One endpoint is enough, and no leader is needed. Nothing is changed. While authentication is enabled, run it as the
     user root. The exit code is 1 if anything but a note was found.
     """
-    from raftkv.cli.admin.doctor_backups import backup_line, last_backup
+    from raftkv.cli.admin.doctor_backups import backup_line, last_backup, running_backups, running_lines
     from raftkv.cli.admin.doctor_findings import diagnose
     from raftkv.cli.admin.doctor_scrub import scrub_line, scrubs
     from raftkv.cli.admin.doctor_survey import survey_cluster
@@ -63,11 +63,14 @@ def doctor(settings: Settings) -> int:
     )
     print_answer(
         settings.output,
-        simple=_lines(members, (backup_line(survey), scrub_line(survey)), findings, problem_count),
+        simple=_lines(
+            members, (backup_line(survey), *running_lines(survey), scrub_line(survey)), findings, problem_count
+        ),
         json={
             "healthy": not problem_count,
             "members": [dict(zip(_MEMBER_COLUMNS, row, strict=True)) for row in members],
             "last_backup": dataclasses.asdict(backup) if (backup := last_backup(survey)) else None,
+            "running_backups": [dataclasses.asdict(each) for each in running_backups(survey)],
             "last_scrub": [dataclasses.asdict(scrub) for scrub in scrubs(survey)],
             "findings": [dataclasses.asdict(finding) for finding in findings],
         },

@@ -89,6 +89,7 @@ def snapshot() -> None:
 
 
 snapshot.add_command(backup.save)
+snapshot.add_command(backup.confirm)
 snapshot.add_command(restore.status)  # `snapshot status`, which inspects a backup file
 snapshot.add_command(restore.restore)
 snapshot.add_command(restore.export)

@@ -6,7 +6,7 @@ A defragmentation may draw on the reserve, because it is the way to make room. A
 because the quorum may depend on its receiver, and nobody can delete keys without a quorum.
 
 A long read reserves nothing, so that a backup works on a full disk. It is interrupted only if the replaced tables that
-are kept for it are what makes the disk short.
+are kept for it are what makes the disk short, or what a snapshot lacks.
 """
 
 from __future__ import annotations
@@ -59,6 +59,7 @@ class DiskBudget:
         self._repaid_at = -math.inf  # the same for work that was interrupted after borrowing
         self._scrub_released_at = -math.inf  # the same for the tables that a scrub has kept
         self._replaced_bytes: Callable[[], int] = int  # see `check`
+        self._checked_at = -math.inf
         self.long_reads = LongReads()
         self.is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
@@ -99,8 +100,7 @@ class DiskBudget:
         """
         borrows = may_borrow and self.room() < size_bytes
         if (room := self.room(makes_room=makes_room, may_borrow=borrows)) < size_bytes:
-            if self.long_reads.has_scrub and self._replaced_bytes() >= size_bytes - room:
-                self.long_reads.end_scrub()  # so that the next attempt fits
+            self._give_way(size_bytes - room, is_urgent=may_borrow)  # so that the next attempt fits
             free_bytes, _ = self._disk_space()
             needed_bytes = free_bytes - room + size_bytes
             raise NoRoom(
@@ -120,6 +120,15 @@ class DiskBudget:
                 raise
             raise NoRoom(f"{purpose} was given up, because the node's disk has filled up meanwhile") from None
 
+    def _give_way(self, missing_bytes: int, *, is_urgent: bool) -> None:
+        """End the scrub if the kept tables make up for `missing_bytes`. For urgent work, end clients' reads next."""
+        reads, now = self.long_reads, self._checked_at
+        if (reads.has_scrub or (is_urgent and reads.has_old(now))) and self._replaced_bytes() >= missing_bytes:
+            if reads.has_scrub:
+                reads.end_scrub()
+            else:
+                reads.end_old(now)
+
     def keep_for_retry(self, delete: Callable[[], None]) -> None:
         """Call `delete` after `RETRY_S`, or as soon as the disk runs short, unless `resume` comes first."""
         self._kept[delete] = None
@@ -138,10 +147,10 @@ class DiskBudget:
         self.free_bytes, self.total_bytes = self._disk_space()
         reserve = reserve_bytes(self.total_bytes)
         is_short = self.free_bytes < reserve
-        self._replaced_bytes = replaced_bytes
+        self._checked_at, self._replaced_bytes = now, replaced_bytes
         if is_short and now >= self._scrub_released_at and (self.long_reads.has_scrub or self.long_reads.has_old(now)):
-            # They may neither raise the alarm, nor take more than a third of what a full disk has left.
-            allowed_bytes = min(self.free_bytes // 2, math.inf if self.is_full else reserve - self.free_bytes - 1)
+            # They may neither be what makes the disk full, nor take more than a third of what a full disk has left.
+            allowed_bytes = min(self.free_bytes // 2, reserve - self.free_bytes - 1)
             if replaced_bytes() > allowed_bytes:
                 if self.long_reads.has_scrub:  # ending it may be enough, and nobody waits for it
                     self.long_reads.end_scrub()

@@ -66,7 +66,7 @@ LIVE_MARGIN_BYTES: Final = 8 << 20
 RETURN_PAUSE_S: Final = 1.0
 """How long the space of a rewritten part may take to return, because a reader or `FilePins` has its old tables open."""
 NO_ROOM_PAUSE_S: Final = 60.0
-"""The pause after an automatic defragmentation has found no room."""
+"""The longest pause after an automatic defragmentation has found no room."""
 TABLE_CHECK_INTERVAL_S: Final = 1.0
 """How often the node checks whether LevelDB should rewrite its tables."""
 REMEASURE_SHARE: Final = 0.001
@@ -430,13 +430,22 @@ class SpaceManager:
             self._dead_bytes_after_rewrite = max(0, current_bytes - storage.machine.size.bytes)
         except NoRoom as error:
             structlog.get_logger().warning("defragmentation_postponed", reason=str(error))
-            await asyncio.sleep(NO_ROOM_PAUSE_S)
+            await self._wait_for_more_room()
         except Stopping:
             pass
         except Exception as error:  # noqa: BLE001 - the state could not be written
             storage.exit_fatal(error)
         finally:
             self._is_rewriting = False
+
+    async def _wait_for_more_room(self) -> None:
+        """A backup that ends returns its space, and dead space must not fill that before the next attempt."""
+        budget, retry_at = self._storage.budget, self._clock() + NO_ROOM_PAUSE_S
+        with contextlib.suppress(OSError):  # as in `work`
+            least_bytes = budget.room(makes_room=True)
+            while self._clock() < retry_at and (room := budget.room(makes_room=True)) < least_bytes + MERGE_EDGES_BYTES:
+                least_bytes = min(least_bytes, room)
+                await asyncio.sleep(RETURN_PAUSE_S)
 
     async def defragment(self, *, is_urgent: bool = True) -> None:
         """Rewrite the state's LevelDB tables to reclaim their dead space. As in etcd, this outlasts its caller.

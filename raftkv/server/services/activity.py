@@ -133,6 +133,7 @@ class ActivityService:
             log_syncs=_latency_buckets(self._measures.fsyncs.buckets),
             may_bootstrap=config.initial_cluster_state == "new" and not config.join,
             last_backup_time=self._node.last_backup.time,
+            running_backups=self._node.running_backups(),
             scrub=ScrubFacts(
                 finished_time=self._node.last_scrub_time,
                 index=scrub.index,

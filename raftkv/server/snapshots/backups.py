@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from raftkv._pb.activity_pb2 import RunningBackup
 from raftkv.raft.core import Raft
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.disk.scrubber import note_damage
@@ -36,7 +37,22 @@ class BackupStream:
     def __init__(self, reader: asyncio.StreamReader, outcome: asyncio.Future[Exception | None]) -> None:
         self._reader = reader
         self._outcome = outcome  # the producer's error, if any
-        self.remaining_bytes = 0
+        self._clock = asyncio.get_running_loop().time
+        self._started_at = self._clock()
+        self._idle_since: float | None = None  # None while the client waits for the producer
+        self._sent_bytes = self.remaining_bytes = 0
+
+    def progress(self) -> RunningBackup | None:
+        """Describe the download. Return None if the producer has failed, and so keeps nothing any more."""
+        if self._outcome.done() and (self._outcome.cancelled() or self._outcome.result() is not None):
+            return None
+        now = self._clock()
+        return RunningBackup(
+            age_seconds=now - self._started_at,
+            idle_seconds=0 if self._idle_since is None else now - self._idle_since,
+            sent_bytes=self._sent_bytes,
+            remaining_bytes=self.remaining_bytes,
+        )
 
     async def begin(self) -> None:
         """Wait until the producer has measured the backup."""
@@ -44,7 +60,10 @@ class BackupStream:
 
     async def read(self, length: int) -> bytes:
         """Return the next `length` bytes, or the rest. The last bytes are withheld if the producer has failed."""
+        self._idle_since = None
         data = await self._read_exactly(min(length, self.remaining_bytes))
+        self._idle_since = self._clock()
+        self._sent_bytes += len(data)
         self.remaining_bytes -= len(data)
         if not self.remaining_bytes:
             if await self._reader.read(1):
@@ -76,6 +95,11 @@ class Backups:
         self._spawn = spawn
         self._executor = executor
         self._has_worker = False  # there is one at most; a stalled client must not keep other backups waiting
+        self._streams: list[BackupStream] = []
+
+    def running(self) -> list[RunningBackup]:
+        """Describe the running backups, oldest first."""
+        return [progress for stream in self._streams if (progress := stream.progress()) is not None]
 
     @contextlib.asynccontextmanager
     async def open(self, *, portable: bool, compact: bool = False) -> AsyncIterator[BackupStream]:
@@ -111,10 +135,10 @@ class Backups:
             storage, machine = self._storage, self._storage.machine
             failure: Exception | None = None
             try:
-                if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
-                    await self._produce_in_worker(theirs, portable, compact)
-                else:
-                    async with storage.budget.long_reads.interruptible("this attempt at a backup"):
+                async with storage.budget.long_reads.interruptible("this attempt at a backup"):  # both keep tables
+                    if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
+                        await self._produce_in_worker(theirs, portable, compact)
+                    else:
                         await self._produce_in_thread(theirs, portable, compact)
             except StateInconsistent as error:
                 note_damage(machine, str(error))
@@ -135,7 +159,8 @@ class Backups:
         stack.callback(task.cancel)
         reader, writer = await asyncio.open_unix_connection(sock=ours)
         stack.callback(writer.close)
-        stream = BackupStream(reader, outcome)
+        self._streams.append(stream := BackupStream(reader, outcome))
+        stack.callback(self._streams.remove, stream)
         await stream.begin()
         return stream
 

@@ -10,7 +10,7 @@ import sysconfig
 import pytest
 
 from tests.support import places
-from tests.support.commands import ask_raftkv, environment
+from tests.support.commands import RAFTKV, ask_raftkv, environment
 from tests.support.nodes import Nodes, metric
 from tests.support.waiting import until
 
@@ -138,6 +138,28 @@ def test_only_a_backup_that_was_saved_counts_and_a_restart_keeps_its_time(tmp_pa
             assert metric(endpoint, METRIC) == saved_at
             assert " ago, from n1." in ask_raftkv(endpoint, "doctor")[1]
             assert json.loads(ask_raftkv(endpoint, "doctor", "-o", "json")[1])["last_backup"]["member"] == "n1"
+
+
+def test_doctor_shows_a_stalled_backup_which_counts_only_once_it_is_confirmed(tmp_path):
+    with Nodes(tmp_path, 1) as nodes, nodes.running("n1") as client:
+        [endpoint] = nodes.endpoints
+
+        def running():
+            return json.loads(ask_raftkv(endpoint, "doctor", "-o", "json")[1])["running_backups"]
+
+        for number in range(30):  # more than the buffers hold
+            client.put(f"key{number}", bytes(MIB))
+        command = [*RAFTKV, "snapshot", "save", "-", "--no-confirm", f"--endpoints={endpoint}"]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as saver:
+            until(lambda: "its client has read nothing" in ask_raftkv(endpoint, "doctor")[1])
+            [backup] = running()
+            assert 0 < backup["sent_bytes"] < backup["total_bytes"]
+            assert len(saver.stdout.read()) > backup["total_bytes"]
+        assert (saver.returncode, running(), metric(endpoint, METRIC)) == (0, [], 0)
+        assert ask_raftkv(endpoint, "snapshot", "confirm")[0] == 0
+        assert metric(endpoint, METRIC) > 0
+        nodes.stop("n1")
+        assert ask_raftkv(endpoint, "snapshot", "confirm", "--timeout=100ms")[0] == 1
 
 
 def test_the_backup_of_another_client_counts_once_it_is_sent(tmp_path):

@@ -99,6 +99,29 @@ def test_files_for_a_retry_go_in_time_or_when_space_is_short(budget):
     assert (late.call_count, resumed.call_count, short.call_count, budget.is_full) == (1, 0, 1, False)
 
 
+@pytest.fixture
+def stalled_read(budget):
+    read = budget.long_reads.add("a backup", mock.Mock())
+    budget.long_reads.check(0, int)
+    return read
+
+
+def test_a_reader_ends_once_it_alone_keeps_a_disk_full(budget, stalled_read):
+    for missing_bytes, is_ended in ((501, False), (500, True)):
+        budget.free = RESERVE_BYTES - missing_bytes
+        budget.check(10, lambda: 500)
+        assert (budget.is_full, stalled_read.give_way.called) == (True, is_ended)
+
+
+async def test_a_reader_ends_for_a_snapshot_that_lacks_its_space(budget, stalled_read):
+    budget.check(10, lambda: 500)
+    for missing_bytes, may_borrow, is_ended in ((500, False, False), (501, True, False), (500, True, True)):
+        size_bytes = budget.room(may_borrow=may_borrow) + missing_bytes
+        with pytest.raises(NoRoom):
+            await budget.reserve("sending", size_bytes, may_borrow=may_borrow).__aenter__()
+        assert stalled_read.give_way.called == is_ended
+
+
 async def test_the_scrub_gives_way_first_and_to_work_that_lacks_its_space(budget):
     ended = []
 
