@@ -295,6 +295,7 @@ class MaintenanceProgress(_message.Message):
     DEFRAGMENT_BYTES_LEFT_FIELD_NUMBER: _builtins.int
     HASHED_RECORDS_FIELD_NUMBER: _builtins.int
     QUOTA_KEYS_COUNTED_FIELD_NUMBER: _builtins.int
+    APPLY_STEPS_FIELD_NUMBER: _builtins.int
     sweep_revisions_left: _builtins.int
     """The revisions whose compacted history is still to be removed; 0 if there are none."""
     sweep_changes_done: _builtins.int
@@ -305,6 +306,8 @@ class MaintenanceProgress(_message.Message):
     """About how many keys and changes the running Hash and HashKV calls have read."""
     quota_keys_counted: _builtins.int
     """The keys so far under the prefixes whose quotas are still being counted."""
+    apply_steps: _builtins.int
+    """The steps so far of a large write, such as a delete of many keys, that is being applied."""
     def __init__(
         self,
         *,
@@ -313,10 +316,11 @@ class MaintenanceProgress(_message.Message):
         defragment_bytes_left: _builtins.int = ...,
         hashed_records: _builtins.int = ...,
         quota_keys_counted: _builtins.int = ...,
+        apply_steps: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["defragment_bytes_left", b"defragment_bytes_left", "hashed_records", b"hashed_records", "quota_keys_counted", b"quota_keys_counted", "sweep_changes_done", b"sweep_changes_done", "sweep_revisions_left", b"sweep_revisions_left"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_steps", b"apply_steps", "defragment_bytes_left", b"defragment_bytes_left", "hashed_records", b"hashed_records", "quota_keys_counted", b"quota_keys_counted", "sweep_changes_done", b"sweep_changes_done", "sweep_revisions_left", b"sweep_revisions_left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

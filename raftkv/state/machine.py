@@ -186,6 +186,7 @@ class StateMachine:
         """Read it through `visible` or `view`, because it may hold a part of a batch."""
         self.answers_for: tuple[int, int] | None = None
         """The (origin, incarnation) of the groups whose callers this node answers. None stands for all groups."""
+        self.pauses = 0  # how often `apply_steps` has yielded during the current batch
         self.is_applying = False
         """Whether `apply_steps` has paused."""
         self.step_cost = STEP_COST
@@ -301,13 +302,14 @@ class StateMachine:
                         visible_auth = AuthState(self.visible)  # or new permissions would apply to old keys
                     current, current_auth = self._position(), self.auth
                     self._set_position(visible, visible_auth, is_applying=True)
+                    self.pauses += 1
                     yield
                     self._set_position(current, current_auth, is_applying=False)
         except StopIteration as stop:
             results: Results = stop.value
             return results
         finally:
-            self._before_spill = None
+            self._before_spill, self.pauses = None, 0
 
     def _position(self) -> _Position:
         return (

@@ -129,7 +129,7 @@ def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
     Without --timeout, this waits for as long as the work advances.
     """
     from raftkv._pb import maintenance_pb2
-    from raftkv.cli.common.long_calls import call_each_endpoint
+    from raftkv.cli.long_calls import call_each_endpoint
     from raftkv.client.methods import HASH_KV
 
     addresses, request = target_endpoints(settings, all_members), maintenance_pb2.HashKVRequest(revision=rev)

@@ -19,10 +19,10 @@ import click
 from raftkv._pb import quota_pb2
 from raftkv.cli.common.calls import call_cluster
 from raftkv.cli.common.hints import with_connection
-from raftkv.cli.common.long_calls import write_to_cluster
 from raftkv.cli.common.options import INT64_MAX, Settings, SuggestingGroup, client_command
 from raftkv.cli.common.ranges import argument_bytes  # returns the bytes that the user typed, even if they are not UTF-8
 from raftkv.cli.common.user_input import not_empty
+from raftkv.cli.long_calls import write_to_cluster
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_response
 from raftkv.client.connections.routing import RoutingPurpose

@@ -55,11 +55,14 @@ def guard_option(command: F) -> F:
     return option(command)
 
 
-def commit_guarded(settings: Settings, request: kv_pb2.TxnRequest, guards: Sequence[Guard]) -> kv_pb2.TxnResponse:
+def commit_guarded(
+    settings: Settings, request: kv_pb2.TxnRequest, guards: Sequence[Guard], long_task: str = ""
+) -> kv_pb2.TxnResponse:
     """Commit `request` if the locks of all guards are still held. The check and the writes are one transaction.
 
     Args:
         settings: the options that all commands share, such as the endpoints.
+        long_task: the label of the progress line, if the request's work grows with the data.
     Raises:
         click.ClickException: a lock is no longer held. Nothing was written.
     """
@@ -69,7 +72,12 @@ def commit_guarded(settings: Settings, request: kv_pb2.TxnRequest, guards: Seque
     from raftkv.client.methods import TXN
 
     guarded = wrap_in_guards(request, [guard.to_pb() for guard in guards])
-    response = call_cluster(settings, TXN, guarded, RoutingPurpose.WRITE)
+    if long_task:
+        from raftkv.cli.long_calls import write_to_cluster
+
+        response = write_to_cluster(settings, TXN, guarded, long_task)
+    else:
+        response = call_cluster(settings, TXN, guarded, RoutingPurpose.WRITE)
     if not response.succeeded:
         keys = ", ".join(guard.key.decode("utf-8", "backslashreplace") for guard in guards)
         raise click.ClickException(f"lock lost: {keys} is no longer held with this token; nothing was written")

@@ -257,6 +257,10 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
         confirm_delete_all(settings)
     if options["guards"]:
         response = _guarded_delete(settings, request, options["guards"])
+    elif request.range_end:
+        from raftkv.cli.long_calls import write_to_cluster
+
+        response = write_to_cluster(settings, DELETE_RANGE, request, "deleting")
     else:
         response = call_cluster(settings, DELETE_RANGE, request, RoutingPurpose.WRITE)
     summary = ("DELETED", "REVISION"), [(str(response.deleted), str(response.header.revision))]
@@ -276,9 +280,8 @@ def _guarded_delete(
     from raftkv._pb import kv_pb2
     from raftkv.cli.keys.guards import commit_guarded
 
-    txn_response = commit_guarded(
-        settings, kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_delete_range=request)]), guards
-    )
+    txn = kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_delete_range=request)])
+    txn_response = commit_guarded(settings, txn, guards, "deleting" if request.range_end else "")
     delete_response = txn_response.responses[0].response_delete_range
     delete_response.header.CopyFrom(txn_response.header)
     return delete_response
@@ -298,7 +301,7 @@ def compact(settings: Settings, revision: int, physical: bool, if_needed: bool) 
     Without --timeout, --physical waits for as long as the work advances.
     """
     from raftkv._pb import kv_pb2
-    from raftkv.cli.common import long_calls
+    from raftkv.cli import long_calls
     from raftkv.cli.common.calls import call_cluster
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.errors import Compacted

@@ -174,6 +174,7 @@ class MaintenanceService:
         quotas = machine.visible_quotas.by_prefix.values()
         progress = MaintenanceProgress(
             defragment_bytes_left=self._node.space.defragment_bytes_left,
+            apply_steps=machine.pauses,
             hashed_records=self._reads.hashed_records,
             quota_keys_counted=sum(stored.quota.used_keys for stored in quotas if stored.uncounted),
         )

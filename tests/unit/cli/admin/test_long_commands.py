@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 import raftkv
-from raftkv.cli.common import calls, long_calls
+from raftkv.cli import long_calls
+from raftkv.cli.common import calls
 from raftkv.cli.printing import progress
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.maintenance import MaintenanceService
@@ -103,7 +104,9 @@ def test_a_node_that_reports_no_progress_only_has_to_answer(aged, monkeypatch):
     assert aged.took_s > STALL_S
 
 
-@pytest.mark.parametrize("command", ["compact --physical 2", "defrag", "hash", "quota set k --keys 1"])
+@pytest.mark.parametrize(
+    "command", ["compact --physical 2", "defrag", "hash", "quota set k --keys 1", "del k --prefix"]
+)
 def test_a_cluster_that_is_down_fails_as_soon_as_usual(aged, command):
     aged.virtual.run(aged.member.crash())
     assert aged.run(*command.split())[0] == 1
@@ -139,6 +142,23 @@ def test_a_quota_waits_for_its_count(aged, monkeypatch):
     monkeypatch.setattr(api, "propose", slowly)
     monkeypatch.setattr("raftkv.state.prefix_quotas.STEP_KEYS", 1)
     assert aged.run("quota", "set", "k", "--keys=100")[1].startswith(f"k: {CHANGES} of 100 keys")
+    assert aged.took_s > STALL_S
+
+
+@pytest.mark.parametrize("guard", [(), ("--guard=k0:2",)])
+def test_a_large_delete_waits(aged, monkeypatch, guard):
+    apply_batch = StateMachine._apply_batch
+
+    def slowly(machine, entries, conf):
+        commands = [command for *_, groups in entries for group in groups for command in group.commands]
+        if any(b"the end" in command.payload for command in commands) and machine.revision == aged.revision:
+            for _ in range(CHANGES * 10):
+                aged.virtual.scheduler.now += 0.1
+                yield machine.step_cost
+        return (yield from apply_batch(machine, entries, conf))
+
+    monkeypatch.setattr(StateMachine, "_apply_batch", slowly)
+    assert aged.run("del", "k", "the end", *guard) == (0, f"{CHANGES}\n")
     assert aged.took_s > STALL_S
 
 

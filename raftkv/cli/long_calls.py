@@ -147,6 +147,8 @@ class _Work:
     def describe(self) -> str:
         """Say how far the slowest node has come."""
         nodes = self.latest.values()
+        if steps := max((each.apply_steps for each in nodes), default=0):
+            return f"applying, step {steps:,}"
         if records := min(filter(None, (each.hashed_records for each in nodes)), default=0):
             return f"{records:,} records read"
         if keys := max((each.quota_keys_counted for each in nodes), default=0):
