@@ -47,6 +47,7 @@ def _simulator(play: Callable[..., Report], ticks: int) -> Run:
 
 PARTS = {
     "cluster": Part(0, _package("cluster"), open_ended=True),
+    "year": Part(0, _package("year"), open_ended=True),
     "search": Part(1, search.run, cases=search.CASES),
     "consensus": Part(8, _simulator(run_seed, ticks=100)),
     "coordination": Part(8, _simulator(partial(run_seed, coordination=True), ticks=100)),

@@ -23,6 +23,11 @@ def opened(data: Path) -> Iterator[StateStore]:
         yield store
 
 
+def applied_index(data: Path) -> int:
+    with opened(data) as store:
+        return StateMachine(store).applied_index
+
+
 async def stop_at_one_index(
     cluster: AsyncLocalCluster, names: Sequence[str], wait_whole: Callable[[], Awaitable[None]]
 ) -> dict[str, Path]:
@@ -31,10 +36,6 @@ async def stop_at_one_index(
     async def is_level() -> bool:
         statuses = [await cluster.probe(name).status(2.0) for name in names]
         return all(statuses) and len({each.raftAppliedIndex for each in statuses if each}) == 1
-
-    def applied_index(data: Path) -> int:
-        with opened(data) as store:
-            return StateMachine(store).applied_index
 
     directories = {name: cluster.layout.data(name) for name in names}
     for _ in range(ATTEMPTS):  # a lease or a session may expire at the last moment

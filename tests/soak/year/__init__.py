@@ -1,0 +1,67 @@
+"""A year of a cluster that nobody looks after, with sizes and periods scaled down together.
+
+Three real nodes with the shipped unit's settings serve recipes at a steady rate. They are backed up, restarted every
+week, and something else fills and frees their disks. One kind of saga is kept for ever, and fills the quota towards the
+end. The run fails on a refused write that no warning has announced, on a difference between replicas, and on growth of
+memory, disk use, open files or CPU time that the live data does not explain.
+
+calendar   the scale, and when what happens
+node       a node process at that scale
+site       the machines: disks, restarts, backups, and what monitoring sees
+workload   the recipes
+judge      the checks, without I/O
+__main__   plays one run, in a mount namespace of its own
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import shutil
+import subprocess
+import sys
+from collections import Counter
+
+from tests.soak.finding import Finding, Gap, evidence
+from tests.soak.year.calendar import DAY_S_MIN, DAYS_MIN, YEAR_DAYS
+from tests.soak.year.judge import SAMPLES_MIN
+from tests.support import ROOT
+
+OWN_MOUNTS = ("unshare", "--map-root-user", "--mount")
+MUST_HAPPEN = ("backups", "restarts", "comparisons of hashes", "refusals announced by growth")
+"""On a starved machine, the work falls behind the calendar."""
+
+
+def run(seed: int, seconds: float) -> Counter[str]:
+    """Play as many days as fit into the time. With more time than a year needs, the days get longer."""
+    days = max(DAYS_MIN, min(YEAR_DAYS, int(seconds / DAY_S_MIN)))
+    replay = f"scripts/soak --only year --seed {seed} --minutes {math.ceil(seconds / 6) / 10:g}"
+    return play(seed, days, max(DAY_S_MIN, seconds / days), replay)
+
+
+def play(
+    seed: int,
+    days: int,
+    day_s: float,
+    replay: str = "",
+    node: str = "tests.soak.year.node",
+    samples_min: int = SAMPLES_MIN,
+) -> Counter[str]:
+    """Return what the run has covered, or raise all its findings together. `node` is the module that runs a node."""
+    folder = evidence("year")
+    command = [*OWN_MOUNTS, sys.executable, "-m", __name__, *map(str, (folder, seed, days, day_s, node, samples_min))]
+    with subprocess.Popen(command, cwd=ROOT) as process:
+        try:
+            process.wait()
+        finally:
+            process.terminate()
+    if process.returncode:
+        raise Finding(f"the run has ended with exit code {process.returncode}; the logs are in {folder}", replay)
+    result = json.loads((folder / "result.json").read_text())
+    if result["findings"]:
+        raise Finding("\n".join([*result["findings"], f"The logs and samples are in {folder}"]), replay)
+    counts = Counter(result["counts"])
+    if missed := [what for what in MUST_HAPPEN if not counts[what]]:
+        raise Gap(f"no failure, but the run had no {', no '.join(missed)}: {dict(counts)}; see {folder}", replay)
+    shutil.rmtree(folder)
+    return counts

@@ -1,0 +1,23 @@
+"""`python -m tests.soak.year.node`: a node whose fixed periods and sizes are scaled like its settings."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from raftkv.cli import main as raftkv
+from raftkv.replica import scrub
+from raftkv.server.disk import growth, space
+from tests.soak.year.calendar import DAY_VARIABLE, SIZE_DIVISOR, WEEK_DAYS
+
+
+def main() -> None:
+    growth.DAY_S = float(os.environ[DAY_VARIABLE])
+    scrub.INTERVAL_S = WEEK_DAYS * growth.DAY_S  # a scrub takes longer than a scaled hour
+    space.REVISIONS_KEPT = max(1, space.REVISIONS_KEPT // SIZE_DIVISOR)
+    space.DEAD_MIN_BYTES //= 2  # it must stay above LevelDB's buffers
+    raftkv(["node", *sys.argv[1:]])
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,96 @@
+"""Each check of the year can fail."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from tests.soak import year
+from tests.soak.cluster.levels import DISK, FILES, MEMORY
+from tests.soak.finding import Finding
+from tests.soak.year.calendar import QUOTA_BYTES, Calendar
+from tests.soak.year.judge import QUOTA_WARNING, Judge, Period
+from tests.soak.year.site import Site
+
+
+@pytest.mark.parametrize(
+    ("warned_on", "live", "findings"),
+    [
+        ([90, 99], 0.95, []),
+        ([], 0.95, ["unannounced refusal"]),
+        ([94, 99], 0.95, ["unannounced refusal"]),
+        ([70], 0.95, ["unannounced refusal"]),
+        ([90, 99], 0.5, ["unannounced refusal"]),
+        ([20, 90], 0.95, ["false warning"]),
+    ],
+    ids=["in time", "never", "late", "long gone", "of something else", "always"],
+)
+def test_a_full_quota_needs_a_weeks_notice(warned_on: list[int], live: float, findings: list[str]) -> None:
+    judge = Judge(full_day=100, live_bytes=int(live * QUOTA_BYTES))
+    for day in warned_on:
+        judge.on_conditions(day, "n1", [QUOTA_WARNING])
+    judge.on_refusal(100, 100, "no space")
+    judge.on_refusal(120, 120, "no space")
+    assert list(judge.findings) == findings
+
+
+@pytest.mark.parametrize(
+    ("short", "warned", "down", "day", "is_announced"),
+    [
+        ("12", "12", "", 11, True),
+        ("1", "1", "2", 11, True),
+        ("1", "1", "", 11, False),
+        ("12", "1", "", 11, False),
+        ("12", "12", "", 14, False),
+        ("", "", "12", 11, False),
+    ],
+)
+def test_only_a_majority_of_full_disks_announces_a_refusal(
+    short: str, warned: str, down: str, day: int, is_announced: bool
+) -> None:
+    judge = Judge(100, short=[Period(node, 10, 12) for node in short], down=[Period(node, 10, 12) for node in down])
+    for node in warned:
+        judge.on_conditions(10, node, ["disk_low"])
+    judge.on_refusal(day, day, "no space")
+    assert (not judge.findings) == is_announced
+
+
+@pytest.mark.parametrize("leaks", [False, True])
+def test_levels_may_rise_only_with_the_live_data(leaks: bool) -> None:
+    judge = Judge(full_day=100)
+    for step in range(200):
+        judge.live_bytes = QUOTA_BYTES * step // 200
+        live_mib, leak = judge.live_bytes / 2**20, leaks * step / 10
+        judge.on_levels("n1", {MEMORY: 80 + live_mib / 4 + leak, DISK: 20 + 2 * live_mib + leak})
+        judge.on_cost(10 + step / 80 + leak, 1)
+    judge.judge_levels(100)
+    assert len(judge.findings) == 3 * leaks
+
+
+@pytest.mark.parametrize(("hashes", "findings"), [((7, 7, 7), []), ((7, 8, 7), ["different hashes"])])
+async def test_hashes_must_agree(hashes: tuple[int, ...], findings: list[str]) -> None:
+    client, judge = mock.AsyncMock(), Judge(100)
+    client.maintenance.hash_kv.return_value = [SimpleNamespace(hash=each, compact_revision=3) for each in hashes]
+    assert await Site(mock.Mock(), client, Calendar(100, 1), judge, Random(0))._compare_hashes()
+    assert list(judge.findings) == findings
+
+
+@pytest.mark.full
+@pytest.mark.integration
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_bugs_of_a_mutant_node_are_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with pytest.raises(Finding) as failure:
+        year.play(1, 21, 5.5, node="tests.soak.year.mutant_node", samples_min=8)
+    expected = (
+        "unannounced refusal",
+        "damage in a log",
+        *(f"growth of {unit} of n1" for unit in (MEMORY, DISK, FILES)),
+    )
+    assert [each for each in expected if each not in str(failure.value)] == []
