@@ -109,7 +109,6 @@ class SpaceManager:
             spawn: starts background tasks.
         """
         self._storage = storage
-        self._room = room
         self.alarm = DiskAlarm(storage, room, propose, spawn)
         self._is_leader = is_leader
         self._propose = propose
@@ -392,7 +391,7 @@ class SpaceManager:
         if self._is_rewriting or machine.sweeping or not machine.size.known:
             return
         dead_bytes = self._disk_bytes - machine.size.bytes
-        allowed_bytes = 0 if self._room.is_left_out else self._quota_bytes // 8  # such a node refuses `defrag`
+        allowed_bytes = 0 if self.disk_is_full else self._quota_bytes // 8
         if dead_bytes - self._dead_bytes_after_rewrite > max(DEAD_MIN_BYTES, allowed_bytes):
             self._is_rewriting = True
             self._spawn(self._rewrite_tables(), "rewrite-tables")

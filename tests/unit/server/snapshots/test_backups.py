@@ -55,7 +55,7 @@ class Node:
         config = SimpleNamespace(
             tick_ms=10, quota_backend_bytes=0, auto_compaction_mode="periodic", auto_compaction_retention=""
         )
-        room = mock.Mock(is_left_out=False)
+        room = mock.Mock()
         self.space = space.SpaceManager(config, self, room, None, None, None, self.spawn, lambda: 0, ThreadPoolExecutor)
         raft = SimpleNamespace(conf_at=lambda _: META.conf)
         self.backups = Backups(self, raft, self.spawn, ThreadPoolExecutor)
