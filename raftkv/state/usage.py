@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from raftkv.state import keys
 from raftkv.state.keys import CHANGE_ID_BYTES
-from raftkv.state.mvcc import ReadableStore
 from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
 from raftkv.state.steps import BYTES_PER_COST
+from raftkv.state.store import ReadableStore
 
 LARGE_SHARE: Final = 1 / 20
 """A folder is large if it has this share of all bytes."""
