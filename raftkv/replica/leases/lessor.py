@@ -254,6 +254,7 @@ class Lessor:
         # Leases and sessions that are due wait here until the rate limits allow a proposal.
         self._due_leases: deque[int] = deque()
         self._due_checkpoints: deque[int] = deque()
+        self._due_rewrites: deque[int] = deque()  # of leases that have a checkpoint, and so can wait for the others
         self._due_sessions: deque[int] = deque()
         self._queued_sessions: set[int] = set()  # the same sessions as in _due_sessions
         self._expiry_tokens = _TokenBucket(EXPIRIES_PER_SECOND)
@@ -350,7 +351,7 @@ class Lessor:
         self._timers = {}
         self._wakeups.clear()
         self._session_deadlines.clear()
-        for queue in (self._due_leases, self._due_checkpoints, self._due_sessions):
+        for queue in (self._due_leases, self._due_checkpoints, self._due_rewrites, self._due_sessions):
             queue.clear()
         self._queued_sessions.clear()
 
@@ -485,7 +486,7 @@ class Lessor:
                 timer.queued = True
                 self._due_leases.append(lease)
         elif timer.checkpoint_at <= now:
-            self._due_checkpoints.append(lease)
+            (self._due_rewrites if timer.checkpoint_number else self._due_checkpoints).append(lease)
             self._wakeups.set(lease, timer.deadline)
         else:
             self._wakeups.set(lease, timer.wake_at())
@@ -520,8 +521,8 @@ class Lessor:
 
     def _take_checkpoints(self, now: float, due_work: DueProposals) -> None:
         available_tokens = self._checkpoint_tokens.refill(now)
-        while self._due_checkpoints and len(due_work.checkpoints) < available_tokens:
-            lease = self._due_checkpoints.popleft()
+        while (queue := self._due_checkpoints or self._due_rewrites) and len(due_work.checkpoints) < available_tokens:
+            lease = queue.popleft()
             timer = self._timers.get(lease)
             if timer is None or timer.expiring or timer.checkpoint_at > now:
                 continue  # the lease is gone, or was renewed while it was queued

@@ -346,6 +346,22 @@ def test_a_renewal_makes_a_lease_that_is_never_renewed_an_ordinary_one(bench: Be
     assert len(bench.pass_time(100, step_s=0.4).checkpoints) == 1
 
 
+def test_the_checkpoints_of_many_timers_do_not_hold_up_the_first_of_another_lease(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a checkpoint, each new leader would give an abandoned lock its whole TTL again."""
+    monkeypatch.setattr(module, "CHECKPOINTS_PER_SECOND", 10)
+    bench.lessor = Lessor(lambda: bench.now)
+    bench.lead()
+    for lease in range(10, 1_010):
+        bench.grant(lease, 3_600, never_renewed=True)
+    bench.pass_time(200)
+    bench.grant(1, 40, never_renewed=True)
+    bench.grant(2, 10)
+    assert 1 in dict(bench.pass_time(1).checkpoints)
+    assert 2 in dict(bench.pass_time(5).checkpoints)
+
+
 def test_a_renewal_ends_the_hurry(bench: Bench) -> None:
     bench.leases[1] = LeaseRecord(60_000, 50_000)
     bench.follow(1)
