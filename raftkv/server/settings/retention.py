@@ -103,7 +103,9 @@ class AutoCompaction:
         )
         # The samples for "periodic" mode. They cover the last period, plus one older sample.
         self._samples: deque[_Sample] = deque(_Sample(now - age_s, revision) for age_s, revision in ages)
-        self._started_at = self._next_sample_at = self._next_save_at = self._next_check_at = now
+        self._started_at = self._next_sample_at = self._next_save_at = now
+        self._new_leader_wait_s = min(NEW_LEADER_WAIT_S, self._check_every_s)
+        self._next_check_at = now + self._new_leader_wait_s  # a single node leads from its start
         self._next_compaction_at = now  # in "periodic" mode
         self._compacted_revision = 0  # the revision of the last compaction
 
@@ -123,7 +125,7 @@ class AutoCompaction:
             self._samples.append(_Sample(now, revision))
             self._drop_old_samples(now)
         if not is_leader:
-            self._next_check_at = now + min(NEW_LEADER_WAIT_S, self._check_every_s)
+            self._next_check_at = now + self._new_leader_wait_s
         if now < self._next_check_at:
             return None
         self._next_check_at = now + self._check_every_s

@@ -116,3 +116,17 @@ async def test_a_quiet_watch_outlives_a_compaction_and_a_restart(
         await asyncio.sleep(5)
         await writer.put("quiet", "news")
         assert (await anext(aiter(watch))).item.text == "news"
+
+
+async def test_a_single_node_lets_its_watches_resume_before_it_compacts(virtual: Cluster) -> None:
+    [member] = await virtual.start(auto_compaction_mode="revision", auto_compaction_retention="2")
+    async with virtual.client() as client, client.watch("quiet") as watch:
+        for _ in range(6):
+            await client.put("busy", "v")
+        await member.crash()
+        await asyncio.sleep(3)
+        member.start()
+        await asyncio.sleep(12)
+        assert member.node.api.machine.compact_revision == 5
+        await client.put("quiet", "news")
+        assert (await anext(aiter(watch))).item.text == "news"

@@ -72,20 +72,20 @@ def run(auto: AutoCompaction, seconds: float, *, step: float = 1.0, leads: bool 
 def test_a_short_period() -> None:
     """Every period, to the revision of one period ago."""
     auto = AutoCompaction(Retention("periodic", 600), 0.0)
-    assert run(auto, 2000) == [(600, 1), (1200, 601), (1800, 1201)]
+    assert run(auto, 2000) == [(610, 1), (1210, 601), (1810, 1201)]
 
 
 def test_a_long_period() -> None:
     """After the first period, every hour."""
     auto = AutoCompaction(Retention("periodic", 3 * HOUR_S), 0.0)
     done = run(auto, 5.5 * HOUR_S, step=10)
-    assert done == [(hours * HOUR_S, int((hours - 3) * HOUR_S) + 1) for hours in (3, 4, 5)]
+    assert done == [(hours * HOUR_S + NEW_LEADER_WAIT_S, int((hours - 3) * HOUR_S) + 1) for hours in (3, 4, 5)]
 
 
 def test_revisions() -> None:
     """Every five minutes."""
     auto = AutoCompaction(Retention("revision", 100), 0.0)
-    assert run(auto, 950) == [(300, 201), (600, 501), (900, 801)]
+    assert run(auto, 950) == [(310, 211), (610, 511), (910, 811)]
 
 
 def test_nothing_is_compacted_twice_nor_by_followers() -> None:
