@@ -1,7 +1,8 @@
 """Calls whose duration grows with the data, such as a defragmentation.
 
 Unless the user has given a timeout, such a call may take as long as the node's status shows that its work advances.
-A node that reports no progress, such as etcd, only has to answer. A terminal shows how far the work has come.
+A node that reports no progress, such as etcd, only has to answer, and for a write to know a leader. A terminal shows
+how far the work has come.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def write_to_cluster(
     if settings.is_timeout_default:  # a cluster that is down or has no quorum must fail as soon as usual
         calls.call_cluster(settings, MEMBER_LIST, MemberListRequest(linearizable=True))
     patient = dataclasses.replace(settings, timeout_s=_limit_s(settings))
-    with _watching(settings, task) as work:
+    with _watching(settings, task, needs_leader=True) as work:
         call = calls.start_call(patient, method, request, RoutingPurpose.WRITE)
         return calls.run_coroutine(work.wait(call, calls.endpoint_addresses(settings), OutcomeUnknown))
 
@@ -78,8 +79,8 @@ def _limit_s(settings: Settings) -> float:
 
 
 @contextlib.contextmanager
-def _watching(settings: Settings, task: str) -> Iterator[_Work]:
-    work = _Work(settings, lambda: draw(0, None))
+def _watching(settings: Settings, task: str, *, needs_leader: bool = False) -> Iterator[_Work]:
+    work = _Work(settings, lambda: draw(0, None), needs_leader)
     with progress(task, format_amount=lambda _: work.describe(), shown=settings.output != "json") as draw:
         yield work
 
@@ -87,8 +88,9 @@ def _watching(settings: Settings, task: str) -> Iterator[_Work]:
 class _Work:
     """Follows the status of the nodes that work for one command."""
 
-    def __init__(self, settings: Settings, on_status: Callable[[], None]) -> None:
+    def __init__(self, settings: Settings, on_status: Callable[[], None], needs_leader: bool) -> None:
         self._settings = settings
+        self._needs_leader = needs_leader
         self._on_status = on_status
         self.latest: dict[str, MaintenanceProgress] = {}
         """By address, for the nodes that are being followed and answer."""
@@ -133,7 +135,8 @@ class _Work:
                         self.latest[address] = status.progress
                         # Within one part of a defragmentation, only the size of the files shows that it goes on.
                         state = (status.progress, status.progress.defragment_bytes_left and status.dbSize)
-                        if state != seen or not status.HasField("progress"):
+                        may_be_working = status.leader or not self._needs_leader
+                        if state != seen or (may_be_working and not status.HasField("progress")):
                             seen = state
                             on_advance()
                         self._on_status()

@@ -104,6 +104,24 @@ def test_a_node_that_reports_no_progress_only_has_to_answer(aged, monkeypatch):
     assert aged.took_s > STALL_S
 
 
+def test_a_write_is_given_up_if_such_a_node_loses_its_leader(virtual, monkeypatch):
+    first, second = virtual.run(virtual.start(2))
+    call_cluster = calls.call_cluster
+
+    def then_lose_the_quorum(*arguments):
+        call_cluster(*arguments)
+        virtual.run(second.crash())
+        virtual.run(asyncio.sleep(3))
+
+    monkeypatch.setattr(calls, "call_cluster", then_lose_the_quorum)
+    monkeypatch.setattr(calls, "_runner", lambda: virtual)
+    monkeypatch.setattr(MaintenanceService, "_progress", lambda _: None)
+    monkeypatch.setattr(long_calls, "STALL_S", STALL_S)
+    monkeypatch.setattr(long_calls, "_UNLIMITED_S", 3 * STALL_S)
+    _, _, error = call_raftkv("del", "k", "--prefix", RAFTKV_ENDPOINTS=first.config.listen_client)
+    assert f"no progress for {STALL_S} s" in error.decode()
+
+
 @pytest.mark.parametrize(
     "command", ["compact --physical 2", "defrag", "hash", "quota set k --keys 1", "del k --prefix"]
 )
