@@ -125,13 +125,24 @@ def original_source(directory: Path) -> Path:
 
     A recovery of the recovered data would raise the revision again, and so begin another history.
     """
+    if (replaced_id := _replaced_id(directory)) is None:
+        return directory
+    return next((path for path in directory.glob("replaced-*") if _id_of(path) == replaced_id), directory)
+
+
+def is_unused_recovery(directory: Path) -> bool:
+    """Return whether `directory` was recovered from its own data, and no node has run there since."""
+    return _replaced_id(directory) is not None
+
+
+def _replaced_id(directory: Path) -> str | None:
     with contextlib.suppress(OSError, ValueError):
         replaced_id = (directory / RECOVERED_FROM_NAME).read_text()
         # Older versions leave the file when they start.
         identity_files = (directory / store_identity.FILE_NAME, directory / store_identity.SPARE_NAME)
         if not (any(map(Path.exists, identity_files)) or marked_batches(directory)):
-            return next((path for path in directory.glob("replaced-*") if _id_of(path) == replaced_id), directory)
-    return directory
+            return replaced_id
+    return None
 
 
 def _id_of(directory: Path) -> str:

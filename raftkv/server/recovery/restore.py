@@ -47,9 +47,14 @@ from raftkv.storage.leveldb.engine import error_text
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.log.opening import FIRST_STATE_NAME
 from raftkv.storage.restoring import copy_owner, create_log, new_data_dir, restore_data_dir
-from raftkv.storage.restoring_in_place import note_sources, original_source
+from raftkv.storage.restoring_in_place import is_unused_recovery, note_sources, original_source
 from raftkv.storage.snapshots.backup import Backup, ShowProgress
 from raftkv.storage.state_store import StateStore
+
+_RECOVERED_TWICE = (
+    "this is the result of an earlier recovery, whose replaced-… directory is gone. The new node begins another "
+    "history than the nodes of that recovery. To join them, give that replaced-… directory as OLD_DIR"
+)
 
 
 class RestoreFailed(Exception):
@@ -303,6 +308,8 @@ def recover(
                 f"revision {old_cluster.revision}, {old_cluster.keys} keys. "
                 "Try another surviving directory, or use --salvage to continue with this one"
             )
+        if is_unused_recovery(old_cluster.path):
+            old_cluster = dataclasses.replace(old_cluster, notes=[*old_cluster.notes, _RECOVERED_TWICE])
         restore_config = config.complete(old_cluster)
         headers: list[StateHeader] = []  # `convert_state` stores the new header here
 

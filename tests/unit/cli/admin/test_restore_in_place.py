@@ -147,6 +147,14 @@ def test_a_recovery_in_place_gives_the_same_state_for_every_node_and_every_repet
         assert (again, report.partition(",")[0]) == (revision, f"Found in {replaced}")
 
 
+def test_a_recovery_warns_if_the_replaced_data_has_been_taken_away(data):
+    assert "another history" not in recover_in_place("n3", data, data)[0]
+    assert "another history" not in recover_in_place("n2", data.with_name("n2"), data)[0]
+    [replaced] = data.glob("replaced-*")
+    replaced.rename(data.with_name("kept"))
+    assert "another history" in recover_in_place("n1", data.with_name("n1"), data)[0]
+
+
 def test_two_survivors_are_recovered_in_place_one_after_the_other(data, tmp_path):
     shorter = survivor(tmp_path / "n1", "n1", history("n1", 20), applied=10, commit=10)
     targets = {"n1": shorter, "n3": data, "n2": tmp_path / "n2"}
