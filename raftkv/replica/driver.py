@@ -135,6 +135,7 @@ class Driver:
         self.batch_end: Callable[[], int] = lambda: 0
         """Returns an index at which a batch must end, because the state is to be read there; 0 if there is none."""
         leases.next_read_round = lambda: replica.next_read_round
+        leases.get_log = lambda: replica.raft.log
 
     @property
     def is_installing(self) -> bool:

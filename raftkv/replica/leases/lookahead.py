@@ -55,6 +55,10 @@ class Lookahead:
             return lease in self._granted
         return lease in self._ended or (lease in self._checkpoints and self._may_refuse_checkpoints)
 
+    def may_be_replaced(self, lease: int) -> bool:
+        """Return whether the entries may end a lease, and give its id to a new one."""
+        return lease in self._ended and lease in self._granted
+
     def has_checkpoint(self, lease: int) -> bool:
         """Return whether an existing lease has a checkpoint at the end of the log."""
         if lease not in self._checkpoints:

@@ -26,8 +26,9 @@ from dataclasses import dataclass, replace
 from typing import Protocol
 
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, LeaseRemaining, SessionExpire
+from raftkv.raft.log import Log
 from raftkv.raft.types import NodeId
-from raftkv.replica.leases.lessor import EXPIRED_KEYS_MAX, LeaseTimeLeft, Lessor
+from raftkv.replica.leases.lessor import EXPIRED_KEYS_MAX, DueProposals, LeaseTimeLeft, Lessor
 from raftkv.replica.leases.lookahead import Lookahead
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest, PendingLeaseRequests
 from raftkv.replica.leases.unwanted_sessions import UnwantedSessions
@@ -51,6 +52,8 @@ A round starts immediately in two cases:
 
 ROUNDS_MAX = 256
 """How many unanswered rounds the leader remembers for `renew_while_applying`."""
+LOOKAHEAD_STEPS_MAX = 16
+"""How far the leader reads ahead before it proposes due work. An overloaded leader must still expire leases."""
 
 
 @dataclass(slots=True)
@@ -144,6 +147,8 @@ class LeaseManager:
         self._is_due_work_postponed = False
         self.next_read_round: Callable[[], int] = lambda: 0
         """Returns `Replica.next_read_round`. The driver sets it."""
+        self.get_log: Callable[[], Log | None] = lambda: None
+        """Returns the Raft log. The driver sets it."""
 
     # Requests of this node's clients.
 
@@ -265,6 +270,7 @@ class LeaseManager:
         if not term or machine.is_applying:
             return
         due_work = self.lessor.take_due(count_keys=lambda lease: len(machine.lease_keys(lease, EXPIRED_KEYS_MAX)))
+        self._spare_replaced_leases(due_work, term)
         if due_work.expired_leases:
             leases = due_work.expired_leases
             payload = LeaseExpire(proposer_term=term, ids=leases).SerializeToString(deterministic=True)
@@ -287,6 +293,22 @@ class LeaseManager:
             self._is_ending_sessions = True
             payload = SessionExpire(proposer_term=term, sessions=unwanted).SerializeToString(deterministic=True)
             host.submit_as_leader(CommandKind.SESSION_EXPIRE, payload, self._on_sessions_ended)
+
+    def _spare_replaced_leases(self, due_work: DueProposals, term: int) -> None:
+        """Leave out the ids that unapplied entries may grant anew. The old lease's time would count for the new one.
+
+        Grants that are not in the log yet are harmless, because the leader's commands precede them.
+        """
+        log = self.get_log()
+        if log is None or not (due_work.expired_leases or due_work.checkpoints):
+            return
+        ahead = Lookahead(self._host.machine, log, term)
+        for _ in range(LOOKAHEAD_STEPS_MAX):
+            if ahead.read_on():
+                break
+        self.lessor.expiry_failed(filter(ahead.may_be_replaced, due_work.expired_leases), sessions=[])
+        due_work.expired_leases = [lease for lease in due_work.expired_leases if not ahead.may_be_replaced(lease)]
+        due_work.checkpoints = [each for each in due_work.checkpoints if not ahead.may_be_replaced(each[0])]
 
     def _on_sessions_ended(self, result: Result | None) -> None:
         self._is_ending_sessions = False
