@@ -81,7 +81,8 @@ def _require_enough_active(raft: Raft, new_conf: ConfState) -> None:
         # A voter counts only if it is on record. A learner is exempt, because its store is not recorded until the
         # learner is promoted.
         vote_counts = progress.on_record or peer not in raft.conf.voters
-        is_healthy[peer] = is_responsive and vote_counts and progress.match >= raft.term_start_index
+        is_up_to_date = progress.match >= raft.term_start_index and peer not in raft.room.left_out
+        is_healthy[peer] = is_responsive and vote_counts and is_up_to_date
     if not quorum.has_quorum(ConfState(new_conf.voters), is_healthy):
         unhealthy = ids_text([voter for voter in new_conf.voters if not is_healthy.get(voter)])
         raise InvalidConfChange(

@@ -5,7 +5,8 @@ Followers report their `Space` in heartbeat replies, and the leader answers with
 - While a majority has room, the leader *leaves out* the short followers: it sends them neither entries nor snapshots.
   They still vote, confirm reads, and acknowledge what they have stored.
 - Without such a majority, writes that need space must stop. The short followers then get entries again, because deletes
-  and compactions are what frees their disks. One whose backlog would not fit stays out, unless a commit needs it.
+  and compactions are what frees their disks. One that has no room for a backlog stays out, unless a commit needs it
+  and the backlog is small.
 - A short leader transfers its leadership to a voter with room.
 
 This only changes when the leader sends and when it transfers, so no rule of Raft's safety depends on it. A node of an
@@ -18,16 +19,18 @@ import enum
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from raftkv.raft import stores, transfer
+from raftkv.raft import quorum, stores, transfer
 from raftkv.raft.messages import HeartbeatReply
 from raftkv.raft.progress import ProgressState
-from raftkv.raft.types import Index, NodeId, Role
+from raftkv.raft.types import UNKNOWN_STORE, Index, NodeId, Role
 
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
 TRANSFER_PAUSE_FACTOR = 5
 """Transfers begin at least this many election timeouts apart, because no command is proposed during one."""
+SMALL_BACKLOG_BYTES = 8 << 20
+"""More could stop an exhausted follower, whose vote and confirmations of reads the cluster would then lose too."""
 
 
 class Space(enum.IntEnum):
@@ -69,6 +72,9 @@ class Room:
         self.left_out: frozenset[NodeId] = frozenset()
         self._peers: dict[NodeId, int] = {}  # the reports other than AMPLE
         self._stopped_at: Index | None = None  # the end of the log when writes stopped
+        self._backlogs: dict[
+            NodeId, tuple[Index, bool]
+        ] = {}  # since then: a follower's match, and if the rest is small
         # The end of the log one to two election timeouts ago, and the sample that will replace it.
         self._due_index: Index = 0
         self._next_due_index: Index = 0
@@ -142,7 +148,7 @@ class Room:
         if raft.now >= self._next_sample_at:
             self._next_sample_at = raft.now + raft.config.election_ticks
             self._due_index, self._next_due_index = self._next_due_index, raft.log.last
-        if self.own or self._peers or self.verdict:
+        if self.own or self._peers or self.verdict or self._stopped_at is not None:
             self._review()
 
     def cannot_send_snapshot(self) -> None:
@@ -168,19 +174,20 @@ class Room:
         raft, short, is_short = self._raft, self._short_peers(), self.own >= Space.SHORT
         if is_short:
             self._transfer(Space.LOW)
-        is_lacking = (is_short or bool(short)) and not self._can_commit_without(short, counts_itself=not is_short)
+        counted = frozenset(peer for peer in short if raft.conf.is_voter(peer) or raft.conf.copies_needed)
+        is_lacking = (is_short or bool(counted)) and not self._can_commit_without(short, counts_itself=not is_short)
         is_lacking |= is_short and not raft.lead_transferee and not self._awaits_reports()
         left_out = short
         if is_lacking or self.has_alarm:
             if self._stopped_at is None:
-                self._stopped_at = raft.log.last
+                self._stopped_at, self._backlogs = raft.log.last, {}
             left_out = frozenset(
                 peer
                 for peer in short
                 if self._peers[peer] >= Space.EXHAUSTED and raft.progress[peer].next <= self._stopped_at
             )
             if left_out and not self._can_commit_without(left_out, counts_itself=True):
-                left_out = frozenset()
+                left_out -= {peer for peer in left_out & counted if self._has_small_backlog(peer, self._stopped_at)}
         else:
             self._stopped_at = None
         verdict = Verdict.LACKING if is_lacking else Verdict.NONE
@@ -199,6 +206,15 @@ class Room:
         progress = self._raft.progress
         return frozenset(peer for peer, space in self._peers.items() if space >= Space.SHORT and peer in progress)
 
+    def _has_small_backlog(self, peer: NodeId, end: Index) -> bool:
+        match = self._raft.progress[peer].match
+        measured_at, is_small = self._backlogs.get(peer, (None, False))
+        if not is_small and measured_at != match:  # measuring may read the disk
+            entries = self._raft.log.slice(match + 1, end + 1, SMALL_BACKLOG_BYTES)
+            is_small = entries is not None and match + len(entries) >= end
+            self._backlogs[peer] = (match, is_small)
+        return is_small
+
     def _keeps_up(self, peer: NodeId) -> bool:
         """Return whether a follower replies, and stores entries. A stalled disk does not keep it from replying."""
         raft = self._raft
@@ -207,8 +223,17 @@ class Room:
 
     def _can_commit_without(self, peers: Collection[NodeId], *, counts_itself: bool) -> bool:
         raft = self._raft
-        flags = {peer: int(peer not in peers and self._keeps_up(peer)) for peer in raft.progress}
-        return not raft.conf.copies_needed and stores.value_reached_by_quorum(raft, int(counts_itself), flags) == 1
+        if raft.conf.copies_needed:
+            return False
+        flags = {peer: peer not in peers and self._keeps_up(peer) for peer in raft.progress}
+        if stores.value_reached_by_quorum(raft, counts_itself, flags):
+            return True
+        # A voter is not on record before its first reply, for which a new leader waits one election timeout.
+        expected = {
+            peer: flags[peer] and (progress.on_record or progress.store == UNKNOWN_STORE)
+            for peer, progress in raft.progress.items()
+        }
+        return quorum.has_quorum(raft.conf, {**expected, raft.node_id: counts_itself and raft.on_record})
 
     def _awaits_reports(self) -> bool:
         """Return whether this leader is too new to know its possible successors."""

@@ -207,3 +207,12 @@ async def test_the_alarm_also_ends_under_authentication(cluster):
         assert await is_refused(client)
         await leave_free(AMPLE_MIB, member)
         assert not await is_refused(client)
+
+
+@in_virtual_time
+async def test_a_node_that_is_left_out_can_be_defragmented(cluster):
+    *_, short = await start(cluster)
+    await leave_free(30, short)
+    assert short.node.api.out_of_service == "disk full"
+    async with cluster.client(short) as client:
+        await client.maintenance.defragment(timeout=5)

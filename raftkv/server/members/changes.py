@@ -295,7 +295,9 @@ class MemberChanges:
         voters, progress = set(node.conf.voters) - {member_id}, node.members.peer_progress()
         wrong = voters & node.machine.diverged_members
         if wrong and member_id in node.conf.voters:
-            away = {voter for voter, each in progress.items() if not (each.active and each.on_record)}
+            away = {
+                voter for voter, each in progress.items() if each.is_left_out or not (each.active and each.on_record)
+            }
             if 2 * len(voters - wrong - away) <= len(voters):
                 names = ", ".join(_name_of(self._require_member(voter)) for voter in sorted(wrong))
                 raise Unhealthy(f"no majority would answer: {names} is being repaired")
@@ -308,7 +310,7 @@ class MemberChanges:
             for member in self._node.members.all()
             if (follower := progress.get(member.member_id)) is not None
             and not member.is_learner
-            and not (follower.active and follower.on_record)
+            and (follower.is_left_out or not (follower.active and follower.on_record))
         ]
         if not unavailable_voters:
             return NoMajority(with_names(str(error), {each.member_id: each.name for each in self._node.members.all()}))

@@ -37,7 +37,8 @@ from raftkv._pb.maintenance_pb2 import (
     StatusResponse,
 )
 from raftkv.server.auth.access import Access, RequiredLogin
-from raftkv.server.errors import InvalidField, NotLeader, NotSupported
+from raftkv.server.errors import InvalidField, NotLeader, NotSupported, OutOfService
+from raftkv.server.health.serving_status import DISK_FULL
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
@@ -80,7 +81,7 @@ class MaintenanceService:
                     strict_login=RequiredLogin.ANY_USER,
                     serves_data=False,
                 ),
-                ServiceMethod("Defragment", self.defragment, inflight_limited=False),
+                ServiceMethod("Defragment", self.defragment, inflight_limited=False, serves_data=False),
                 ServiceMethod("Hash", self.hash, inflight_limited=False),
                 ServiceMethod("HashKV", self.hash_kv, inflight_limited=False),
                 ServiceMethod("Snapshot", stream=self.snapshot, inflight_limited=False),
@@ -186,6 +187,8 @@ class MaintenanceService:
     async def defragment(self, raw: bytes, context: Context) -> bytes:
         """Reclaim the disk space of compacted and deleted data. Unlike in etcd, the node keeps serving meanwhile."""
         DefragmentRequest.FromString(raw)
+        if self._node.out_of_service not in ("", DISK_FULL):  # a full disk may have no other way back into service
+            raise OutOfService(self._node.out_of_service)
         self._node.measures.running_defragmentations += 1
         try:
             await self._node.space.defragment()

@@ -102,7 +102,7 @@ class ServiceMethod:
             only root (ROOT). Rate limits apply only to ANY_USER methods.
         strict_login: replaces `login` on a node with --strict-auth.
         waits_for_others: the method may wait for other clients, as Lock does. The latency metrics exclude the method.
-        serves_data: the method is refused while the node is out of service. False if it only describes the node.
+        serves_data: the method is refused while the node is out of service. False if it concerns only the node.
     """
 
     name: str

@@ -94,7 +94,8 @@ class SnapshotSender:
             if progress is not None:
                 self._catch_up_indexes[peer] = index = max(index, progress.match)
             # A follower is `active` if it has responded within the last election timeout.
-            if peer not in self._peers_in_transfer and (index >= target or progress is None or not progress.active):
+            is_waiting = progress is not None and progress.active and not progress.is_left_out and index < target
+            if peer not in self._peers_in_transfer and not is_waiting:
                 del self._catch_up_indexes[peer]
         return min(self._catch_up_indexes.values(), default=None)
 

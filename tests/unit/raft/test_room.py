@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.raft.errors import InvalidTransferee
+from raftkv.raft.errors import InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Heartbeat, HeartbeatReply, TimeoutNow
-from raftkv.raft.room import Space
+from raftkv.raft.room import SMALL_BACKLOG_BYTES, Space
+from raftkv.raft.types import ConfChange, ConfChangeKind, Role
 from tests.unit.raft.harness import FAST, Cluster, recorded
 
 ELECTION = FAST.election_ticks
@@ -85,6 +86,26 @@ def test_it_still_votes_and_a_new_leader_sends_it_no_backlog():
     assert b"c" not in cluster[5].data
 
 
+def test_a_new_leader_waits_for_a_voter_that_answers_after_the_short_one(cluster):
+    fill(cluster, 3, Space.EXHAUSTED)
+    write(cluster, "a")
+    cluster.drop = lambda envelope: envelope.sender == 1 and cluster[2].role is Role.LEADER
+    cluster.elect(2)
+    cluster.tick(2)
+    assert (lacking(cluster), b"a" in cluster[3].data) == (set(), False)
+    cluster.tick(ELECTION)
+    assert (lacking(cluster) >= {2, 3}, b"a" in cluster[3].data) == (True, True)
+
+
+def test_no_change_of_members_makes_the_quorum_depend_on_it(cluster):
+    fill(cluster, 3)
+    write(cluster, "a")
+    with pytest.raises(InvalidConfChange, match=r"no majority would answer: \[3\]"):
+        cluster[1].raft.propose_conf_change(ConfChange(((ConfChangeKind.REMOVE, 2),)))
+    cluster[1].raft.propose_conf_change(ConfChange(((ConfChangeKind.REMOVE, 3),)))
+    assert write(cluster, "b") == {1, 2}
+
+
 @pytest.mark.parametrize("space", [Space.SHORT, Space.EXHAUSTED])
 @pytest.mark.parametrize("trouble", ["down", "stalled"])
 def test_it_gets_entries_when_a_commit_needs_it(cluster, space, trouble):
@@ -98,6 +119,19 @@ def test_it_gets_entries_when_a_commit_needs_it(cluster, space, trouble):
     cluster[2].up, cluster[2].slow_disk = True, False
     cluster.tick(3)
     assert (lacking(cluster), write(cluster, "b")) == (set(), {1, 2})
+
+
+@pytest.mark.parametrize("down", [1, 2], ids=["leader", "follower"])
+def test_a_backlog_that_would_stop_it_waits_even_if_a_commit_needs_it(cluster, down):
+    fill(cluster, 3, Space.EXHAUSTED)
+    last = cluster[3].raft.log.last
+    for _ in range(9):
+        write(cluster, "a" * (SMALL_BACKLOG_BYTES // 8))
+    cluster[down].crash()
+    cluster.tick(6 * ELECTION)
+    assert (cluster.leader().id, cluster[3].raft.log.last) == (3 - down, last)
+    fill(cluster, 3, Space.SHORT)
+    assert 3 in write(cluster, "delete")
 
 
 @pytest.mark.parametrize(("space", "takers"), [(Space.SHORT, {1, 2, 3}), (Space.EXHAUSTED, {1, 2})])
@@ -163,6 +197,19 @@ def test_a_short_learner_stops_no_writes():
     cluster.elect(1)
     fill(cluster, 2)
     assert (write(cluster, "a"), lacking(cluster)) == ({1}, set())
+
+
+@pytest.mark.parametrize("has_alarm", [False, True])
+def test_a_short_learner_does_not_stand_in_for_slow_voters(has_alarm):
+    cluster = Cluster(4, learners=[4])
+    cluster.elect(1)
+    fill(cluster, 4, Space.EXHAUSTED)
+    write(cluster, "a")
+    cluster[1].raft.room.has_alarm = has_alarm
+    cluster[2].slow_disk = cluster[3].slow_disk = True
+    cluster.propose("b")
+    cluster.tick(3 * ELECTION)
+    assert (lacking(cluster), b"a" in cluster[4].data) == (set(), False)
 
 
 @pytest.mark.parametrize(("space", "leader"), [(Space.AMPLE, 2), (Space.LOW, 1)])

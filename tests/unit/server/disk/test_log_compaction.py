@@ -160,7 +160,7 @@ def sender(tmp_path: Path, progress: dict[NodeId, Any]) -> SnapshotSender:
 def test_a_follower_holds_the_log_back_until_it_has_caught_up(
     sender: SnapshotSender, progress: dict[NodeId, Any]
 ) -> None:
-    known = progress[2] = SimpleNamespace(match=0, active=True)
+    known = progress[2] = SimpleNamespace(match=0, active=True, is_left_out=False)
     assert sender.compactable_to(90) is None
     sender._peers_in_transfer.add(2)
     sender._catch_up_indexes[2] = 40
@@ -174,7 +174,8 @@ def test_a_follower_holds_the_log_back_until_it_has_caught_up(
     assert sender.compactable_to(90) is None
 
 
-def test_a_follower_that_is_gone_is_not_waited_for(sender: SnapshotSender, progress: dict[NodeId, Any]) -> None:
-    progress[2] = SimpleNamespace(match=0, active=False)
-    sender._catch_up_indexes = {2: 40, 3: 50}
+def test_a_follower_that_is_gone_or_full_is_not_waited_for(sender: SnapshotSender, progress: dict[NodeId, Any]) -> None:
+    progress[2] = SimpleNamespace(match=0, active=False, is_left_out=False)
+    progress[4] = SimpleNamespace(match=0, active=True, is_left_out=True)
+    sender._catch_up_indexes = {2: 40, 3: 50, 4: 60}
     assert sender.compactable_to(90) is None
