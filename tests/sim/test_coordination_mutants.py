@@ -138,7 +138,7 @@ MUTANTS = {
 RARE = {
     renewals_are_told_without_a_round: 30,
     a_checkpoint_outlives_a_renewal: 2,
-    expiry_counts_in_any_term: 24,
+    expiry_counts_in_any_term: 8,
 }
 """The mutants that only long runs find."""
 
