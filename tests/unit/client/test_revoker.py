@@ -84,6 +84,7 @@ async def test_a_grant_that_is_executed_after_the_cleanup_is_revoked_too(virtual
         await asyncio.sleep(10)
         assert (await other.call(LEASE_GRANT, delayed[0], RoutingPurpose.WRITE)).fence
         async with other.lock("x", timeout=30):
+            await asyncio.sleep(1)  # the lock can pass before the answer to the revocation has arrived
             assert not pending(client)
 
 
