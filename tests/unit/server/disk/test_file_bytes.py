@@ -19,6 +19,7 @@ async def test_the_files_are_measured_again_only_after_a_change_that_shows(tmp_p
     with closing(StateStore.open(tmp_path, create=True)) as state:
         budget = DiskBudget(lambda: (1 << 40, 1 << 40))
         storage = mock.Mock(state=state, budget=budget, snapshot_bytes=int, machine=mock.Mock(sweeping=False))
+        storage.directory = tmp_path
         config = mock.Mock(NodeConfig, tick_ms=10, auto_compaction_mode="periodic", auto_compaction_retention="")
         config.quota_backend_bytes = 1 << 30
         unused = dict.fromkeys(("room", "is_leader", "propose", "submit_as_leader", "executor"), mock.Mock())
