@@ -7,7 +7,7 @@ from collections.abc import Generator
 
 from raftkv.state.index.encoded import encode_key
 from raftkv.state.index.live_index import LiveIndex, stored_pairs
-from raftkv.state.index.pages import Page, fingerprints
+from raftkv.state.index.pages import Page, fingerprint
 from raftkv.state.keys import CHANGE_ID_BYTES, RECORD_HEAD_BYTES, RECORD_PREFIX
 from raftkv.state.steps import BYTES_PER_COST
 from raftkv.state.store import ReadableStore
@@ -22,7 +22,7 @@ def agrees_with_store(index: LiveIndex, source: ReadableStore, step_cost: int) -
         count, unmatched = 0, Counter("" if isinstance(piece, Page) else piece.fingerprints)
         for count, (key, key_meta) in enumerate(stored_pairs(source, start, stop), 1):
             if not isinstance(piece, Page):
-                unmatched[fingerprints((key,))] -= piece.fingerprints is not None
+                unmatched[fingerprint(key)] -= piece.fingerprints is not None
             elif count > piece.count or (piece.keys[count - 1], piece.metas[count - 1]) != (key, key_meta):
                 return False
             if encoded := index.encoded.by_meta.get(key_meta):

@@ -17,7 +17,7 @@ from operator import attrgetter
 from typing import Final, TypeVar
 
 from raftkv.state.index.encoded import EncodedKeys
-from raftkv.state.index.pages import Page, Pair, Summary, fingerprints, pages_of
+from raftkv.state.index.pages import FINGERPRINT_BYTES, Page, Pair, Summary, fingerprint, pages_of
 from raftkv.state.index.past import Pasts
 from raftkv.state.keys import LIVE_KEY_PREFIX, live_key_bound
 from raftkv.state.steps import BYTES_PER_COST, Steps, in_steps
@@ -102,7 +102,7 @@ class LiveIndex:
             piece.is_used = True
             position = bisect_left(piece.keys, key)
             return piece.metas[position] if position < piece.count and piece.keys[position] == key else None
-        if piece.fingerprints is not None and fingerprints((key,)) not in piece.fingerprints:
+        if piece.fingerprints is not None and fingerprint(key) not in piece.fingerprints:
             return None
         return source.get(LIVE_KEY_PREFIX + key)
 
@@ -335,10 +335,9 @@ class LiveIndex:
             summary = self._own(number, summary)
         summary.count = count
         if known is not None:
-            self._summary_bytes -= summary.size_bytes
-            known = known + fingerprints((key,)) if is_new else known.replace(fingerprints((key,)), "", 1)
-            summary.fingerprints = known if count <= _FINGERPRINTS_MAX else None
-            self._summary_bytes += summary.size_bytes
+            changed = known + fingerprint(key) if is_new else known.replace(fingerprint(key), "", 1)
+            summary.fingerprints = changed if count <= _FINGERPRINTS_MAX else None
+            self._summary_bytes += FINGERPRINT_BYTES * (len(summary.fingerprints or "") - len(known))
             if count > _SUMMARY_PAGES_MAX * PAGE_KEYS_MAX:
                 self._wanted[summary.first] = None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from raftkv.state.keys import CREATE_REVISION
@@ -103,7 +103,7 @@ class Page:
 
     def summary(self, owner: object) -> Summary:
         """Return what remains of this page when its memory is needed."""
-        return Summary(self.first, self.count, fingerprints(self.keys), owner)
+        return Summary(self.first, self.count, "".join(map(fingerprint, self.keys)), owner)
 
 
 class Summary:
@@ -132,9 +132,9 @@ class Summary:
         return summary
 
 
-def fingerprints(keys: Iterable[bytes]) -> str:
-    """Return the fingerprints of `keys`. A `str` is the only sequence of 16-bit numbers that Python searches in C."""
-    return "".join([chr(hash(key) & 0xFFFF) for key in keys])
+def fingerprint(key: bytes) -> str:
+    """Return 16 bits of a key's hash. A `str` is the only sequence of such numbers that Python searches quickly."""
+    return chr(hash(key) & 0xFFFF)
 
 
 def pages_of(first: bytes, pairs: list[Pair], keys_max: int, bytes_max: int, owner: object) -> Iterator[Page]:
