@@ -16,7 +16,7 @@ PANELS = [  # title, the table's rows, and the number of systems in them
     ("Time without a write, ms (lower is better)", ["Leader killed", "Leader frozen", "Leader partitioned"], 3),
     (
         "Operations per second (higher is better)",
-        ["Puts, Python", "Reads, Python", "Puts, etcd's Go client", "Puts, one Python caller"],
+        ["Puts, 16 processes", "Reads, 16 processes", "Lists of 1,000 keys", "Puts, one Python caller"],
         2,
     ),
 ]
