@@ -387,7 +387,7 @@ async def test_a_slow_pass_outlasts_its_leader_and_is_not_overdue(virtual, monke
     async with virtual.client() as client:
         await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(300)))
         monkeypatch.setattr(scrub, "STEP_COST", 1)
-        monkeypatch.setattr(scrubber, "PAUSE_FACTOR", 64)  # so that a pass takes 40 s
+        monkeypatch.setattr(scrubber, "PAUSE_FACTOR", 43)  # so that a pass takes 40 s
         monkeypatch.setattr(scrub, "OVERDUE_S", 20)
         await damage(virtual.members[:1], A_ROLE)
         for _ in range(10):

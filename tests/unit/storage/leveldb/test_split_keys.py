@@ -32,7 +32,7 @@ HISTORIES = {
 
 def as_old_release(path: Path) -> closing[StateStore]:
     engine = Engine.open(path, OPTIONS, create=True)
-    return closing(StateStore(engine, engine.handle, b""))
+    return closing(StateStore(engine, engine.handle))
 
 
 def split(path: Path, history: list[bytes | None]) -> None:
