@@ -88,7 +88,9 @@ def test_the_error_that_stops_a_start_has_a_priority(tmp_path, monkeypatch, is_j
         nodes.start("n1", *flags)
         assert nodes.processes["n1"].wait(60)
     assert said in nodes.log("n1")
-    assert {line.startswith("<3>") for line in nodes.log("n1").splitlines()} == {is_journal}
+    # Log records, such as a warning about the environment, may precede the error. They have their own priorities.
+    error_lines = [line for line in nodes.log("n1").splitlines() if not re.match(r'(<\d>)?{"ts"', line)]
+    assert {line.startswith("<3>") for line in error_lines} == {is_journal}
 
 
 def run(address, then=""):
