@@ -28,6 +28,7 @@ from raftkv.server.services import lock_queue
 from raftkv.server.watch.buffers import Listener
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state import machine
+from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 from raftkv.state.prefix_quotas import PrefixQuotas
@@ -162,6 +163,7 @@ def a_refresh_counts_before_it_is_confirmed(patch: pytest.MonkeyPatch) -> None:
 
 def readers_see_half_a_batch(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StateMachine, "visible", property(lambda self: self.store))
+    patch.setattr(LiveIndex, "before_batch", lambda self: self)
 
 
 def a_heartbeat_sent_asleep_reaches_nobody(patch: pytest.MonkeyPatch) -> None:
@@ -219,22 +221,22 @@ MUTANTS = (
     (a_session_forgets_its_answers, 92),
     (the_sdk_calls_an_unknown_outcome_a_failure, 5),
     (the_sdk_trusts_its_lease_too_long, 22),
-    (a_lock_with_a_holder_seems_free, 5),
+    (a_lock_with_a_holder_seems_free, 6),
     (a_new_member_is_never_promoted, 0),
-    (a_clean_stop_leaves_half_a_batch, 10),
-    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 32),
-    (a_lease_with_a_checkpoint_waits_for_a_large_command, 8),
-    (a_lease_is_renewed_although_it_ends_behind_a_large_command, 4),
+    (a_clean_stop_leaves_half_a_batch, 40),
+    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 28),
+    (a_lease_with_a_checkpoint_waits_for_a_large_command, 28),
+    (a_lease_is_renewed_although_it_ends_behind_a_large_command, 8),
     (reads_skip_the_quorum, 2),
-    (watches_skip_what_a_snapshot_brings, 3),
+    (watches_skip_what_a_snapshot_brings, 6),
     (waiters_overtake_their_predecessors, 2),
-    (waiters_sleep_through_a_release, 39),
-    (watches_outlive_their_permission, 1),
-    (reads_need_no_permission, 2),
-    (quotas_refuse_nothing, 7),
+    (waiters_sleep_through_a_release, 38),
+    (watches_outlive_their_permission, 6),
+    (reads_need_no_permission, 1),
+    (quotas_refuse_nothing, 4),
     (the_sweep_frees_no_space, 2),
-    (the_sweep_goes_too_far, 32),
-    (a_refresh_counts_before_it_is_confirmed, 25),
+    (the_sweep_goes_too_far, 11),
+    (a_refresh_counts_before_it_is_confirmed, 17),
     (readers_see_half_a_batch, 10),
     (a_heartbeat_sent_asleep_reaches_nobody, 1),
     (a_prolonged_sleep_ends_late, 1),
