@@ -112,10 +112,12 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
     except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused) as error:
         # If the message suggests the command `member replace NAME`, put this node's name in place of NAME.
         text = f"raftkv: {config.name}: {fill_in_node_name(str(error), config.name)}"
+        log_writer.flush()  # or its thread could write a record into the middle of this line, or not at all
         print(journal.as_error(text), file=sys.stderr)
         return 1
     except Exception as error:
         if not isinstance(error, ExceptionGroup) and exceptions.has_safe_message(error):
+            log_writer.flush()
             raise  # the CLI prints the message, which is safe because it cannot contain client data
         # The failure is unexpected, so it is not safe to continue.
         structlog.get_logger().error("node_failed", node=config.name, exc_info=error)
