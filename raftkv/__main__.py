@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import sys
 
-from raftkv import process_title, standard_streams
+from raftkv.common import process_title, standard_streams
 from raftkv.local import lifeline
 
 standard_streams.reopen_closed_streams()  # opens /dev/null in place of a closed stdin, stdout or stderr

@@ -6,7 +6,7 @@ import atexit
 import gc
 import sys
 
-from raftkv import process_title
+from raftkv.common import process_title
 
 
 def main() -> None:

@@ -15,7 +15,7 @@ from bench.kit.commands import Commands
 from bench.kit.load import commit_all
 from raftkv import AsyncClient, Delete, Get, Key, Put, recipes
 from raftkv.bench.callers import share_out
-from raftkv.lock_keys import contender_key
+from raftkv.common.lock_keys import contender_key
 
 VALUE = b"v" * 256
 KEYS, HOT, ORDERS = "app/keys/", "app/keys/0000000", "app/orders/"

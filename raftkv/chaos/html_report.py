@@ -14,7 +14,7 @@ from string import Template
 
 from raftkv import __version__
 from raftkv.chaos.report import ChaosReport, Episode
-from raftkv.durations import format_duration
+from raftkv.common.durations import format_duration
 from raftkv.testing.checkers import CheckResult
 from raftkv.testing.checkers.result import SHOWN_MAX
 

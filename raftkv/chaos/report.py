@@ -10,7 +10,7 @@ from typing import Any
 
 from raftkv.chaos.observer import ObservedRole
 from raftkv.chaos.scenario import Scenario
-from raftkv.durations import format_duration
+from raftkv.common.durations import format_duration
 from raftkv.local.load import Gap, percentile
 from raftkv.testing.checkers import History, Operation, Verdict
 

@@ -31,7 +31,7 @@ from raftkv.chaos.report import ChaosReport, Episode
 from raftkv.chaos.scenario import CLIENTS_TARGET, PROCESS_FAULTS, Scenario, ScenarioStep
 from raftkv.chaos.workload import CALL_TIMEOUT_S, Worker
 from raftkv.client import AsyncClient, Member, RaftkvError
-from raftkv.host_port import split_host_port
+from raftkv.common.host_port import split_host_port
 from raftkv.local.faults.kinds import INJECTED_FAULTS
 from raftkv.local.faults.proxy import Proxy
 from raftkv.local.log_events import NodeLogReader

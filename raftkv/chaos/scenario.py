@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from raftkv.chaos.errors import ChaosError
-from raftkv.cluster_size import MEMBERS_MAX
+from raftkv.common.cluster_size import MEMBERS_MAX
+from raftkv.common.user_text import read_toml
 from raftkv.local.errors import LocalClusterError
 from raftkv.local.faults.kinds import INJECTED_FAULTS, OFFSET, PROBABILITY, TIME, parse_amount
-from raftkv.user_text import read_toml
 
 BUILT_IN_DIRECTORY = Path(__file__).with_name("scenarios")
 CLIENTS_TARGET = "clients"

@@ -17,10 +17,11 @@ from typing import Any, NoReturn
 
 import click
 
-from raftkv import __version__, journal, process_title, standard_streams
+from raftkv import __version__
 from raftkv.cli.common import environment
 from raftkv.cli.common.errors import print_error, refuse_on_windows
 from raftkv.cli.common.options import SuggestingGroup, client_options, write_options
+from raftkv.common import journal, process_title, standard_streams
 
 # Command name -> (help section, "module:attribute" of the command, help line). The help lines are kept here so that
 # `raftkv --help` need not import the commands.

@@ -18,7 +18,6 @@ from functools import partial
 from typing import Final, Literal, TypeAlias, TypeVar
 
 from raftkv._pb import kv_pb2
-from raftkv.backoff import Backoff
 from raftkv.client.calls.bounded_reads import read_with_bounded_staleness, staleness_of
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.turns import Turns
@@ -50,6 +49,7 @@ from raftkv.client.txn import (
     range_result,
     txn_result,
 )
+from raftkv.common.backoff import Backoff
 
 T = TypeVar("T")
 RangeRequest = kv_pb2.RangeRequest

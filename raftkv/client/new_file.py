@@ -19,7 +19,7 @@ import sys
 import threading
 from pathlib import Path
 
-from raftkv.file_sync import sync_descriptor, sync_directory
+from raftkv.common.file_sync import sync_descriptor, sync_directory
 
 _IS_WINDOWS = sys.platform.startswith("win")
 O_BINARY: int = getattr(os, "O_BINARY", 0)  # without it, Windows writes "\r\n" for "\n"

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.conditions import BY_ALARM, BY_REASON, CONDITIONS, Condition
+from raftkv.common.conditions import BY_ALARM, BY_REASON, CONDITIONS, Condition
 
 if TYPE_CHECKING:
     from raftkv._pb.maintenance_pb2 import StatusResponse

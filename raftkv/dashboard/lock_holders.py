@@ -16,9 +16,9 @@ from functools import partial
 from typing import Any
 
 from raftkv.client import AsyncClient, KeyValue, LeaseNotFound, PermissionDenied, RaftkvError, RangeResult
+from raftkv.common.lock_keys import contender_key, is_contender
 from raftkv.dashboard.keys import as_text, contender_row
 from raftkv.dashboard.node_feed import dashboard_time
-from raftkv.lock_keys import contender_key, is_contender
 
 LISTED = 20  # the most contenders that are listed after reading a queue again
 REUSE_S = 2.0

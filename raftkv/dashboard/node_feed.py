@@ -19,8 +19,8 @@ from raftkv.client import AsyncClient, PermissionDenied, RaftkvError, Unauthenti
 from raftkv.client.connections.monitor import status_from_members
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import MEMBER_LIST, STATUS, Method
+from raftkv.common.host_port import split_host_port
 from raftkv.dashboard.access import is_loopback
-from raftkv.host_port import split_host_port
 
 FOLLOW = Method("/raftkv.v1.Activity/Follow", FollowRequest.SerializeToString, ActivityReport.FromString)
 RECONNECT_DELAY_S = 0.1

@@ -20,8 +20,8 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from raftkv.common.host_port import join_host_port
 from raftkv.dashboard.access import PageAccess, is_loopback
-from raftkv.host_port import join_host_port
 
 STATIC_DIRECTORY = Path(__file__).with_name("static")
 _HEADERS = [

@@ -24,11 +24,11 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raftkv.file_sync import sync_descriptor
-from raftkv.host_port import join_host_port
+from raftkv.common.file_sync import sync_descriptor
+from raftkv.common.host_port import join_host_port
+from raftkv.common.private_files import owner_only_opener
+from raftkv.common.user_text import read_env_variable, read_toml, shell_word
 from raftkv.local.errors import LocalClusterError
-from raftkv.private_files import owner_only_opener
-from raftkv.user_text import read_env_variable, read_toml, shell_word
 
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS

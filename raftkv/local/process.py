@@ -22,10 +22,10 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from raftkv.common.private_files import make_private_directory, owner_only_opener
 from raftkv.local import lifeline  # makes a node exit when the supervisor dies
 from raftkv.local.errors import NodeExited
 from raftkv.local.faults.channel import FaultChannel
-from raftkv.private_files import make_private_directory, owner_only_opener
 
 _POLL_S = 0.005  # polling interval while waiting for a process to exit or pause
 _PROC = Path("/proc")

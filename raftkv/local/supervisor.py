@@ -33,7 +33,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from raftkv.cluster_size import MEMBERS_MAX
+from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.local import layout as layouts
 from raftkv.local import node_code, ports, supervisor_record
 from raftkv.local.errors import (

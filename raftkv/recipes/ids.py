@@ -27,13 +27,13 @@ from typing import Final, NamedTuple, Self
 from raftkv.client import AsyncClient, ConfigError, Duration, LockLost, OutcomeUnknown, Overloaded, RaftkvError, Text
 from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
+from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork
 from raftkv.host_process.real_time import perf_counter
 from raftkv.recipes.support.names import Named, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.support.ownership import Ownership, try_to_own
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.shield import shield
 
 TIME_BITS: Final = 41
 WORKER_BITS: Final = 10

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import Final, Protocol
 
-from raftkv.host_port import split_host_port
+from raftkv.common.host_port import split_host_port
 from raftkv.rpc.buffers import Buffers, ConnectionRoom, Payload, Pieces
 from raftkv.rpc.frames import Window
 from raftkv.rpc.grpc_library import grpc

@@ -26,14 +26,14 @@ from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from raftkv.backoff import Backoff
+from raftkv.common.backoff import Backoff
+from raftkv.common.shield import shield
 from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import ClientTls, HttpProxy, connect, connect_error_text
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.trailers import EXECUTED_TRAILER
-from raftkv.shield import shield
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")

@@ -33,7 +33,7 @@ from h2.settings import SettingCodes
 from hyperframe.exceptions import HyperframeError
 from hyperframe.frame import GoAwayFrame
 
-from raftkv.host_port import join_host_port, split_host_port
+from raftkv.common.host_port import join_host_port, split_host_port
 from raftkv.rpc.buffers import Buffers, ConnectionRoom
 from raftkv.rpc.call import FREE_HEADER_BYTES, OK, Call, CallStatus, Metadata, internal_error
 from raftkv.rpc.frames import (

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import aiohappyeyeballs
 
-from raftkv.host_port import split_host_port
+from raftkv.common.host_port import split_host_port
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.resolving import resolve_host

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.host_port import split_host_port
+from raftkv.common.host_port import split_host_port
 
 PERIOD_S: Final = 60.0
 LINES_MAX: Final = 10

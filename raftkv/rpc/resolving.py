@@ -14,7 +14,7 @@ import ipaddress
 import socket
 import threading
 
-from raftkv.shield import shield
+from raftkv.common.shield import shield
 
 _Lookups = dict[tuple[asyncio.AbstractEventLoop, str], "asyncio.Future[list[str]]"]
 _lookups_in_flight: _Lookups = {}  # by (event loop, host)

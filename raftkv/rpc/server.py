@@ -24,7 +24,7 @@ from typing import Any, Final, Protocol
 import grpc
 from hyperframe.frame import DataFrame
 
-from raftkv.host_port import split_host_port
+from raftkv.common.host_port import split_host_port
 from raftkv.rpc.accepting import SocketAcceptor
 from raftkv.rpc.buffers import Buffers
 from raftkv.rpc.call import OK, Call, CallStatus, internal_error

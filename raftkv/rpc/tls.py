@@ -9,7 +9,7 @@ import ssl
 from pathlib import Path
 from typing import Final
 
-from raftkv.user_text import as_utf8
+from raftkv.common.user_text import as_utf8
 
 # The markers by which `read_pem` recognizes the two kinds of PEM data.
 CERTIFICATE: Final = b"-----BEGIN CERTIFICATE-----"

@@ -24,7 +24,7 @@ import uvloop
 
 # First, because Homebrew's LevelDB brings tcmalloc, which is known to abort if it is loaded after other C++ libraries.
 import raftkv.storage.leveldb.binding  # noqa: F401
-from raftkv import journal
+from raftkv.common import journal
 from raftkv.server.assembly import OUTDATED, Node
 from raftkv.server.disk.node_storage import (
     EXIT_FATAL,

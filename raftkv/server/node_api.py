@@ -66,7 +66,7 @@ class NodeStatus:
 
 @dataclass(frozen=True, slots=True)
 class ActiveCondition:
-    """A row of `raftkv.conditions` that holds now."""
+    """A row of `raftkv.common.conditions` that holds now."""
 
     name: str
     detail: str = ""

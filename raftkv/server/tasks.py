@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from typing import Any, ParamSpec, TypeVar
 
-from raftkv.shield import shield
+from raftkv.common.shield import shield
 from raftkv.storage.errors import SnapshotFailed
 
 P = ParamSpec("P")

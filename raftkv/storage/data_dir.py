@@ -13,8 +13,8 @@ import re
 import shutil
 from pathlib import Path
 
-from raftkv.file_sync import sync_directory
-from raftkv.private_files import GROUP_MAY_READ_UMASK, OWNER_ONLY_UMASK, restrict_permissions
+from raftkv.common.file_sync import sync_directory
+from raftkv.common.private_files import GROUP_MAY_READ_UMASK, OWNER_ONLY_UMASK, restrict_permissions
 from raftkv.storage import log_marker
 from raftkv.storage.errors import READ_ONLY_ADVICE, StoreMissing, StoreUnusable
 from raftkv.storage.watermark import Watermark

@@ -13,7 +13,7 @@ import re
 import time
 from pathlib import Path
 
-from raftkv.file_sync import sync_directory
+from raftkv.common.file_sync import sync_directory
 
 NAME_PATTERN = re.compile(r"log\.reached-(\d+)")
 INTERVAL_S = 0.1

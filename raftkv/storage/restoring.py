@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 
-from raftkv.file_sync import sync_descriptor, sync_directory
+from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import ConfState, HardState, Index, SnapshotMeta, Term
 from raftkv.storage import restoring_in_place
 from raftkv.storage.data_dir import check_reachable

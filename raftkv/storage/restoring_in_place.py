@@ -21,7 +21,7 @@ import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from raftkv.file_sync import sync_directory
+from raftkv.common.file_sync import sync_directory
 from raftkv.storage import store_identity
 from raftkv.storage.data_dir import (
     BALLAST_NAME,

@@ -29,7 +29,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raftkv.file_sync import sync_descriptor, sync_directory
+from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import StoreId
 from raftkv.storage.data_dir import BALLAST_NAME, node_files
 from raftkv.storage.errors import StoreUnusable

@@ -37,7 +37,7 @@ from itertools import chain
 from operator import itemgetter
 from pathlib import Path
 
-from raftkv.file_sync import sync_descriptor, sync_directory
+from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import CorruptRecord
 from raftkv.storage.leveldb.binding import leveldb

@@ -34,7 +34,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.file_sync import sync_descriptor, sync_directory
+from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import Store, StoreId
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged

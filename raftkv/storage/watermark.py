@@ -22,7 +22,7 @@ import os
 import struct
 from pathlib import Path
 
-from raftkv.file_sync import sync_descriptor
+from raftkv.common.file_sync import sync_descriptor
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged, StoreForeign, SyncFailed
 

@@ -22,7 +22,7 @@ from playwright.sync_api import Locator, Page, expect
 
 import raftkv
 from raftkv import Client, RaftkvError, recipes
-from raftkv.conditions import CONDITIONS
+from raftkv.common.conditions import CONDITIONS
 from raftkv.local import LocalCluster
 from raftkv.local.control import ask_cluster
 from raftkv.local.faults.kinds import INJECTED_FAULTS

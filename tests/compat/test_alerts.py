@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 import raftkv
 from raftkv.cli.common import calls
-from raftkv.conditions import CONDITIONS
+from raftkv.common.conditions import CONDITIONS
 from raftkv.raft.messages import Append
 from raftkv.replica import scrub
 from raftkv.replica.admission.gate import Gate

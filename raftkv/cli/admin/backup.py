@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftkv import journal
 from raftkv.cli.admin.quota import Size
 from raftkv.cli.admin.restore import check_file_name
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
+from raftkv.common import journal
 
 if TYPE_CHECKING:
     from raftkv.client.errors import RaftkvError

@@ -15,10 +15,10 @@ from typing import Final
 
 import click
 
-from raftkv import journal
 from raftkv.cli.printing.output import format_size
 from raftkv.client.new_file import NewFile
 from raftkv.client.snapshot_check import SnapshotCheck
+from raftkv.common import journal
 
 FREE_BYTES: Final = 1 << 30
 """By default, backups leave this much free, or a third of a small disk. A node calls a disk with less `disk_low`."""

@@ -19,7 +19,7 @@ from raftkv.cli.common.options import Settings
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.printing.output import format_size, style
 from raftkv.cli.printing.progress import progress
-from raftkv.durations import format_duration
+from raftkv.common.durations import format_duration
 
 PERCENTS: Final = (50, 90, 99, 99.9)
 CPU_SHARE_MAX: Final = 0.8  # of one core; above this, requests spend much of their time in the tool's own event loop

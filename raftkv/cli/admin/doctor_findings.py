@@ -1,7 +1,7 @@
 """Decides what `doctor` reports about a survey of the cluster. This module does no I/O.
 
-Each node decides its own conditions (`raftkv.conditions`). The checks here are those that need the view from outside,
-or a comparison of the members.
+Each node decides its own conditions (`raftkv.common.conditions`). The checks here are those that need the view from
+outside, or a comparison of the members.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.client.cluster import version_text
 from raftkv.client.connections.addresses import is_loopback
 from raftkv.client.status_errors import conditions_in
-from raftkv.conditions import CONDITIONS, RECOVER, Condition
-from raftkv.host_port import split_host_port
+from raftkv.common.conditions import CONDITIONS, RECOVER, Condition
+from raftkv.common.host_port import split_host_port
 
 SEVERITIES = ("critical", "warning", "note")
 CLOCK_OFFSET_MAX_S = 1.0  # etcd warns from the same offset

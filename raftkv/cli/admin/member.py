@@ -17,8 +17,8 @@ from raftkv.cli.common.options import ClientCommand, ClientGroup, Settings, clie
 from raftkv.cli.common.user_input import not_empty
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import is_read_by_person, print_answer
-from raftkv.host_port import split_host_port
-from raftkv.user_text import shell_word
+from raftkv.common.host_port import split_host_port
+from raftkv.common.user_text import shell_word
 
 if TYPE_CHECKING:
     from raftkv._pb import cluster_pb2

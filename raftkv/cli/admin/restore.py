@@ -19,7 +19,7 @@ from raftkv.cli.common.options import output_option, resolve_output_format
 from raftkv.cli.printing import fields  # etcdctl's "fields" output format
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.printing.output import format_size
-from raftkv.private_files import temporary_umask
+from raftkv.common.private_files import temporary_umask
 
 if TYPE_CHECKING:
     from raftkv.server.recovery.restore import Converted

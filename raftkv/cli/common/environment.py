@@ -21,7 +21,7 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
-from raftkv.user_text import split_list, unquoted
+from raftkv.common.user_text import split_list, unquoted
 
 PREFIX = "RAFTKV_"
 # A variable's *bare name* omits the RAFTKV_ prefix. These are the bare names of the client commands' options.

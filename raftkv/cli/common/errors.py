@@ -10,7 +10,7 @@ from importlib.util import find_spec
 
 import click
 
-from raftkv import journal
+from raftkv.common import journal
 
 
 def print_error(reason: str) -> None:

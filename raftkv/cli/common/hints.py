@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
-from raftkv.user_text import shell_word
+from raftkv.common.user_text import shell_word
 
 # These commands call no cluster.
 _COMMAND = re.compile(r"`raftkv (?!(?:cluster|node|recover|lost-writes|snapshot restore|snapshot status)\b)[^`]+`")

@@ -23,8 +23,8 @@ from raftkv.cli.common import environment, passwords
 from raftkv.cli.common.tls import OPTIONS as TLS_OPTIONS
 from raftkv.cli.common.tls import PARAMETERS as TLS_PARAMETERS  # "tls_cacert", "tls_cert" and "tls_key"
 from raftkv.cli.common.tls import TLSSettings, resolve_tls_settings
-from raftkv.durations import parse_seconds
-from raftkv.user_text import read_env_variable, split_list
+from raftkv.common.durations import parse_seconds
+from raftkv.common.user_text import read_env_variable, split_list
 
 if TYPE_CHECKING:
     from raftkv.client.connections.credentials import Credentials

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv import process_title
 from raftkv.cli.common.user_input import stdin_bytes
-from raftkv.user_text import decode_text
+from raftkv.common import process_title
+from raftkv.common.user_text import decode_text
 
 if TYPE_CHECKING:
     from raftkv.client.connections.credentials import Credentials

@@ -12,7 +12,7 @@ import os
 import select
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from raftkv.shield import shield
+from raftkv.common.shield import shield
 
 READ_BYTES = 1 << 20  # the most that a pipe holds, so that one read empties it
 KEPT_BYTES = 4096

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.user_text import read_env_variable
+from raftkv.common.user_text import read_env_variable
 
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS

@@ -10,7 +10,7 @@ from click.core import ParameterSource
 from raftkv.cli.common.hints import warn_of_options_after_command
 from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes
-from raftkv.durations import parse_seconds
+from raftkv.common.durations import parse_seconds
 
 _USAGE = "cron NAME 'SCHEDULE' -- COMMAND …"
 # The arguments of `ScheduledTask` that a ConfigError can name, and what the user knows them as.

@@ -41,7 +41,7 @@ from raftkv.client import (
 )
 from raftkv.client.connections.routing import RoutingPurpose  # determines which node gets a request
 from raftkv.client.methods import RANGE
-from raftkv.lock_keys import oldest_key_request
+from raftkv.common.lock_keys import oldest_key_request
 
 # Exit codes of `lock` with a child command, following timeout(1).
 EXIT_TIMED_OUT = 124

@@ -1,6 +1,6 @@
 """Reads JSON of any size piece by piece, and knows the line of each piece.
 
-It accepts the encodings and line endings that `raftkv.user_text` accepts.
+It accepts the encodings and line endings that `raftkv.common.user_text` accepts.
 """
 
 from __future__ import annotations

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 
 import click
 
-from raftkv import standard_streams
 from raftkv.cli.common.completers import complete_keys
 from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import INT64_MAX, ClientCommand, Settings, client_command
@@ -20,6 +19,7 @@ from raftkv.cli.common.user_input import stdin_bytes
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.printing.progress import ShowProgress, progress
+from raftkv.common import standard_streams
 
 if TYPE_CHECKING:
     from raftkv.cli.keys.importer import Importer

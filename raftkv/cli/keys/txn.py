@@ -29,7 +29,7 @@ from raftkv.cli.keys import kv
 from raftkv.cli.keys.guards import commit_guarded, guard_option
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
-from raftkv.user_text import as_utf8
+from raftkv.common.user_text import as_utf8
 
 if TYPE_CHECKING:
     from raftkv._pb import kv_pb2

@@ -37,8 +37,8 @@ from raftkv.cli.common.options import (
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import run_until_signal
-from raftkv.cluster_size import MEMBERS_MAX
-from raftkv.durations import format_duration
+from raftkv.common.cluster_size import MEMBERS_MAX
+from raftkv.common.durations import format_duration
 from raftkv.local.errors import ClusterNotRunning, LocalClusterError
 
 if TYPE_CHECKING:

@@ -29,9 +29,9 @@ from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.printing.down_nodes import down_lines, fetch_down_lines, heal_lines
 from raftkv.cli.signals import run_until_signal
-from raftkv.cluster_size import MEMBERS_MAX
+from raftkv.common.cluster_size import MEMBERS_MAX
+from raftkv.common.user_text import shell_word
 from raftkv.local.faults.kinds import INJECTED_FAULTS
-from raftkv.user_text import shell_word
 
 if TYPE_CHECKING:
     from raftkv.local.layout import Layout, Topology

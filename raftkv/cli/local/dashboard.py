@@ -25,8 +25,8 @@ from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.common.hints import connection_flags
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
 from raftkv.cli.signals import run_until_signal
-from raftkv.host_port import split_host_port
-from raftkv.user_text import read_env_variable, shell_word
+from raftkv.common.host_port import split_host_port
+from raftkv.common.user_text import read_env_variable, shell_word
 
 if TYPE_CHECKING:
     from raftkv.dashboard.live import LiveCluster

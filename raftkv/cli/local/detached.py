@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from raftkv.common.private_files import owner_only_opener
 from raftkv.local.layout import SUPERVISOR_LOG_FILE
-from raftkv.private_files import owner_only_opener
 
 
 def start_supervisor(

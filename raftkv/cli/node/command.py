@@ -20,9 +20,9 @@ from raftkv.cli.common import environment
 from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.common.options import Duration
 from raftkv.cli.node import etcd_settings
+from raftkv.common.user_text import read_toml
 from raftkv.server.errors import ConfigError
 from raftkv.server.settings.config import NodeConfig, check_https, did_you_mean_hint, parse_initial_cluster
-from raftkv.user_text import read_toml
 
 _ENVIRONMENT_PREFIX = environment.PREFIX
 # The names of all settings that a user can set. A "hidden" field has only a flag, which --help omits.

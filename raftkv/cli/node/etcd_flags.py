@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.durations import parse_seconds
+from raftkv.common.durations import parse_seconds
 
 
 class Treatment(enum.Enum):

@@ -18,8 +18,8 @@ import click
 from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.node import etcd_flags
 from raftkv.cli.node.etcd_flags import Treatment
-from raftkv.durations import parse_seconds
-from raftkv.user_text import read_text, split_list, unquoted
+from raftkv.common.durations import parse_seconds
+from raftkv.common.user_text import read_text, split_list, unquoted
 
 if TYPE_CHECKING:
     from raftkv.cli.node.etcd_yaml import Entry

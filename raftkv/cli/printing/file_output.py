@@ -21,9 +21,9 @@ from pathlib import Path
 
 import click
 
-from raftkv import standard_streams
 from raftkv.cli.signals import signals_delayed
 from raftkv.client.new_file import O_BINARY, NewFile, write_all
+from raftkv.common import standard_streams
 
 WriteFunction = Callable[[bytes], None]
 

@@ -17,10 +17,10 @@ import enum
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from raftkv.backoff import Backoff
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.errors import ConfigError
 from raftkv.client.options import to_seconds
+from raftkv.common.backoff import Backoff
 
 UNCLASSIFIED_ATTEMPTS_MAX = 3  # for errors of no known kind; enough to try each node of a typical cluster once
 

@@ -18,9 +18,9 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
 from raftkv.client.errors import ConfigError
-from raftkv.host_port import join_host_port, split_host_port
+from raftkv.common.host_port import join_host_port, split_host_port
+from raftkv.common.user_text import read_env_variable, split_list, unquoted
 from raftkv.rpc.dialing import HttpProxy
-from raftkv.user_text import read_env_variable, split_list, unquoted
 
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 DEFAULT_PORT: Final = 2379

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.client.errors import ConfigError
-from raftkv.user_text import read_env_variable
+from raftkv.common.user_text import read_env_variable
 
 VARIABLE_PREFIXES: Final = ("RAFTKV_", "ETCDCTL_")
 

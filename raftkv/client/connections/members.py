@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest
-from raftkv.backoff import Backoff
 from raftkv.client.connections.addresses import is_loopback, parse_endpoint
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
@@ -38,6 +37,7 @@ from raftkv.client.methods import (
     ResponseT,
 )
 from raftkv.client.options import Discovery
+from raftkv.common.backoff import Backoff
 from raftkv.rpc.grpc_library import rpc_errors
 
 if TYPE_CHECKING:

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
-from raftkv.backoff import Backoff
 from raftkv.client.connections import health
 from raftkv.client.connections.endpoint import KEEPALIVE_TIMEOUT_S, Endpoint
 from raftkv.client.connections.events import LeaderSeen
 from raftkv.client.connections.health import Health
 from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS
+from raftkv.common.backoff import Backoff
 from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
 from raftkv.rpc.grpc_library import grpc, rpc_errors
 

@@ -21,11 +21,11 @@ from typing import Final
 from raftkv.client.connections.addresses import ENDPOINT_VARIABLES
 from raftkv.client.connections.credentials import VARIABLE_PREFIXES
 from raftkv.client.errors import ConfigError
+from raftkv.common.user_text import read_env_variable
 from raftkv.rpc import grpc_library
 from raftkv.rpc.dialing import ClientTls
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.tls import CERTIFICATE, PRIVATE_KEY, load_certificate, read_pem
-from raftkv.user_text import read_env_variable
 
 Pem = str | os.PathLike[str] | bytes
 """The path of a PEM file, or its contents as bytes."""

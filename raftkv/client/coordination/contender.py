@@ -50,7 +50,7 @@ from raftkv.client.keys import Namespace, Text, prefix_end, to_bytes
 from raftkv.client.methods import LOCK, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
-from raftkv.lock_keys import IN_GRANT_BYTES_MAX, contender_key, is_contender, join_txn, oldest_key_request
+from raftkv.common.lock_keys import IN_GRANT_BYTES_MAX, contender_key, is_contender, join_txn, oldest_key_request
 from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:

@@ -34,9 +34,9 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import AuthError, Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
+from raftkv.common.shield import shield
 from raftkv.host_process import real_time
 from raftkv.rpc.grpc_library import grpc
-from raftkv.shield import shield
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool

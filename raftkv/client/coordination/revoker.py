@@ -16,9 +16,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from raftkv.backoff import Backoff
 from raftkv.client import clock
 from raftkv.client.errors import LeaseNotFound, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv.common.backoff import Backoff
 from raftkv.host_process import real_time
 
 if TYPE_CHECKING:

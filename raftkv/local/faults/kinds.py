@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from raftkv.durations import format_duration, parse_seconds
+from raftkv.common.durations import format_duration, parse_seconds
 from raftkv.local.errors import LocalClusterError
 
 ResolveTarget = Callable[[str], Awaitable[list[str]]]

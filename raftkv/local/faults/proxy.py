@@ -16,7 +16,7 @@ import random
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any, Self
 
-from raftkv.host_port import join_host_port, split_host_port
+from raftkv.common.host_port import join_host_port, split_host_port
 from raftkv.local import ports
 
 RETRANSMIT_S = 0.2

@@ -19,13 +19,13 @@ from typing import Any, Final, Generic, Self, TypeVar, Unpack
 from raftkv.client import Client, Duration, Text
 from raftkv.client.blocking.blocks import Block
 from raftkv.client.blocking.loop_thread import LoopThread
+from raftkv.common.shield import shield
 from raftkv.recipes.blocking.context_adapter import BlockingContext
 from raftkv.recipes.caches import cache, key_cache
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, CacheStats, key_text
 from raftkv.recipes.caches.cache_entries import V
 from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
-from raftkv.shield import shield
 
 T = TypeVar("T")
 THREADS_MAX: Final = 64  # how many of a `Cache`'s functions run at once, not counting those that wait for a cache

@@ -46,6 +46,7 @@ from raftkv.client.blocking.dropped import keep_open_during
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import to_bytes
 from raftkv.client.options import check_seconds
+from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.caches.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
 from raftkv.recipes.resilience.deadlines import deadline
@@ -54,7 +55,6 @@ from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.shield import shield
 
 LOG: Final = logging.getLogger("raftkv")
 WATCH_WAIT_S: Final = 5.0  # how long loads wait for the watch to start before they proceed without it

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftkv.client import AsyncClient, Branches, Closed, Delete, Duration, Get, Key, Put, RaftkvError, RangeResult
 from raftkv.client.coordination.expiry import SharedLease
-from raftkv.lock_keys import is_contender
+from raftkv.common.lock_keys import is_contender
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S
 from raftkv.recipes.coordination.job_records import JobKeys

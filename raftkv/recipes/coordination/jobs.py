@@ -21,7 +21,7 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.keys import to_bytes
-from raftkv.lock_keys import is_contender
+from raftkv.common.lock_keys import is_contender
 from raftkv.recipes.coordination.job_recorder import with_room
 from raftkv.recipes.coordination.job_records import (
     INFIXES,

@@ -24,7 +24,6 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, Self, TypeVar
 
-from raftkv.backoff import Backoff
 from raftkv.client import (
     AsyncClient,
     Closed,
@@ -38,6 +37,7 @@ from raftkv.client import (
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import to_bytes
+from raftkv.common.backoff import Backoff
 from raftkv.host_process import sigterm
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text

@@ -17,12 +17,12 @@ from raftkv.client import AsyncClient, Closed, ConfigError, Json, KeyValue, Raft
 from raftkv.client.codecs import check_decodable, ignored_fields
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import to_bytes
+from raftkv.common.user_text import decode_text
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.failures import LOG, FailureLog
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.user_text import decode_text
 
 T = TypeVar("T")
 RETRY_DELAY_S: Final = 1.0

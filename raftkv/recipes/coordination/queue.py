@@ -74,13 +74,13 @@ from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import prefix_end
 from raftkv.client.options import check_seconds
+from raftkv.common.shield import shield
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import keep_room, write_timeout
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
-from raftkv.shield import shield
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")

@@ -27,7 +27,6 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Final, Self
 
-from raftkv.backoff import Backoff
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
@@ -51,6 +50,7 @@ from raftkv.client.coordination.base_lock import KEY_GONE_REASON, LockState
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
 from raftkv.client.keys import to_bytes
+from raftkv.common.backoff import Backoff
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition

@@ -33,7 +33,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftkv.backoff import Backoff
 from raftkv.client import (
     AsyncClient,
     ConditionFailed,
@@ -50,6 +49,7 @@ from raftkv.client import (
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.options import check_seconds
+from raftkv.common.backoff import Backoff
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix

@@ -13,8 +13,8 @@ from raftkv.client.blocking.stand_in import keep_while_blocked
 from raftkv.client.coordination import expiry
 from raftkv.client.coordination.expiry import ExpiryLeases, SharedLease
 from raftkv.client.coordination.lease import check_ttl
+from raftkv.common.shield import shield
 from raftkv.recipes.support.background import BackgroundTasks
-from raftkv.shield import shield
 
 T = TypeVar("T")
 REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0  # how long an unused `WorkerLease` is kept for reuse

@@ -14,7 +14,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from raftkv.backoff import Backoff
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
@@ -33,6 +32,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.options import repeatable_timeout
+from raftkv.common.backoff import Backoff
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 
 NESTED_OPS_MAX: Final = 100  # etcd's limit of 128 operations includes those of the enclosing transactions

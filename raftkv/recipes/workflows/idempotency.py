@@ -45,6 +45,7 @@ from raftkv.client.codecs import check_decodable, to_plain
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline
 from raftkv.client.options import check_seconds
+from raftkv.common.shield import shield
 from raftkv.recipes.support.codec import Codec, encode
 from raftkv.recipes.support.names import id_as_text, recipe_key_prefix
 from raftkv.recipes.support.ownership import Ownership, try_to_own
@@ -53,7 +54,6 @@ from raftkv.recipes.support.sync_async_checks import check_client, check_runs_wh
 from raftkv.recipes.support.waiting import raise_on_timeout
 from raftkv.recipes.workflows.answers import annotated_codec, warn_of_unfit_codec
 from raftkv.recipes.workflows.attempt import Attempt
-from raftkv.shield import shield
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftkv.host_port import split_host_port
+from raftkv.common.host_port import split_host_port
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.load.limits import RETRY_AFTER_S
 from raftkv.server.load.token_buckets import TokenBuckets

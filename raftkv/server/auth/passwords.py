@@ -15,10 +15,10 @@ import base64
 import hmac
 import re
 
+from raftkv.common.shield import shield
 from raftkv.server.auth.guess_limits import GuessLimits, LoginAttempt, reject_if_must_wait
 from raftkv.server.environment import Environment
 from raftkv.server.errors import InvalidField, TooManyRequests
-from raftkv.shield import shield
 
 PASSWORD_BYTES_MAX = 72
 """bcrypt ignores any further bytes of a password."""

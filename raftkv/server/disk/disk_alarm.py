@@ -16,7 +16,7 @@ from typing import Final
 import structlog
 
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
-from raftkv.conditions import CONDITIONS
+from raftkv.common.conditions import CONDITIONS
 from raftkv.raft.room import Room, Space
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoSpace, OutOfService, RequestError

@@ -23,8 +23,8 @@ from typing import Any
 
 import structlog
 
-from raftkv import journal
 from raftkv._pb import raft_pb2
+from raftkv.common import journal
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
 from raftkv.server.disk.budget import DiskBudget

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 import structlog
 
-from raftkv.host_port import split_host_port
+from raftkv.common.host_port import split_host_port
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId
 from raftkv.rpc.resolving import resolve_host

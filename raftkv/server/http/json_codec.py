@@ -16,7 +16,7 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from raftkv.user_text import as_utf8
+from raftkv.common.user_text import as_utf8
 
 DEPTH_MAX: Final = 90
 """How deep messages may be nested; protobuf itself stops at 100."""

@@ -21,7 +21,7 @@ from grpc import StatusCode
 
 import raftkv
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, NOSPACE, AlarmType
-from raftkv.conditions import CONDITIONS
+from raftkv.common.conditions import CONDITIONS
 from raftkv.raft.core import Raft
 from raftkv.raft.ready import EVENT_KINDS
 from raftkv.raft.types import Role

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from raftkv.common.user_text import split_list
 from raftkv.rpc.server import Server
 from raftkv.server.http import probes  # serves /version, /health, /livez and /readyz
 from raftkv.server.http.connection import Handler
@@ -14,7 +15,6 @@ from raftkv.server.http.router import HttpRouter
 from raftkv.server.node_api import NodeApi
 from raftkv.server.process import listeners
 from raftkv.server.process.tls import NodeTls
-from raftkv.user_text import split_list
 
 METRICS_CONNECTIONS_MAX: Final = 16
 """The maximum number of persistent connections to the metrics port. Extra connections are closed after one response."""

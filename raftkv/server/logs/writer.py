@@ -35,7 +35,7 @@ from typing import Any
 import msgspec
 import structlog
 
-from raftkv import journal
+from raftkv.common import journal
 from raftkv.server.logs import exceptions
 from raftkv.server.logs.member_names import MemberNames
 from raftkv.server.observe.tracing import add_trace_id

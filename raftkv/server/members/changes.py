@@ -31,7 +31,7 @@ from raftkv._pb.cluster_pb2 import (
     MemberUpdateResponse,
 )
 from raftkv._pb.state_pb2 import MemberAttributes
-from raftkv.cluster_size import MEMBERS_MAX
+from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.raft.errors import InvalidConfChange, NotLeader
 from raftkv.raft.types import NODE_ID_MAX, ConfChange, ConfChangeKind
 from raftkv.replica.admission.standing import OTHER_HISTORY

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 import grpc
 
 from raftkv._pb.raft_pb2 import PeerBatch
-from raftkv.backoff import Backoff
+from raftkv.common.backoff import Backoff
 from raftkv.raft.types import NodeId
 from raftkv.replica.admission.greeting import Greeting, Refusal
 from raftkv.rpc.call import Call, CallStatus

@@ -9,9 +9,9 @@ import ssl
 from pathlib import Path
 from typing import Any, Final
 
+from raftkv.common.user_text import as_utf8, split_list, unquoted
 from raftkv.server.errors import ConfigError
 from raftkv.server.settings.config import NodeConfig
-from raftkv.user_text import as_utf8, split_list, unquoted
 
 _PEM_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?(?:-----END X509 CRL-----|\Z)", re.DOTALL)
 # OpenSSL accepts some certificates that Python cannot decode, and does not verify those that the chain does not need.

@@ -8,7 +8,7 @@ import socket
 from collections.abc import Sequence
 from typing import Final
 
-from raftkv.host_port import split_host_port
+from raftkv.common.host_port import split_host_port
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.methods import MethodServer
 from raftkv.rpc.server import Server

@@ -1,4 +1,4 @@
-"""Works out, only when asked, which of `raftkv.conditions` hold, from what the node has already decided."""
+"""Works out, only when asked, which of `raftkv.common.conditions` hold, from what the node has already decided."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from raftkv._pb.maintenance_pb2 import AlarmType
-from raftkv.conditions import BY_ALARM, BY_REASON
+from raftkv.common.conditions import BY_ALARM, BY_REASON
 from raftkv.raft.core import Raft
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.gate import Gate

@@ -36,7 +36,7 @@ from raftkv._pb.lease_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from raftkv.lock_keys import IN_GRANT_BYTES_MAX, contender_key, join_txn
+from raftkv.common.lock_keys import IN_GRANT_BYTES_MAX, contender_key, join_txn
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.rpc.buffers import Payload, payload_of
 from raftkv.server.auth.access import Access, Caller, RequiredLogin

@@ -55,7 +55,8 @@ from raftkv._pb.kv_pb2 import (
     TxnResponse,
 )
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
-from raftkv.lock_keys import contender_key, is_contender, oldest_key_request
+from raftkv.common.lock_keys import contender_key, is_contender, oldest_key_request
+from raftkv.common.shield import shield
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import InvalidField, NoLeader, OutOfService, RequestError, RequestTimeout, Stopping
 from raftkv.server.load.limits import request_limits
@@ -65,7 +66,6 @@ from raftkv.server.services.background_reads import LOOP_COST_MAX, BackgroundRea
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.buffers import HistoryGone, Listener
 from raftkv.server.watch.hub import WatchHub
-from raftkv.shield import shield
 from raftkv.state.commands import CommandKind
 from raftkv.state.keys import prefix_end
 from raftkv.state.results import Outline, Refusal, RefusalCode, Refused

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.common.user_text import split_list
 from raftkv.server.errors import ConfigError
-from raftkv.user_text import split_list
 
 _TLS_1_2_SUITES: Final = {
     **{

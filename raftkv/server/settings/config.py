@@ -30,15 +30,15 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
-from raftkv.cluster_size import MEMBERS_MAX
-from raftkv.host_port import join_host_port, split_host_port
+from raftkv.common.cluster_size import MEMBERS_MAX
+from raftkv.common.host_port import join_host_port, split_host_port
+from raftkv.common.user_text import split_list, unquoted
 from raftkv.raft.quorum import quorum_size
 from raftkv.raft.types import ConfState
 from raftkv.server.errors import ConfigError
 from raftkv.server.settings.cipher_suites import openssl_ciphers
 from raftkv.server.settings.jwt_settings import TOKEN_TTL_S_MAX, load_jwt_settings
 from raftkv.server.settings.retention import parse_retention
-from raftkv.user_text import split_list, unquoted
 
 T = TypeVar("T")
 

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from raftkv.durations import parse_seconds
+from raftkv.common.durations import parse_seconds
+from raftkv.common.user_text import as_utf8  # strips a byte-order mark, and converts UTF-16 to UTF-8
 from raftkv.server.errors import ConfigError
-from raftkv.user_text import as_utf8  # strips a byte-order mark, and converts UTF-16 to UTF-8
 
 TOKEN_TTL_S_MAX = 31_536_000  # one year
 _SETTING_NAME = "auth_token"

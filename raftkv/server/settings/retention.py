@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 
-from raftkv.durations import parse_seconds
+from raftkv.common.durations import parse_seconds
 from raftkv.server.errors import ConfigError
 
 Mode = Literal["periodic", "revision"]

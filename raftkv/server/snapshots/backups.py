@@ -15,6 +15,7 @@ from typing import Final
 import structlog
 
 from raftkv._pb.activity_pb2 import RunningBackup
+from raftkv.common.shield import shield
 from raftkv.raft.core import Raft
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.disk.scrubber import note_damage
@@ -23,7 +24,6 @@ from raftkv.server.snapshots.backup_format import SIZE, write_backup
 from raftkv.server.snapshots.sources import StoppableRecords, copy_bytes, copy_of_state, current_meta
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import NewExecutor, Spawn
-from raftkv.shield import shield
 from raftkv.state.consistency import StateInconsistent
 from raftkv.storage.errors import SnapshotFailed
 

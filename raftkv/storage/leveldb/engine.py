@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.file_sync import sync_directory
+from raftkv.common.file_sync import sync_directory
 from raftkv.storage.errors import (
     DAMAGED_STORE_ADVICE,
     READ_ONLY_ADVICE,

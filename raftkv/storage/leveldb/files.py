@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from raftkv.file_sync import sync_descriptor, sync_directory
+from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.storage.checksum import crc32c
 
 _BLOCK_BYTES = 32768

@@ -19,7 +19,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from raftkv.file_sync import sync_directory
+from raftkv.common.file_sync import sync_directory
 from raftkv.raft.types import ConfState, Entry, SnapshotMeta, TermStart
 from raftkv.storage.errors import (
     DAMAGED_STORE_ADVICE,

@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.file_sync import sync_directory
+from raftkv.common.file_sync import sync_directory
 from raftkv.raft.types import (
     TERM_STARTS_MAX,
     Compacted,

@@ -34,7 +34,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.file_sync import sync_descriptor
+from raftkv.common.file_sync import sync_descriptor
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.file_sync import sync_directory
+from raftkv.common.file_sync import sync_directory
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.data_dir import next_state_name
 from raftkv.storage.errors import SnapshotFailed, SyncFailed

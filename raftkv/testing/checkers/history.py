@@ -17,8 +17,8 @@ from typing import Any, Literal, Protocol, get_args
 
 from raftkv.client.errors import OutcomeUnknown, RaftkvError
 from raftkv.client.results import DeleteResult, Event, KeyValue, PutResult
-from raftkv.private_files import owner_only_opener
-from raftkv.user_text import read_text
+from raftkv.common.private_files import owner_only_opener
+from raftkv.common.user_text import read_text
 
 OperationKind = Literal["put", "delete", "get", "hold", "lease", "revoke", "watch", "event"]
 Outcome = Literal["ok", "failed", "unknown"]

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.conditions import CONDITIONS
+from raftkv.common.conditions import CONDITIONS
 from tests.support.commands import RAFTKV, environment, run_raftkv
 from tests.support.nodes import Nodes, http, wait_voters
 from tests.support.remedies import Operator

@@ -24,7 +24,7 @@ DETERMINISTIC = ("tests/unit/raft/", "tests/unit/replica/", "tests/sim/", "tests
 UNIT_TESTS = (
     *(f"tests/unit/{folder}/**/test_*.py" for folder in ("raft", "replica", "state", "storage")),
     *(f"tests/unit/server/{folder}/test_*.py" for folder in ("disk", "recovery", "runtime", "services")),
-    "tests/unit/test_file_sync.py",
+    "tests/unit/common/test_file_sync.py",
 )
 SIMULATIONS = ("tests/soak/mutation/seeds.py", "tests/sim/test_replica_property.py", "tests/sim/test_transcripts.py")
 UNIT_SECONDS = 2.0

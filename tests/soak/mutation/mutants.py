@@ -30,7 +30,7 @@ SCOPE = {
     "raftkv/state/machine.py": "lease|session",
     "raftkv/state/*.py": "guard",
     "raftkv/storage/**/*.py": "sync",
-    "raftkv/file_sync.py": "sync",
+    "raftkv/common/file_sync.py": "sync",
 }
 ONLY_FORMATTING = {"raftkv/raft/describe.py", "raftkv/raft/status.py"}
 
@@ -97,7 +97,7 @@ class Mutant:
 
     @property
     def area(self) -> str:
-        return "storage" if self.path == "raftkv/file_sync.py" else self.path.split("/")[1]
+        return "storage" if self.path == "raftkv/common/file_sync.py" else self.path.split("/")[1]
 
     @cached_property
     def source(self) -> str:

@@ -17,10 +17,10 @@ from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.hints import with_connection
 from raftkv.cli.common.options import ClientCommand, client_command
 from raftkv.cli.local.cluster import cluster
+from raftkv.common.user_text import shell_word
 from raftkv.local import control
 from raftkv.local.errors import ClusterNotRunning, ClusterRunning, LocalClusterError, TopologyMismatch, UnknownNode
 from raftkv.local.status import NodeRow
-from raftkv.user_text import shell_word
 from tests.support import ROOT
 from tests.support.commands import cli_runner
 from tests.support.ports import own_port
@@ -91,7 +91,7 @@ def test_a_remedy_gets_the_connection_flags_but_no_password(monkeypatch: pytest.
 
     monkeypatch.setitem(cli._COMMANDS, "advise", ("", "", ""))
     monkeypatch.setattr(cli.LazyGroup, "get_command", lambda *_: advise)
-    monkeypatch.setattr("raftkv.process_title.set_title", lambda title: None)
+    monkeypatch.setattr("raftkv.common.process_title.set_title", lambda title: None)
     words = ["--endpoints", "127.0.0.1:1", "--user", "me:secret", "advise", "--endpoints", "[::1]:2"]
     assert cli_runner().invoke(cli.cli, words).stdout == (
         "`raftkv member remove n3 --endpoints '[::1]:2' --user me` "

@@ -10,7 +10,7 @@ import pytest
 
 PROGRAM = """
 import os, sys
-from raftkv import standard_streams
+from raftkv.common import standard_streams
 standard_streams.reopen_closed_streams()
 lowest = os.open(os.devnull, os.O_RDONLY)
 found = [lowest > 2, sys.stdin is None, standard_streams.was_closed(1), *map(os.get_inheritable, range(3))]

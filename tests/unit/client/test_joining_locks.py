@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv import InvalidRequest, LockLost, LockTimeout
-from raftkv.lock_keys import IN_GRANT_BYTES_MAX
+from raftkv.common.lock_keys import IN_GRANT_BYTES_MAX
 from raftkv.server.load.limits import Inflight
 from raftkv.server.services.lease import LeaseService
 from raftkv.state import txn

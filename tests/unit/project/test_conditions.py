@@ -7,7 +7,7 @@ import re
 import yaml
 
 from raftkv._pb.maintenance_pb2 import AlarmType
-from raftkv.conditions import BY_ALARM, BY_REASON, CONDITIONS
+from raftkv.common.conditions import BY_ALARM, BY_REASON, CONDITIONS
 from raftkv.replica.admission import standing
 from tests.support import ROOT
 from tests.support.alerts import ALERT_OF, ALERTS, RULES_FILE

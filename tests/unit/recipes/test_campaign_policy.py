@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from raftkv import AsyncClient, Client, Closed, LockLost, Unavailable
-from raftkv.backoff import Backoff
+from raftkv.common.backoff import Backoff
 from raftkv.recipes import LeaderTask, blocking
 from raftkv.recipes.coordination import leader_task
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.private_files import owner_only_opener, temporary_umask
+from raftkv.common.private_files import owner_only_opener, temporary_umask
 from raftkv.storage.data_dir import make_private, umask_for
 
 

@@ -18,10 +18,11 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Final, TypeAlias
 
-from raftkv.backoff import Backoff
 from raftkv.client import ConfigError, InvalidRequest, LeaseNotFound
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.options import check_seconds
+from raftkv.common.backoff import Backoff
+from raftkv.common.shield import shield
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.ownership import Ownership
@@ -30,7 +31,6 @@ from raftkv.recipes.support.transactions import pause_after_conflict
 from raftkv.recipes.workflows.saga import state as saga_state
 from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
 from raftkv.recipes.workflows.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
-from raftkv.shield import shield
 
 LOG: Final = logging.getLogger("raftkv")
 PAUSE_MAX_S: Final = 60.0  # the backoff between the attempts at a step stops growing at this length

@@ -20,8 +20,8 @@ INSTRUMENTED = (
     "raftkv.cli.keys.txn",
     "raftkv.cli.keys.kv",
     "raftkv.cli.common",
-    "raftkv.user_text",
-    "raftkv.durations",
+    "raftkv.common.user_text",
+    "raftkv.common.durations",
 )
 
 

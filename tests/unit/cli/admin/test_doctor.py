@@ -12,7 +12,7 @@ from raftkv._pb.cluster_pb2 import Member
 from raftkv._pb.common_pb2 import ResponseHeader
 from raftkv._pb.maintenance_pb2 import StatusResponse
 from raftkv.cli.admin.doctor_findings import Answer, Finding, Survey, diagnose
-from raftkv.conditions import CONDITIONS
+from raftkv.common.conditions import CONDITIONS
 from tests.support import ROOT
 
 

@@ -12,7 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from raftkv._pb.raft_pb2 import PeerBatch
-from raftkv.backoff import Backoff
+from raftkv.common.backoff import Backoff
 from raftkv.raft.messages import Append, Heartbeat
 from raftkv.raft.types import Entry, EntryKind
 from raftkv.replica.admission.gate import Caller

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv._pb import auth_pb2, election_pb2, kv_pb2, lease_pb2, lock_pb2, maintenance_pb2, session_pb2
 from raftkv._pb.state_pb2 import SessionOpened
-from raftkv.lock_keys import IN_GRANT_BYTES_MAX, contender_key
+from raftkv.common.lock_keys import IN_GRANT_BYTES_MAX, contender_key
 from raftkv.server.services.lock_queue import LockQueue
 from raftkv.state.commands import CommandKind
 from raftkv.state.validate import DEFAULT_LIMITS

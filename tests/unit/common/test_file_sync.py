@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.file_sync import sync_directory
+from raftkv.common.file_sync import sync_directory
 
 
 @pytest.mark.parametrize("failure", [None, errno.ENOTSUP, errno.EIO])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.user_text import as_utf8, decode_text, read_env_variable, read_text, read_toml, split_list, unquoted
+from raftkv.common.user_text import as_utf8, decode_text, read_env_variable, read_text, read_toml, split_list, unquoted
 
 TEXT = 'name = "nö"\nrejoin = true\n'
 

@@ -1,6 +1,6 @@
 import pytest
 
-from raftkv.backoff import Backoff
+from raftkv.common.backoff import Backoff
 
 
 def test_pauses_grow_up_to_the_cap_however_long_the_outage():

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.shield import shield
+from raftkv.common.shield import shield
 
 
 async def test_work_outlives_a_cancelled_caller_and_its_handled_error_is_not_logged() -> None:
