@@ -5,7 +5,7 @@ threads and take a `raftkv.Client`. docs/build/recipes.md lists the recipes by u
 
 Recipes reach the cluster only through the client's public calls. Inside the process, they share some of the SDK's
 internals: the base class of locks, the blocking client's event loop, deadlines, retry rules, shared leases and argument
-checks. An import contract in pyproject.toml lists those modules.
+checks. An import contract in .importlinter lists those modules.
 """
 
 from __future__ import annotations

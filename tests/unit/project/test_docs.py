@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import configparser
 import importlib
 import inspect
 import re
 import runpy
 import textwrap
-import tomllib
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from pathlib import Path
@@ -190,8 +190,9 @@ def test_the_chart_and_the_ratios_agree_with_the_figures() -> None:
 
 
 def test_the_table_of_packages_is_in_the_order_of_the_checked_layers() -> None:
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
-    names = [name for layer in contracts[0]["layers"] for name in layer.split(" | ")]
+    contracts = configparser.ConfigParser()
+    contracts.read_string((ROOT / ".importlinter").read_text())
+    names = contracts["importlinter:contract:packages"]["layers"].replace("|", " ").split()
     table = re.findall(
         r"^\| `raftkv/(\w+)/`", (ROOT / "docs" / "internals" / "architecture.md").read_text(), re.MULTILINE
     )
