@@ -6,7 +6,8 @@ keeps the tables and memtables of that moment instead.
 
 A view therefore owns one iterator, the *cursor*, and all its iterations take turns with it, a batch at a time. A lookup
 with the cursor would miss the Bloom filters and step over deleted keys, so `get` reads the live database unless the key
-has been written since.
+has been written since (see `recent_writes`). A view that is older than those notes does all its lookups with the
+cursor.
 """
 
 from __future__ import annotations

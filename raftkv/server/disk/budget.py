@@ -5,6 +5,11 @@ the node rejects writes. If other writes use the space up afterwards, the work i
 A defragmentation may draw on the reserve, because it is the way to make room. A snapshot may borrow half of it,
 because the quorum may depend on its receiver, and nobody can delete keys without a quorum.
 
+While the files of interrupted work go, writes may use half of the reserve, for `RELEASE_S`. They stop sooner if
+LevelDB's next merge of levels 0 and 1, which nothing can postpone, would no longer fit. A defragmentation is never
+interrupted; it sizes each part so that LevelDB's largest merge for it fits. Tables that are kept only for views count
+as used space, but not as dead space that a defragmentation could free.
+
 A long read reserves nothing, so that a backup works on a full disk. It is interrupted only if the replaced tables that
 are kept for it are what makes the disk short, or what a snapshot lacks.
 """

@@ -2,6 +2,13 @@
 
 Such a read holds a view. A view keeps the tables that LevelDB has replaced since on disk, and the memtables of its
 moment in memory. Views that were taken during the same memtable share it.
+
+A read fails with RESOURCE_EXHAUSTED in three cases, the first two only once it has lasted `LONG_S`:
+
+- Replaced tables take the free space below the reserve (see `budget`). On a disk that is full even without them, they
+  may take a third of what is left.
+- A snapshot for a follower lacks no more room than the replaced tables take.
+- Newer reads of the same purpose keep `MEMTABLES_MAX` other memtables.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Runs the passes of the scrub (`raftkv.replica.scrub`) in a thread, slowly enough that nobody notices.
 
-A step is short, but the event loop could not take it: LevelDB may step over a million deleted keys in one call.
+A step takes about 1 ms, but cannot run on the event loop: LevelDB may step over a million deleted keys in one call.
 """
 
 from __future__ import annotations

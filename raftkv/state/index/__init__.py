@@ -9,5 +9,10 @@ have failed. So reads and writes find the live keys in memory:
 - `past`: how the keys of a range differ from those at an earlier revision.
 - `check`: compares the index with the store.
 
+Of that limit, summaries may take half, encoded keys a quarter and pasts a sixteenth; pages get the rest. A summary has
+the number of its keys and a 16-bit fingerprint of each, so counts and writes of new keys need no read. Beyond their
+share, neighbouring summaries merge and keep only the count. A view shares the pages until one is changed, so a long
+read keeps the old copies in memory, outside the limit.
+
 Nothing of it is stored, and no result depends on how much of it is in memory.
 """

@@ -50,6 +50,7 @@ from raftkv.storage.log.opening import LoadedLog, append_verified_entry
 from raftkv.storage.log_marker import LogMarker
 from raftkv.storage.watermark import Watermark
 
+# Blocks are large, because the log is read sequentially. Compression would slow down puts.
 LOG_OPTIONS = EngineOptions(
     write_buffer_bytes=4 << 20, cache_bytes=1 << 20, open_files_max=32, compression=None, block_bytes=64 << 10
 )
