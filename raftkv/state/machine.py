@@ -106,7 +106,6 @@ from raftkv.state.results import (
     Done,
     HashKVResult,
     Outline,
-    PutDone,
     ReadResponse,
     Refusal,
     RefusalCode,
@@ -137,13 +136,6 @@ _NODE_COMMANDS = frozenset(
 )
 """Nodes propose these commands without a user. If a client requests one, such as COMPACT, the node first checks that
 the client is root.
-"""
-_parse_put = PutRequest.FromString
-_PLAIN_PUT_OVERHEAD_MAX = 5
-"""A *plain put* has only a key and a value. A `PutRequest` with at most this many bytes of encoding overhead is plain.
-
-The tags and length prefixes of the key and value take at least 4 bytes. Any other field adds at least 2 more.
-A plain put with a long key or value may exceed the limit. `txn.apply_put` then applies it, with the same result.
 """
 
 FILLED_BYTES_MAX = 64 << 10
@@ -490,7 +482,7 @@ class StateMachine:
         """Return whether the `rights` of a non-root user permit this command."""
         lease_is_within = partial(self._leases.is_within, overlay)
         if kind == _PUT:
-            return rights.allow_put(_parse_put(payload), lease_is_within)
+            return rights.allow_put(PutRequest.FromString(payload), lease_is_within)
         if kind == CommandKind.TXN:
             request = TxnRequest.FromString(payload)
             for lease in txn.leases_of(request):
@@ -520,14 +512,9 @@ class StateMachine:
             return Refusal(code, overlay.revision, compact_revision)
         steps: Steps[Result | RefusalCode | None]
         if kind == _PUT:
-            put = _parse_put(payload)
-            key, value = put.key, put.value
-            # An empty value is not encoded at all, so the overhead identifies a plain put only if there is a value.
-            if value and len(payload) - len(key) - len(value) <= _PLAIN_PUT_OVERHEAD_MAX and not quotas.prefixes:
-                overlay.put(key, value, lease=0)
-                self.operations.puts += 1
-                return PutDone(overlay.revision + 1)  # the revision that `close_revision` is about to complete
-            steps = txn.apply_put(overlay, put, compact_revision, lease_exists, quotas, filler)
+            steps = txn.apply_put(
+                overlay, PutRequest.FromString(payload), compact_revision, lease_exists, quotas, filler
+            )
         elif kind == CommandKind.TXN:
             steps = txn.apply_txn(
                 overlay, TxnRequest.FromString(payload), compact_revision, lease_exists, quotas, filler
