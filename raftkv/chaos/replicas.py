@@ -1,6 +1,10 @@
 """The last check of a chaos run: all members hold the same keys and history, and none was found to differ meanwhile.
 
 The clients read only a few keys, so their history does not show every difference between replicas.
+
+The hashes do not cover leases, sessions and users. Learners are compared too, and a member that is not among the
+endpoints is asked at the address that it advertises. One that is down, lags for 30 s or refuses is left out, and the
+timeline says why. In a local cluster, a log line with one of the `DAMAGE_EVENTS` is a violation too.
 """
 
 from __future__ import annotations

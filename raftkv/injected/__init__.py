@@ -5,6 +5,7 @@ code needs no hooks. This approach requires neither root privileges nor a compil
 
 `python -m raftkv` loads the package only if the parent process (the cluster's supervisor) has passed it a control
 socket. Only local clusters pass such a socket. The package opens no network port.
+Nodes without the package support only the faults `kill`, `stop` and `pause`.
 
 The supervisor sends one JSON object per line (see `raftkv.local.faults.channel`). Each object replaces all fault
 settings, and omitted settings revert to their defaults. Unknown settings are ignored, because the supervisor may run a

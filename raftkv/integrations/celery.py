@@ -79,6 +79,9 @@ class Scheduler(beat.Scheduler):
     It connects by the `RAFTKV_` variables. The application's settings `raftkv_name` (by default `celery/APP`) and
     `raftkv_ttl` (10 seconds) are the `name` and `ttl` of its `JobGroup`. `raftkv_skip_after_change` is the option
     `skip_after_change` of `ScheduledTask`, for crontabs.
+
+    If a retired entry is put back, its times before the start of the instance that has it are skipped. They are made up
+    for only if the instance that lacked the entry was already running when it was added, as in a rolling deployment.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:

@@ -57,6 +57,10 @@ class Ids(Named):
     Create one instance per process. The instance claims a worker number on first use, and keeps the number until the
     instance or the client is closed.
 
+    If the clock steps back, the time in the ids runs ahead until the clock catches up. It may also start up to `ttl`
+    ahead if the number's previous owner did not close. After a lost lease, the next id takes a new worker number. If
+    the process forks after its first id, the child raises `Closed`.
+
     Args:
         ttl: seconds until a dead process's worker number is released. Also how far ahead each reservation reaches.
         epoch: the zero point of the ids' timestamps. Must match in all processes. Timestamps overflow 69 years later.

@@ -12,6 +12,9 @@ and if its refusal came too late, the caller would get an unknown outcome for a 
 
 While etcd's leader is out of reach, writes are *held*, because a follower would forward them to a leader that may be
 dead. The hold ends when there is a new leader, or when a follower has shown that the old one still works.
+That takes a linearizable read there. If the leader is draining after SIGTERM, and other clients keep it waiting, writes
+go through a follower after 0.1 s. etcd 3.5.30 names its leader only to root, so other users write to any member. They
+hold their writes whenever a member fails, until a linearizable request has succeeded.
 """
 
 from __future__ import annotations

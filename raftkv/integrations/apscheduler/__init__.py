@@ -40,6 +40,13 @@ class JobStore(BaseJobStore):
 
     Jobs are stored as pickles: whoever may write below `<name>/` can run code in all of these processes.
 
+    A job never fires for a time at or before its last firing, even if a worker stores such a time again. The store
+    remembers this for a day after a job has finished or was removed.
+
+    The active process keeps all jobs in memory, and looks at each whenever one changes, except for finished one-off
+    jobs. A child of a fork can manage jobs through its parent's scheduler. It stands by only under gevent's monkey
+    patching, which also prints harmless tracebacks for the greenlets that `gunicorn --preload` has copied.
+
     Args:
         name: schedulers that use the same name share the jobs. All keys begin with `<name>/`.
         client: by default, the store has its own, which connects by the `RAFTKV_` variables.

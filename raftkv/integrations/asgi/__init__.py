@@ -73,23 +73,42 @@ def is_final(status: int) -> bool:
 class IdempotencyMiddleware:
     """Runs each request with an `Idempotency-Key` once, across all processes. docs/build/web.md has the details.
 
+    Pass it to `add_middleware`, or write `app = IdempotencyMiddleware(app)`. WebSockets, lifespan events and requests
+    without a key pass through. The statuses 400, 409 and 422 are those of the IETF draft *The Idempotency-Key HTTP
+    Header Field*.
+
+    A retry gets 422 if it differs from the first request in one of these:
+
+    - The host, which is the name in `X-Forwarded-Host` or `Forwarded`, or else in `Host`.
+    - The organization: headers such as `X-Tenant`, `X-Org-Id` and `OpenAI-Project`.
+    - Without `user`, the credentials: the TLS client certificate, cookies, and headers such as `Authorization`,
+      `X-Api-Key` and `X-Consumer-Id`.
+
     Args:
         app: the ASGI application.
-        client: by default, the middleware connects by the RAFTKV_ variables, and closes that client at shutdown.
+        client: a client that you close. By default, the middleware connects by the RAFTKV_ variables at the first
+            request with a key, and closes that client at shutdown.
         name: the records are keys under `<name>/.once/`. Each service needs its own name.
-        user: returns the ID of the authenticated user from the ASGI scope, or None; it may be async. Each user has
-            separate keys. Requests without a user share theirs, and a retry must then repeat the credentials.
+        user: returns the verified ID of the user (`str`, `int` or `UUID`) from the ASGI scope, or None; it may be
+            async. Each user has separate keys. Requests without a user share theirs.
         required: whether a request without a key gets 400. May be a function of the scope.
         methods: requests with other methods pass through.
-        store: whether a response with this status is stored. If it is not, a retry runs the handler again.
-        keep: seconds to keep a response; None keeps it forever.
-        ttl: seconds after which the keys of a dead worker are released.
-        cancel_after: seconds for which a handler may go on after its caller has gone; None is forever.
-        request_bytes_max: a request with a key and a longer body gets 413.
-        response_bytes_max: a longer response is sent but not kept, and a retry gets 410. At most 1 MiB.
+        store: whether a response with this status is stored, also that of an `HTTPException`. If it is not, a retry
+            runs the handler again.
+        keep: seconds to keep a response, or up to 10% longer; None keeps it forever. The key then counts as new.
+        ttl: seconds after which the keys of a dead worker are released. A live worker keeps them however long its
+            handler takes, even if that blocks the event loop.
+        cancel_after: seconds for which a handler may go on after its caller has gone; None is forever. It is then
+            cancelled, and an error in the log names its key. This repeats until the handler has ended, with its thread
+            of `run_in_threadpool` or `asyncio.to_thread`.
+        request_bytes_max: a request with a key and a longer body gets 413. The body is read into memory before the
+            handler runs.
+        response_bytes_max: a longer response, headers included, is sent but not kept, and a retry gets 410. At most
+            1 MiB. Together with the handler's writes, it must fit the cluster's limit for a request.
         docs_url: the `type` of error bodies: your API's page about idempotency keys.
-        strict: whether a retry gets 422 if it differs in any header that is not known to vary, as those for tracing do.
-        varying_headers: further headers in which a retry may differ.
+        strict: whether a retry also gets 422 if it differs in any other header, except those for tracing, request
+            IDs, retry counts, client addresses and transport. If not, a warning names such a header.
+        varying_headers: further headers in which a retry may differ. This does not exempt the credentials.
     Raises:
         ConfigError: an argument or a variable is wrong.
     """

@@ -6,7 +6,8 @@ Network faults use one TCP proxy per link, where a link is an ordered pair of no
 Raft messages only over connections that it opened itself. Each proxy therefore carries messages in one direction only,
 and can disrupt that direction without parsing the traffic.
 
-Nodes connect directly until the first network fault starts the proxies. The proxies then stay in place.
+Nodes connect directly until the first network fault starts the proxies, and moves the connections there one at a time.
+The proxies then stay in place.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Simulates a power cut by discarding a killed node's unsynced writes."""
+"""Simulates a power cut by discarding a killed node's unsynced writes.
+
+It truncates each LevelDB's newest log file to its last sync, and rolls back the watermark. It trusts LevelDB to sync,
+and does not tear sectors or undo renames.
+"""
 
 from __future__ import annotations
 

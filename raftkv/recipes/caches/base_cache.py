@@ -191,7 +191,26 @@ class WriteBehind(Generic[V]):
 
 
 class CacheOptions(TypedDict, total=False):
-    """The keyword arguments of all caches; `BaseCache` explains them."""
+    """The keyword arguments of all caches.
+
+    Attributes:
+        ttl: seconds to serve a value, counted from the start of its load; 60 by default. While the watch is
+            disconnected, the cache learns of no changes, and only this TTL limits how outdated a value can be.
+        miss_ttl: seconds to remember that a key does not exist, capped at `ttl`; 5 by default. 0 disables that.
+        stale_ttl: seconds to keep serving an expired entry if the source fails; 0 by default. Meanwhile, the key is
+            loaded again once a second in the background.
+        jitter: shortens each TTL randomly. The default, 0.1, shortens it by 0 to 10%.
+        max_items: the capacity, 100,000 by default. Beyond it, entries that were not read recently are evicted.
+        max_bytes: the capacity in bytes, 64 MiB by default. Both limits apply separately to the write-behind buffer,
+            and `put` blocks while that is full.
+        size_of: returns the size of a value in bytes. The default estimate follows only containers and dataclasses.
+        load_timeout: seconds allowed for each load, 30 by default. Its callers then get `TimeIsUp`, and the next one
+            starts a new load.
+        write_behind: if set, writes are buffered and reach the source after this many seconds. They are retried unless
+            the cluster rejects them permanently; a full quota or a failed login only delays them. Closing the cache or
+            its client flushes them, as does a normal exit with a blocking client. Lost writes give a `RuntimeWarning`.
+            By default, each write waits for the source.
+    """
 
     ttl: Duration
     miss_ttl: Duration
@@ -237,20 +256,8 @@ def key_bytes(key: str) -> bytes:
 class BaseCache(abc.ABC, Generic[V]):
     """An in-process cache. Its watch starts on the first read, and stops on `close` or when `async with` exits.
 
-    `V` is the type of the cached values.
-
-    Args:
-        prefix: the keys to watch.
-        ttl: seconds to serve a value, counted from the start of its load. While the watch is disconnected, the cache
-            learns of no changes, and only this TTL limits how outdated a value can be.
-        miss_ttl: seconds to remember that a key does not exist, capped at `ttl`. 0 disables negative caching.
-        stale_ttl: seconds to keep serving an expired entry if the source fails.
-        jitter: shortens each TTL randomly. For example, 0.1 shortens it by 0 to 10%.
-        max_items, max_bytes: the capacity of the cache. The same limits apply separately to the write-behind buffer.
-        size_of: returns the size of a value in bytes.
-        load_timeout: seconds allowed for each load.
-        write_behind: if set, writes are buffered and reach the source after this many seconds. Closing the cache or
-            its client flushes them. If None, each write waits for the source.
+    `V` is the type of the cached values. `prefix` selects the keys to watch, and `CacheOptions` describes the other
+    arguments.
     """
 
     def __init__(

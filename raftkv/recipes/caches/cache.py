@@ -51,7 +51,7 @@ class Cache(BaseCache[V]):
         load: returns the value of a key, or None if there is none.
         store: writes a value to the source, or deletes the key if the value is None. `put` and `delete` need it.
         writer_ttl: if a writer dies while changing a key, the key is invalidated after this many seconds.
-        options: see `BaseCache`.
+        options: see `CacheOptions`.
     """
 
     def __init__(

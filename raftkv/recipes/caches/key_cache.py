@@ -17,7 +17,8 @@ class KeyCache(BaseCache[bytes]):
     Args:
         client: a raftkv or etcd client.
         prefix: the key prefix to cache; "" means all keys. Methods take full keys, including the prefix.
-        options: expiry times such as `ttl`, size limits such as `max_items`, and write buffering. See `BaseCache`.
+        options: expiry times such as `ttl`, size limits such as `max_items`, and write buffering. See
+            `CacheOptions`.
     """
 
     def __init__(self, client: AsyncClient, prefix: Text, **options: Unpack[CacheOptions]) -> None:

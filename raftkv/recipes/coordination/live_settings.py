@@ -31,12 +31,17 @@ RETRY_DELAY_S: Final = 1.0
 class LiveSettings(Named, Generic[T]):
     """Settings that are stored as JSON in one key. Every process has a copy in memory, which follows the changes.
 
-    An invalid value is logged as an error, and the previous settings stay. So they do during an outage. A field
-    that `type` does not have is ignored, and logged as a warning.
+    An invalid value is logged as an error with its key, revision and field, and the previous settings stay. So they do
+    during an outage. A field that `type` does not have is ignored, and logged as a warning, because a misspelt setting
+    gets its default. The value may have a byte-order mark, or be UTF-16.
+
+    An `AsyncClient` belongs to one event loop, so the blocking class suits a module's global and FastAPI's
+    `TestClient`.
 
     Args:
         client: a raftkv or etcd client. Closing it stops the updates.
-        key: while it does not exist, it reads as `{}`, which gives the defaults of `type`.
+        key: while it does not exist, it reads as `{}`, which gives the defaults of `type`. That is invalid if a
+            field has no default.
         type: a dataclass, a pydantic model, or another type that `raftkv.Json` can read.
         fallback: what `get` returns, instead of raising, until valid settings have been read.
     """

@@ -118,12 +118,18 @@ class Item:
 class Queue(Named):
     """A named queue.
 
+    Under a quota, the queue reserves one key and 300 bytes for a claim. At the limit, consumers take turns, an item in
+    its `retry_delay` blocks the others, and each idle consumer uses a key. The reserve is lost if a consumer dies while
+    the prefix is over its quota, or if other writers fill it.
+
     Args:
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the queue.
         retry_delay: after a consumer has failed or released its claim, the item waits this many seconds while later
-            items are handed out.
-        max_deliveries: an item that was taken this often without success moves to `dead_letters`. None is no limit.
+            items are handed out. The failed claim's guard holds meanwhile. Ctrl-C and `sys.exit` free the item at once,
+            and a dead consumer's item is free after the claim's `ttl`.
+        max_deliveries: an item that was taken this often without success moves to `dead_letters`. Crashes and
+            cancellations count. None is no limit.
     """
 
     _key_kind = "queue"  # part of the key prefix

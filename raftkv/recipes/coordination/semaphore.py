@@ -28,6 +28,9 @@ PERMITS_MAX: Final = 10_000  # limited because a waiter reads the keys of all ho
 class Semaphore(Named):
     """A named semaphore.
 
+    Without contention, a permit costs a lease and a transaction, and its release revokes the lease. A waiter reads up
+    to `permits` + 2 keys each time it checks.
+
     Args:
         client: a raftkv or etcd client.
         name: processes that use the same name share the semaphore.

@@ -159,6 +159,13 @@ _NO_BUCKET: Final = _StoredBucket(value=b"", revision=0)  # stands for a key tha
 class RateLimit(Named):
     """Allows `rate` tokens every `per` seconds across all processes. Create one instance per process and reuse it.
 
+    A busy process prefetches up to 0.1 seconds' worth of tokens. They keep their space in the bucket, so they never add
+    to a burst, and unused ones are returned after 0.25 seconds. There is no prefetching below ten tokens per second or
+    a `burst` of 4. A `burst` smaller than a few round trips' worth of tokens keeps the full rate out of reach.
+
+    Processes are not served in any order, and `allow` returns False after losing every race for the bucket for
+    `timeout`. The bucket's key expires after ten idle minutes, or once it would be full again if that takes longer.
+
     Args:
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the limit. They must agree on the rate and the burst.

@@ -109,6 +109,8 @@ class _Anchor:
 class EventLog(Named):
     """One sequence of events. Instances are cheap, so every account or order can have its own log.
 
+    The cost of a read does not depend on the log's length. Finding a time takes up to 20 reads in a million events.
+
     Args:
         codec: serializes each batch of events as a list, and each state passed to `save_snapshot`. `Json(Deposit)`
             gives the type of one event instead, and states are then plain JSON.

@@ -85,21 +85,25 @@ def once(
     If the function raises or its worker dies, nothing is stored. The next call with this id runs the function again.
 
     Args:
-        key: selects the request id. Either a parameter name, or a callable that receives the call's arguments.
+        key: selects the request id. Either a parameter name, or a callable that receives the call's arguments. An id is
+            a `str`, `int` or `UUID` of 1 to 1,024 bytes.
         name: functions with the same name share their answers. The default is the function's module and name.
             The records are keys under `<name>/.once/`, so choose a name that is not a prefix of your own keys.
         fingerprint: detects the reuse of an id for a different request. Like `key`, it selects data from the arguments.
             The data must be something that `raftkv.Json` can store, and equal in all calls with the same id.
-        keep: seconds to keep an answer; None keeps it forever.
+        keep: seconds to keep an answer, or up to 10% longer; None keeps it forever.
         ttl: the time to live of the worker's lease, in seconds. After that time, a dead worker's ids are released.
         timeout: seconds to wait for another call with this id; None waits forever, and 0 not at all. It does not
             limit the function.
         codec: encodes the answer. Every caller gets the decoded answer, even the first. By default, an answer that
             `json` cannot encode, such as a dataclass, is stored as by `Json(<the function's return annotation>)`.
+            An annotation with a class that cannot be stored gives a `RuntimeWarning` before the function runs. Without
+            an annotation, callers get such an answer as plain JSON, with a `RuntimeWarning`.
         wait_until_stored: if False, the answer is returned while it is being stored, which saves a round trip. If the
             worker then dies before the write commits, a retry runs the function again and may get a different answer.
             The call still waits for the write if the function used `Attempt.write`, `require` or `hold`. It also waits
-            if the renewal of this worker's lease is overdue.
+            if the renewal of this worker's lease is overdue. Retries wait for the write, and so does closing the
+            client, for up to `ttl`. A write that fails is logged as a warning.
 
     The decorated function raises:
         ConfigError: the function called itself with the same id, which would deadlock. Or its return annotation names

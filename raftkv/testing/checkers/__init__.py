@@ -8,8 +8,14 @@
     verdict = check(history)
     assert verdict.ok, str(verdict)
 
-The checkers use only what clients observed, and no server state. See docs/build/chaos.md for what a history must
-contain.
+The checkers use only what clients observed, and no server state. They order changes by revision, so they need no
+search. A history must meet these conditions:
+
+- Keys are initially absent, and the history contains every write to them.
+- All timestamps come from one clock.
+- Each put has a unique value. If several calls with unknown outcomes could explain a change, the checkers assume the
+  harmless case.
+- A transaction or range is recorded as one operation per key. Atomicity is not checked.
 """
 
 from raftkv.testing.checkers.history import History, Operation

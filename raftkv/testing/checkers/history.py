@@ -26,13 +26,20 @@ Outcome = Literal["ok", "failed", "unknown"]
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Operation:
-    """One action or observation of a client. docs/build/chaos.md lists the fields that apply to each kind.
+    """One action or observation of a client. In a history file, it is one line with a JSON object.
 
-    Most kinds are requests. The exceptions are:
+    Each has `kind`, and `start` and `end` in seconds. `outcome` is "ok" (the default), "failed" or "unknown", and
+    `client` is a name for messages. The other fields depend on the kind:
 
-    - "hold": a period in which the client held a lock.
-    - "lease": a period in which a lease was guaranteed to be alive.
-    - "event": a change delivered by a watch.
+    - "put": `key`, `value` and `revision`; optionally `if_revision`, `lease`, and `lock` with `fence`.
+    - "delete": `key`, and `revision` if the key was deleted.
+    - "get": `key`; if it was found, `value`, its mod `revision` and optionally `version`.
+    - "hold": the lock `key` was held from `start` to `end`, with the token `fence`.
+    - "lease": `lease` is guaranteed to be alive until `end`.
+    - "revoke": `lease` was revoked.
+    - "watch": a watch of the prefix `key` from `start_revision` has delivered all events up to `revision`. `watch` is
+      any name for it.
+    - "event": `watch` delivered a change of `key` at `revision`, with `value` unless the key was deleted.
     """
 
     kind: OperationKind

@@ -168,6 +168,10 @@ class Saga(Named):
 
     All processes that use the same `name` share its sagas, and must pass the same steps.
 
+    A run takes two round trips plus one per step. A saga's `history` keeps up to 250 entries. A quota on keys bounds
+    the pending sagas, and at the limit they run one at a time. A quota on bytes can block a saga whose results outgrow
+    it.
+
     Args:
         steps: the steps in execution order. May be empty in a process that only reads sagas or calls `resolve`.
         ttl: seconds after which other workers take over the sagas of a dead worker.
