@@ -36,7 +36,8 @@ NAMES = re.findall(r"^  (\w+) +\S", bench().stdout, re.MULTILINE)
 def test_the_list_has_every_benchmark_of_the_manual() -> None:
     page = (Path(__file__).parents[2] / "docs" / "start" / "performance.md").read_text()
     named = set(re.findall(r"(?:\| |`, )`(\w+)[^`|]*`(?= \|$|, `)", page, re.MULTILINE))
-    assert {"failover", "etcd"} <= named <= set(NAMES)
+    named |= set(re.findall(r"`(\w+)`", page.partition("no figures for")[2].partition("\n\n")[0]))
+    assert {"failover", "etcd", "endurance"} <= named <= set(NAMES)
 
 
 def test_an_unknown_name_is_an_error() -> None:
