@@ -109,6 +109,7 @@ class IdempotencyMiddleware:
         strict: whether a retry also gets 422 if it differs in any other header, except those for tracing, request
             IDs, retry counts, client addresses and transport. If not, a warning names such a header.
         varying_headers: further headers in which a retry may differ. This does not exempt the credentials.
+
     Raises:
         ConfigError: an argument or a variable is wrong.
     """
