@@ -58,11 +58,16 @@ def save(
 ) -> None:
     """Save the state of the first endpoint to FILE. A failed save leaves no partial file.
 
+    The node reads its data once before it sends the first byte. The file appears, with mode 600, only once it is
+    verified and on disk.
+
     If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
     FILE`. A streamed backup is complete only if the exit code is 0.
 
-    With --keep, the node needs a quorum. If the disk is short of space, the oldest backups are deleted early, but never
-    the newest one that is intact.
+    With --keep, the node needs a quorum. Only files that are named after a time are deleted, and those dated in the
+    future count as the oldest. The partial file of a killed run is removed too. If the disk is short of space, the
+    oldest backups are deleted early, with a warning, but never the newest one that is intact. If that would not make
+    enough room, the command fails and deletes nothing.
     """
     from raftkv.cli.printing.file_output import file_writer, is_stream
     from raftkv.cli.signals import exit_on_signals

@@ -83,11 +83,21 @@ def _data_options(command: F) -> F:
 def bench() -> None:
     """Measure the throughput and latency of a raftkv or etcd cluster.
 
-    Without --rate, each caller sends its next request when it has a response, which finds the highest throughput. With
-    --rate, latency counts from when a request was due, which shows what users would see at that load.
+    Without --rate, each caller sends its next request when it has a response. That finds the highest throughput, but
+    the percentiles leave out the requests that a stall would have delayed (coordinated omission). With --rate, latency
+    counts from when a request was due, which shows what users would see at that load. It includes failed requests, and
+    unfinished ones with their wait so far: those still unsent a second after the end, or unanswered at Ctrl-C.
+    Percentiles are rounded up by at most 1%. The SDK retries within --timeout, so a failover or a rate limit may show
+    as latency rather than as errors.
 
-    A run writes only below a new prefix with a random name, and deletes its keys at the end, also after Ctrl-C. Their
-    history takes disk space until the cluster is compacted.
+    Callers share one SDK client, which batches their requests to raftkv. To model separate processes, raise --clients.
+    The command needs no `server` extra. It uses one core, and warns if it needed more than 80% of it; then run several
+    copies. On Linux, it also warns if other processes kept it waiting for a core.
+
+    A run writes only below `raftkv-bench-RANDOM/`, after any --prefix. It deletes its keys and leases at the end, also
+    after Ctrl-C or SIGTERM, and prints the results so far. If the deletion fails, it prints a command for it. The keys'
+    history takes disk space until the cluster is compacted. The exit code is 1 if no request succeeded or keys remain,
+    and otherwise 128 plus the signal's number after a signal.
     """
 
 

@@ -39,6 +39,18 @@ def doctor(settings: Settings) -> int:
 
     One endpoint is enough, and no leader is needed. Nothing is changed. While authentication is enabled, run it as the
     user root. The exit code is 1 if anything but a note was found.
+
+    The commands in a remedy repeat your --endpoints, TLS and --user flags, without the password. For the local cluster
+    in $RAFTKV_CLUSTER_DIR or the default directory, they are `raftkv cluster start`, `resume` or `heal`.
+
+    With `-o json`, the output is one object. Its `healthy` and `members` are as in the text, and each of its `findings`
+    has `name`, `severity`, `summary`, `remedy`, `members`, `details` and `manual`.
+
+    `last_backup` has `member` and `age_seconds`, or is null. Each of the `running_backups` has `member`, `age_seconds`,
+    `idle_seconds` (since its client last read), `sent_bytes` and `total_bytes`.
+
+    `last_scrub` has `member`, `age_seconds`, `index`, `is_running` and `result` for each member. The result is
+    `agrees`, `differs`, `damaged`, `sound` (not compared with another member) or `none`.
     """
     from raftkv.cli.admin.doctor_backups import backup_line, last_backup, running_backups, running_lines
     from raftkv.cli.admin.doctor_findings import diagnose

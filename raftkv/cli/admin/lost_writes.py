@@ -37,8 +37,9 @@ set -e"""
 def command(directory: Path, from_revision: int | None, output: str | None) -> None:
     """Print the writes that the cluster lacks, from the directory DIR that a LOST_WRITES alarm names.
 
-    The result is a shell script that applies them again, with one transaction for each revision. With `-o json`, it is
-    one line for each change.
+    The result is a shell script that applies them again, with one transaction for each revision, split at 128 keys or
+    1.5 MiB. Keys with a lease, and deletions by a lease's expiry, are commented out. With `-o json`, it is one line for
+    each change.
 
     DIR is not modified, and its node may run. A temporary copy of DIR is made in TMPDIR.
     """

@@ -124,6 +124,14 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
     guarantee when you later restore the same backup or an older backup, use a larger --bump-revision.
 
     A snapshot of etcd keeps its revision and history. If etcd has accepted writes since, give --bump-revision.
+
+    An existing --data-dir keeps its owner, group and mode, and the new files get that owner. It may be a mount point
+    with its lost+found, or a symbolic link to a directory. If power fails during --replace, the node refuses to start
+    until you repeat the command.
+
+    The command needs the `server` extra, and reads the same environment variables as a node. It creates nothing from a
+    damaged or truncated file. The exit code is 1 for a problem with the file, directory or disk, and 2 for an invalid
+    option.
     """
     refuse_on_windows("snapshot restore")
     with explain_missing_package("restoring a snapshot"):
@@ -259,8 +267,13 @@ def recover(
     instead, which loses nothing.
 
     For a cluster of several nodes, give --initial-cluster and run this command once for each node; only --name and
-    --data-dir differ. If you recover the same OLD_DIR again after the new cluster has run, give a greater
-    --bump-revision.
+    --data-dir differ. Otherwise, a node that is started with its old --initial-cluster fails and names the setting to
+    use. If you recover the same OLD_DIR again after the new cluster has run, give a greater --bump-revision.
+
+    OLD_DIR may be mounted read-only. Directories of different histories are rejected; recover each separately to see
+    what it contains. A damaged directory is rejected too, with a report of how much is readable. Pass it alone with
+    --salvage to recover the intact part of its log, or just its state. If power fails during --replace, repeat the
+    command, which may then ask for the subdirectory replaced-… as OLD_DIR.
     """
     with explain_missing_package("recovering a cluster"):
         from raftkv.server.recovery.restore import RecoverConfig

@@ -32,7 +32,17 @@ BAR_WIDTH: Final = 40
 
 @click.group(cls=SuggestingGroup)
 def trace() -> None:
-    """Make one request, and show its steps as a waterfall."""
+    """Make one request, and show its steps as a waterfall.
+
+    The node that receives the request measures `serve`, from arrival to response, and `apply`, the execution of the log
+    entry. If it is a follower, `forward` is its round trip to the leader.
+
+    The leader measures `propose`, the wait for a log entry, `disk`, the sync of that entry, and `quorum`, the wait for
+    a majority. `disk` is "unfinished" if a majority was faster. For a read, `quorum` is the receiver's wait for the
+    leader's confirmation.
+
+    No collector or extra package is needed.
+    """
 
 
 @trace.command(cls=ClientCommand)

@@ -82,6 +82,13 @@ def cluster() -> None:
 
     `up` starts the cluster, and the other commands control it from any terminal. A TARGET is a node (n2), a list of
     nodes (n1,n3), `leader`, `followers` or `all`. The commands that signal or start nodes take several.
+
+    The cluster's directory has cluster.json, with the nodes, ports and control socket, and each node's NAME/node.log
+    and NAME/data. It keeps its ports and number of nodes, so for another size, remove the cluster or use another --dir.
+    A user without a home directory must give one.
+
+    The nodes exit with their supervisor process, even if it is killed. Outside Linux, a paused node exits once it is
+    resumed.
     """
 
 
@@ -353,7 +360,10 @@ def _status_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C, even if the log is rotated.")
 @click.option("--raw", is_flag=True, help="Print the JSON lines unformatted.")
 def logs(node: str, directory: Path | None, lines: int, follow: bool, raw: bool) -> None:
-    """Show what a node has logged. Works on a stopped cluster too."""
+    """Show what a node has logged. Works on a stopped cluster too.
+
+    To rotate a log, rename it and send SIGHUP to the node, not to the supervisor, or use logrotate's `copytruncate`.
+    """
     from raftkv.local import layout as layouts
     from raftkv.local.errors import ClusterNotRunning, UnknownNode
     from raftkv.local.log_tail import tail

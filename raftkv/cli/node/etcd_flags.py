@@ -91,7 +91,7 @@ RULES: Final = (
         Treatment.NO_EFFECT,
         "initial-election-tick-advance raft-read-timeout raft-write-timeout socket-reuse-address socket-reuse-port "
         "FastLeaseKeepAlive PriorityRequest SetMemberLocalAddr",
-        "it tunes a part of etcd that raftkv does not have",
+        "raftkv has no such mechanism to tune",
     ),
     Rule(Treatment.NO_EFFECT, "max-learners", "a cluster has one learner at a time", harmless=("1",)),
     Rule(
@@ -131,7 +131,7 @@ RULES: Final = (
         "discovery-keepalive-timeout discovery-key discovery-password discovery-proxy discovery-request-timeout "
         "discovery-srv-name discovery-user proxy-dial-timeout proxy-failure-wait proxy-read-timeout "
         "proxy-refresh-interval proxy-write-timeout",
-        "it belongs to automatic TLS, discovery or the proxy, which are not in use",
+        "automatic TLS, discovery and the proxy are not in use",
     ),
     Rule(
         Treatment.REFUSED,

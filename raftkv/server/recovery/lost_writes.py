@@ -2,6 +2,9 @@
 
 A directory counts as reported only after the alarm is committed, so a crash leads to a second report at worst. The
 state machine ignores that one.
+
+etcdctl's `alarm list` does not get this alarm, because recent versions consider an endpoint unhealthy while that list
+has any entry.
 """
 
 from __future__ import annotations
