@@ -4,6 +4,9 @@ The first phase injects faults and checks safety after each step. The second pha
 cluster makes progress. Finally, all nodes must have the same state. Violation ids such as V1 refer to
 docs/internals/invariants.md.
 
+Faults last ten election timeouts, and in one seed of a hundred ten times as long. A run ends with an idle phase, a
+failure of the leader, and a time limit for the next write.
+
 *Coordination* means sessions, leases and locks. A *session* lets the cluster recognize a client's retries. A *session
 call* is a write in a session: the client retries it until it gets an answer, and the cluster executes it only once.
 

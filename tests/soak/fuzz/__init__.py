@@ -1,7 +1,8 @@
 """Coverage-guided fuzzing of the parsers that raftkv has written itself, with atheris, in process.
 
 A parser may raise only its documented errors, within a limit of CPU time and of memory. Each module in `targets` adds
-its own oracles, and builds its seeds with raftkv's encoders.
+its own oracles, and builds its seeds with raftkv's encoders. Checksums are recomputed, so that mutations reach the code
+behind them.
 """
 
 from __future__ import annotations

@@ -3,7 +3,13 @@
 Three real nodes with the shipped unit's settings serve recipes at a steady rate. They are backed up, restarted every
 week, and something else fills and frees their disks. One kind of saga is kept for ever, and fills the quota towards the
 end. The run fails on a refused write that no warning has announced, on a difference between replicas, and on growth of
-memory, disk use, open files or CPU time that the live data does not explain.
+memory, disk use, open files or CPU time that the live data does not explain. Judging growth takes ten weeks.
+
+A write may fail if `quota_filling` came one to two weeks earlier, or if a majority is down, or is short of space and
+has warned. The run also fails on `quota_filling` six weeks early, a node that exits, and an early delivery. It fails on
+a failed backup or a watch that ends, unless its node or a majority is down or short of space.
+
+Two nodes restart, and the third never does. A disk fills every ten days, and every third time a majority does.
 
 calendar   the scale, and when what happens
 node       a node process at that scale
