@@ -60,6 +60,8 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 def command(shell: str) -> None:
     """Print a script that makes SHELL complete commands, options, keys and nodes.
 
+    Keys and members are completed only if the cluster responds within 0.3 s, and keys only if at most 1,000 match.
+
     \b
     bash: eval "$(raftkv completion bash)" in ~/.bashrc
     zsh:  eval "$(raftkv completion zsh)" in ~/.zshrc, after compinit

@@ -33,7 +33,9 @@ _cluster_option = click.option(
 def status(settings: Settings, all_members: bool) -> int:
     """Show the state of each endpoint.
 
-    A terminal gets a table with names and versions. A pipe, or `-o simple`, gets etcdctl's lines.
+    A terminal gets a table with names and versions. A pipe, or `-o simple`, gets etcdctl's lines. For etcd, the version
+    is that of its API. Active alarms are named too, and a warning on stderr names nodes that listen beyond loopback
+    without TLS or authentication.
     """
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.common.calls import query_endpoints
@@ -79,7 +81,11 @@ def status(settings: Settings, all_members: bool) -> int:
 @_cluster_option
 @client_command
 def health(settings: Settings, all_members: bool) -> int:
-    """Check the health of each endpoint with a linearizable read, and name the active alarms."""
+    """Check the health of each endpoint with a linearizable read, and name the active alarms.
+
+    The exit code is 1 if a read fails or an alarm is active. Two alarms leave an endpoint healthy, and are only named
+    on stderr: LOST_WRITES, and CORRUPT for another member's replica, provided that you may read the key `health`.
+    """
     from raftkv.cli.admin.node_health import Health, alarms_text, check_health
     from raftkv.cli.common.calls import query_endpoints
 

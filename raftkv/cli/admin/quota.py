@@ -62,7 +62,10 @@ def quota() -> None:
 @click.option("--bytes", "max_bytes", type=Size(), help="Maximum total size of keys and values, such as 64M.")
 @client_command
 def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: int | None) -> None:
-    """Set the quota for keys that begin with PREFIX. Replaces any existing quota, so an omitted limit is removed."""
+    """Set the quota for keys that begin with PREFIX. Replaces any existing quota, so an omitted limit is removed.
+
+    In a SIZE, K, M, G and KiB are powers of 1024, whereas kB and MB are powers of 1000.
+    """
     if max_keys is None and max_bytes is None:
         raise click.UsageError("give --keys, --bytes or both; `raftkv quota delete` removes a quota")
     # In the request, 0 means no limit.
@@ -74,7 +77,7 @@ def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: 
 @quota.command("list")
 @client_command
 def quota_list(settings: Settings) -> None:
-    """Show the quotas and their current usage."""
+    """Show the quotas and their current usage. In table and field output, 0 means unlimited."""
     response = call_cluster(settings, QUOTA_LIST, quota_pb2.QuotaListRequest())
     _show_quotas(settings, response, response.quotas)
 

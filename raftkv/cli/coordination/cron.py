@@ -102,11 +102,16 @@ def cron(
     its stderr.
 
     COMMAND runs without a shell, stdin or terminal, and with these environment variables: RAFTKV_JOB (NAME),
-    RAFTKV_JOB_TIME (the scheduled time in UTC), RAFTKV_FENCE (a fencing token that increases with each leader),
-    RAFTKV_GUARD (the value for --guard in put, del and txn), and the others that 'raftkv lock' sets.
+    RAFTKV_JOB_TIME (the scheduled time, such as 2026-03-02T01:30:00+00:00), RAFTKV_FENCE (a fencing token that
+    increases with each leader), RAFTKV_GUARD (the value for --guard in put, del and txn), and the others that
+    'raftkv lock' sets. Its output passes through.
 
-    SIGINT, SIGTERM and SIGHUP are forwarded to COMMAND. Once it has ended, another process takes over, and this one
-    exits with 0. The exit code is 126 or 127 if COMMAND cannot be run at the start.
+    SIGINT, SIGTERM and SIGHUP are forwarded to COMMAND's process group. Once COMMAND has ended, another process takes
+    over, and this one exits with 0. Subprocesses that outlive COMMAND by --grace are killed. Ctrl-Z is refused during a
+    run. If this process is killed, COMMAND gets SIGTERM on Linux, but its subprocesses do not.
+
+    The exit code is 1 if the cluster rejects the user, and 126 or 127 if COMMAND cannot be run at the start. Outages
+    and alarms are waited out, and --timeout limits only the calls to the cluster.
     """
     from raftkv.cli.common.child import check_command
     from raftkv.cli.coordination.cron_runner import Limits, run_on_schedule

@@ -36,6 +36,10 @@ def jobs() -> None:
     """Show and control the jobs of `raftkv cron`, ScheduledTask, LeaderTask, Celery beat and APScheduler.
 
     The jobs of a client with a namespace have that namespace in front of their names.
+
+    Control characters in names and errors are escaped, also in a pipe, so that a job or run takes one line. `-o json`
+    has the exact texts: the attributes of `raftkv.recipes.Job`, with times in ISO 8601, and `name_base64` for a name
+    that is not UTF-8.
     """
 
 

@@ -42,7 +42,8 @@ class LeaseGroup(SuggestingGroup):
 def lease() -> None:
     """Manage leases. When a lease expires, all keys attached to it are deleted in a single revision.
 
-    Attach a key with `raftkv put KEY VALUE --lease ID`. Lease ids are hexadecimal.
+    Attach a key with `raftkv put KEY VALUE --lease ID`. Lease ids are hexadecimal, and negative ones keep their
+    sign (-ff).
     """
 
 

@@ -79,14 +79,19 @@ def lock(
 ) -> int:
     """Hold the lock NAME until Ctrl-C, or while COMMAND runs.
 
-    Without COMMAND, the lock's key is printed. SIGINT or SIGTERM releases the lock.
+    Without COMMAND, the lock's key is printed. SIGINT or SIGTERM releases the lock, and the exit code is 0. It is
+    1 if the lock was not acquired or was lost.
 
     COMMAND runs with these environment variables: RAFTKV_LOCK_KEY, RAFTKV_FENCE (a fencing token that increases with
     each holder), RAFTKV_GUARD (the value for --guard in put, del and txn), RAFTKV_ENDPOINTS, and etcdctl's
     ETCD_LOCK_KEY and ETCD_LOCK_REV. If the lock is lost, COMMAND gets SIGTERM, and SIGKILL after --grace.
 
     Exits with COMMAND's exit code, or 128+N if signal N killed COMMAND. The exit code is 124 if --wait expired, 125 if
-    the lock was lost or could not be acquired for another reason, and 126 or 127 if COMMAND cannot be run.
+    the lock was lost or could not be acquired for another reason, and 126 or 127 if COMMAND cannot be run, in which
+    case the lock is not requested. If signal N arrives during the wait, the request is withdrawn and the code is 128+N.
+
+    COMMAND has its own process group, and signals go to the whole group. On a terminal, it shares the group of this
+    process instead, so that it can use the terminal. On Linux, COMMAND gets SIGTERM if this process is killed.
     """
     if not command:
         from raftkv.cli.coordination.lock_runner import hold_until_signal

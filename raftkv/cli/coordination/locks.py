@@ -28,7 +28,11 @@ def locks(settings: Settings, prefix: str) -> None:
     """List the locks, or those whose names begin with PREFIX, with their holders and waiters.
 
     Elections, semaphores and the other recipes that have a queue are listed too. This reads the names of all keys
-    under PREFIX, so give one on a large store, or if you may read only some of the keys.
+    under PREFIX, so give one on a large store, or if you may read only some of the keys. The list is as of one
+    revision. Note that `raftkv lock list` takes the lock named "list".
+
+    In `-o json`, each lock has a `name`, `kind`, `limit`, `behind` (a nested lock that comes first) and `queue`, whose
+    entries have `owner`, `holds`, `mode`, `fence`, `lease` and `ttl`.
     """
     from raftkv.cli.common.calls import create_client, run_coroutine
     from raftkv.client import PermissionDenied

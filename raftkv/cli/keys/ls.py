@@ -32,10 +32,12 @@ Name = tuple[str, bytes]
 def ls(settings: Settings, folder: str, recursive: bool, size: bool) -> None:
     """List the keys and folders in FOLDER, or at the top level.
 
-    A folder is a prefix that ends with "/". Names are printed in full, in byte order, and as of one revision.
+    A folder is a prefix that ends with "/". Names are printed in full, in byte order, and as of one revision. If
+    they may contain line breaks, use `-o json`, which prints one object per name.
 
-    With --size, the bytes are those that count toward the storage quota, and deleted keys are listed while they have
-    history. Writes during the scan may or may not count.
+    With --size, the bytes are those that count toward the storage quota, including about 100 for each version of a
+    key, and deleted keys are listed while they have history. The node reads every version in the folder, so writes
+    during the scan may or may not count. `-o json` then has `keys`, `bytes` and `history_bytes`.
     """
     from raftkv.cli.keys.pages import connect
     from raftkv.cli.keys.sizes import print_sizes

@@ -41,7 +41,9 @@ EXIT_PARTLY_WRITTEN = 3  # 1 would promise that nothing changed
 def export(settings: Settings, prefix: str, file: Path, rev: int, overwrite: bool, dry_run: bool) -> None:
     """Write the keys that begin with PREFIX to FILE or stdout, as JSON Lines.
 
-    All keys are read at one revision. A PREFIX of '' exports every key. FILE appears only once it is complete.
+    All keys are read at one revision, and the export fails if that is compacted meanwhile. A PREFIX of '' exports
+    every key. FILE appears only once it is complete. In a pipe, a failed read adds a last line that `raftkv import`
+    rejects, but a signal does not.
     """
     from raftkv.cli.printing.file_output import is_stream
     from raftkv.cli.signals import exit_on_signals
@@ -123,8 +125,16 @@ def _export(
 def import_(settings: Settings, file: Path | None, dry_run: bool, **options: Any) -> int:
     """Write the keys in FILE or stdin to the cluster.
 
-    Reads the output of `raftkv export`, `etcdctl get -w json` and `consul kv export`, and checks all of it before it
-    writes. Existing keys get the file's value, and no key is deleted. An import is not atomic, but is safe to repeat.
+    Reads the output of `raftkv export`, `etcdctl get -w json` and `consul kv export`, also if it is pretty-printed.
+    Before it writes, it checks the whole input, including permissions and the cluster's size limits, and names the
+    first bad line. You must be allowed to read and write the keys, and $TMPDIR needs room for a copy of the input.
+
+    A key with another value is overwritten as by `put`, one with the same value is left alone, and none is deleted.
+    Keys that had a lease are skipped, and Consul's flags are dropped, each with a warning. The input is rejected if it
+    has two different values for a key. So is etcd's output without any values, unless you pass `--format etcd`.
+
+    An import is not atomic: it writes up to 128 keys per transaction, in key order. If it is stopped, it reports how
+    many keys it has written, and is safe to repeat.
     """
     import sqlite3
 

@@ -64,6 +64,8 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
     \b
         get greeting
     Targets: value, version (ver), create (c), mod (m), lease. Commands: put, get, del with their options.
+
+    An oversized transaction that consists of one put without options is sent as a plain put, which is slightly smaller.
     """
     source = stdin_bytes()  # None if stdin is closed
     if source is None or not (source.isatty() or source.peek(1)):

@@ -91,11 +91,15 @@ def watch(
     """Show changes of a key, or of the range from KEY up to RANGE_END, until Ctrl-C.
 
     The watch survives node failures without skipping, repeating or reordering events. It exits with code 1 if the
-    history that it needs has been compacted.
+    history that it needs has been compacted, and reports the oldest available revision. Table output shows a key whose
+    lease has expired as EXPIRE. For a key that starts with a dash, write `raftkv watch -- -KEY -- COMMAND`.
 
-    COMMAND runs once per change, sequentially. As with etcdctl, its environment contains ETCD_WATCH_REVISION and the
-    double-quoted, escaped values ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE. If COMMAND fails, the
-    watch exits with code 1. A signal is forwarded to COMMAND, and the watch exits once COMMAND has exited.
+    COMMAND runs once per change, sequentially and without stdin. As with etcdctl, its environment contains
+    ETCD_WATCH_EVENT_TYPE ("PUT" or "DELETE"), ETCD_WATCH_KEY and ETCD_WATCH_VALUE, all double-quoted with Go's escapes.
+    ETCD_WATCH_REVISION is the store's revision at delivery, which several changes may share.
+
+    The watch exits with code 1 if COMMAND fails or a value is too large for a variable (128 KiB on Linux), and with 126
+    or 127 if COMMAND cannot be run. Signal N is forwarded to COMMAND, and the watch exits with 128+N once it has ended.
     """
     if len(set(filters)) == 2:
         raise click.UsageError("--filter noput and --filter nodelete together leave nothing to show; choose one")
