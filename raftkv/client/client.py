@@ -120,8 +120,11 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         breaker: the settings for each endpoint's circuit breaker.
         event_hooks: callbacks by event: `attempt_failed` (one attempt of a call failed), `breaker` (a circuit breaker
             changed its state), `leader` (a new leader became known), `connection` (the client's `state` changed).
-        channel_options: gRPC channel options; they override the SDK's.
-        interceptors: interceptors of grpc.aio, for instance for tracing.
+        channel_options: gRPC channel options; they override the SDK's. With these or `interceptors`, grpc.aio replaces
+            the SDK's transport. It is slower, does not reload TLS files, and can keep a closed client's connections
+            open until the next garbage collection. A timeout in a service config fails calls at once; use `timeout`.
+        interceptors: interceptors of grpc.aio, for instance for tracing. On raftkv, writes and single-key reads share
+            a stream, so unary interceptors do not see them.
         lost_after_s: after this many seconds without any connection, the client's state is LOST.
         tls: which servers to trust, and the certificate to present; None uses no encryption.
         user, password: the client logs in automatically, and logs in again whenever its token is rejected. It is safe
@@ -129,7 +132,8 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         trace_ratio: None disables OpenTelemetry tracing, and a number from 0 to 1 enables it. A call outside any trace
             is traced with this probability. A call inside a sampled trace is always traced.
         discover: "replacements" moves on to all current members once the member behind an endpoint was removed. "all"
-            uses all members from the start. "none" never contacts an address that is not in `endpoints`.
+            uses all members from the start. "none" never contacts an address that is not in `endpoints`. If an etcd
+            requires a login, a member at a new address is followed only over TLS.
     Raises:
         ConfigError: an argument is wrong; the error names it. Nothing was sent.
     """

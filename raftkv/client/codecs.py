@@ -32,6 +32,9 @@ class Json(Generic[T]):
     It handles dataclasses, pydantic models, TypedDicts, enums, dates, UUIDs, decimals, and containers of them. `dumps`
     warns if a part of the value is lost, such as NaN, which is stored as null.
 
+    With a `type`, `dumps` also reads back what it writes. So the type's validators run on a write, and a difference,
+    such as a subclass in a field of its base class, gives a warning too.
+
     Args:
         type: what `loads` returns, for example `Order` or `list[Order]`. Without it, `loads` returns plain JSON values.
     """

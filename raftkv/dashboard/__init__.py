@@ -11,5 +11,21 @@ The CLI process serves the page, so the page keeps working when any node dies. D
     job_list        lists and controls jobs
     routes          defines the HTTP API
     server          serves the API, and uses `access` to decide which requests are allowed
-    static/         is the page itself: ES modules, without a build step
+    static/         is the page itself: ES modules, without a build step, beginning at `main.js`
+
+To change the page, edit it, format it with Prettier at width 120, and reload. `scripts/vendor` fetches its libraries.
+
+A view costs the nodes in proportion to the rows that it shows, apart from a quick filter on each write and these scans:
+
+    any view    Each node's status every 2 s, its events, and ten consensus reports per second, however many pages are
+                open. Two reports suffice for the views below.
+    Keys        The leader streams changed rows up to ten times per second, as it does for Locks and Leases. The first
+                20 keys stay current at any write rate. Under constant writes, the other rows are refreshed every 5 s,
+                or less often if that is costly, as on etcd, which counts all remaining keys for each read.
+    Locks       One scan of all leased keys at the start. A few reads for each recipe every 2 s, and a scan below a lock
+                that has nested locks.
+    Leases      Every 2 s, the owner of each lock or recipe on the page, and the first 1,000 keys of its queue.
+    Jobs        One or two requests per job each second, and the names of all keys under the prefix.
+
+If their reads are slow, Leases and Jobs pause for up to 20 times as long.
 """

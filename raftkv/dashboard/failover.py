@@ -20,6 +20,9 @@ previous leader in "leader_changed".
     first_write      the first write that the new leader appended, when a node applied it
 
 The *cause* of a failover is a "fault", "unreachable" or "last_heard" event that precedes the loss of the old leader.
+The story starts with its cause, or else when the first node noticed.
+
+Timestamps from other machines are late by their reports' shortest transit time, and are unaffected by clock offsets.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Works out what the replay of a failover draws at each moment: the state of each node, and the active faults."""
+"""Works out what the replay of a failover draws at each moment: the state of each node, and the active faults.
+
+A node is "down" or "paused" only on a local cluster, and otherwise "silent". For the time before the dashboard started,
+a node is "silent" unless its own events show that it ran.
+"""
 
 from __future__ import annotations
 

@@ -110,6 +110,10 @@ def cron(
     over, and this one exits with 0. Subprocesses that outlive COMMAND by --grace are killed. Ctrl-Z is refused during a
     run. If this process is killed, COMMAND gets SIGTERM on Linux, but its subprocesses do not.
 
+    A run that gets such a signal is recorded as interrupted, even if COMMAND exits with 0. So is a run whose leadership
+    is lost; this process then stands by again. A second signal ends --drain. If signal N from elsewhere kills COMMAND,
+    the run has failed with the code 128+N.
+
     The exit code is 1 if the cluster rejects the user, and 126 or 127 if COMMAND cannot be run at the start. Outages
     and alarms are waited out, and --timeout limits only the calls to the cluster.
     """

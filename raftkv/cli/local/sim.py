@@ -21,7 +21,11 @@ from raftkv.sim.playground.play import play
 def command(lesson: str, seed: int, listen: str, no_open: bool) -> None:
     """Learn Raft and Paxos in a browser, in simulated time.
 
-    You can run time forwards and backwards, and inject a fault at any moment. No real nodes are started.
+    You can run time forwards and backwards, and inject a fault at any moment. No real nodes are started. A run
+    can be extended to 30 simulated seconds.
+
+    log-repair, lost-entry and safe-entry play figures of the Raft paper, and also answer to figure-7, figure-8 and
+    figure-8e. They and split-vote disable pre-vote and check-quorum. Paxos is only for teaching; nodes never run it.
     """
     with explain_missing_package("the simulator's page"):
         from raftkv.dashboard.routes import simulator_routes

@@ -1,7 +1,8 @@
 """Closes a blocking client that the program has dropped.
 
 Every blocking object that can make a call holds the client's `LoopThread`, so the client is *dropped* once that is
-garbage collected. It may still work for the program: for example, it renews a lock that nobody refers to.
+garbage collected. It may still work for the program: for example, it renews a lock that nobody refers to. So it is
+closed about a second after it has no lease, `state` listener, unfinished release or buffered writes left.
 """
 
 from __future__ import annotations

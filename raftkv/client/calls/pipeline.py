@@ -74,7 +74,8 @@ TIMEOUT_FACTOR_MAX: Final = 128
 """The maximum multiplier for `SILENCE_S` and `PROBE_TIMEOUT_S`. At this factor, the two add up to 22 s.
 
 The multiplier grows when a call gets no response on several consecutive streams, because the node may be alive and just
-need more time. For example, on a slow network a probe has to wait behind a large write.
+need more time. For example, on a slow network a probe has to wait behind a large write, which is then retried with
+twice the time. A large response needs no retry, because any incoming data counts as progress (except over grpc.aio).
 """
 _AUTH_FAULTS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
 

@@ -17,7 +17,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class AttemptFailed:
-    """Event `attempt_failed`: one attempt of a call failed. The client may retry the call."""
+    """Event `attempt_failed`: one attempt of a call failed. The client may retry the call.
+
+    This covers every call, and the streams of watches, leases and locks.
+    """
 
     method: str
     """The gRPC method's name without its service, such as Range."""

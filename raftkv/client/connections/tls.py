@@ -38,6 +38,8 @@ _MARKERS: Final = {"ca": CERTIFICATE, "cert": CERTIFICATE, "key": PRIVATE_KEY}
 class TLS:
     """How a client secures its connections. `ca`, `cert` and `key` are each a file's path, or the PEM text as bytes.
 
+    `ca` may be an intermediate CA, and keys may be Ed25519.
+
     Raises:
         ConfigError: a file is unreadable or has the wrong content, or only one of `cert` and `key` is given. The error
             names the field.

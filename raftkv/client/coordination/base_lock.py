@@ -238,7 +238,8 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     """A lock, held within `async with` or between `acquire` and `release`. Each acquisition has a new fencing token.
 
     The lock is lost if its key is deleted or its lease expires, for example during a process pause or a network
-    partition. The body of the `async with` is then cancelled, and the block raises LockLost.
+    partition. The body of the `async with` is then cancelled, and the block raises LockLost. KeyboardInterrupt and
+    SystemExit leave the block unchanged, even if the lock is lost.
     """
 
     _lost_error_class: type[LockLost] = LockLost

@@ -61,9 +61,15 @@ class LockCalls:
     ) -> Lock:
         """Create a lock, for use as `async with client.lock("name") as lock: ...`, or as a decorator.
 
+        Locks are not reentrant. Acquiring this object while it is held raises ConfigError. Another object with the same
+        name waits for it, even in the same task or thread, and so does a nested call of a decorated function.
+
+        A decorated generator function would run after the release, so it raises ConfigError. A `@contextmanager`, or a
+        function that returns a generator, gives a RuntimeWarning.
+
         Args:
             name: the key's prefix; `etcdctl lock NAME` takes the same lock. For a decorator, it may be a function
-                that gets the arguments of each call and returns the name.
+                that gets the arguments of each call and returns the name. Braces in a string are not filled in.
             ttl: seconds after which a holder that stops renewing its lease loses the lock.
             owner: stored as the key's value, for information only. The default is `HOST:PID`.
             timeout: seconds to wait for the lock at the start of the `async with`. None waits forever. 0 takes a free

@@ -92,7 +92,7 @@ class Jobs:
         return await self._existing(name)
 
     async def pause(self, name: Text) -> Job:
-        """Skip the job's scheduled times until `resume`. A run in progress continues.
+        """Skip the job's scheduled times until `resume`, without entries in its history. A run in progress continues.
 
         Raises:
             ConditionFailed: the job's runner is too old to obey (code OLD_RUNNER).
@@ -104,7 +104,11 @@ class Jobs:
         return await self._existing(name)
 
     async def resume(self, name: Text) -> Job:
-        """Run the job again from its next scheduled time."""
+        """Run the job again from its next scheduled time.
+
+        It is the leader that skips a paused time. If no process was free to do so, the latest time is made up for, as
+        after an outage.
+        """
         job, keys = await self._scheduled(name)
         if (plan := await self._plan(job)) and plan.paused:
             text = f"the job {job.name_text!r} was paused through its own scheduler; resume it there"

@@ -220,7 +220,8 @@ class LeaderTask(Named, Generic[T]):
             the lease expires.
         record: whether the cluster keeps the task's history for `Jobs`.
         keep: seconds to keep the history after the task has ended. Under a quota, it is deleted at once, unless the
-            task has failed and the quota is less than half full. None keeps it until the job is removed.
+            task has failed and the quota is less than half full. None keeps it until the job is removed. Each
+            client leaves the histories of at most 1,000 ended tasks.
     """
 
     def __init__(
@@ -291,6 +292,8 @@ class LeaderTask(Named, Generic[T]):
 
         This process campaigns again if `work` raises LockLost or NotLeading, if `work` or a campaign cannot reach the
         cluster, or if something that `work` awaits is cancelled. Cancelling `run` cancels `work` and resigns.
+
+        Before it campaigns again, it pauses for up to 0.1 s, doubling to 5 s until a leadership has lasted 10 s.
 
         Raises:
             Exception: any other error raised by `work`. This process resigns first.

@@ -460,7 +460,8 @@ class ScheduledTask(Named):
         offset: shifts all scheduled times by this many seconds. `every=86400, offset=9000` is daily at 02:30 UTC.
         cron: a cron expression instead of `every`, such as "30 2 * * MON-FRI" or "@daily".
         timezone: of `cron`, such as "Europe/Berlin"; the default is UTC. A fixed time that the clocks skip runs right
-            after the change, and one that they repeat runs once.
+            after the change, and one that they repeat runs once. With a `tzinfo` class of your own, `Jobs` shows no
+            next time, and notices up to two days later that the job is overdue.
         at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
             incomplete. If True, the next leader repeats the whole run.
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.

@@ -4,6 +4,8 @@ Each client that wants a lock has a key in that lock's queue. The client with th
 
 The API is etcd's v3 Lock, with one addition: the response carries a fencing token (`fence`), which is the
 create_revision of the holder's key. An Unlock request that includes the token can never release a later holder's lock.
+
+A Lock or Campaign request without a lease gets one of 60 seconds, which is not renewed.
 """
 
 from __future__ import annotations

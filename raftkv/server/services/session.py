@@ -6,6 +6,9 @@ Batching matters because handling a gRPC message takes more CPU time than servin
 A client can open a *session* and give each of its mutations a sequence number. Such a mutation enters the Raft log
 wrapped in a SESSION_CALL command, and is executed only once even if the client retries it. The state machine stores the
 result for such retries.
+
+A message may be 512 KiB larger than the largest request. A larger one ends the stream with RESOURCE_EXHAUSTED, whereas
+an oversized request within a message fails alone.
 """
 
 from __future__ import annotations
