@@ -26,6 +26,7 @@ import hypothesis
 import pytest
 
 from raftkv.rpc import grpc_library
+from tests.support.forks import Forks
 from tests.support.patience import starting_nodes
 from tests.support.stalls import Stalls
 
@@ -53,6 +54,7 @@ def system_tests_wanted() -> bool:
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--stall", action="store_true", help="freeze the tests' processes at random for up to 1.5 s")
     parser.addoption("--stall-seed", type=int, metavar="N", help="like --stall, with the schedule of an earlier run")
+    parser.addoption("--real-starts", action="store_true", help="start no node or command as a fork")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -60,6 +62,8 @@ def pytest_configure(config: pytest.Config) -> None:
     seed = getattr(config, "workerinput", {}).get("stall_seed", config.getoption("stall_seed"))
     if seed is not None or config.getoption("stall"):
         config.pluginmanager.register(Stalls(random.randrange(1_000_000) if seed is None else seed))
+    if sys.platform == "linux" and not config.getoption("real_starts"):
+        config.pluginmanager.register(Forks())
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < 1024:  # macOS has 256, and a node inside a test cannot raise it as a node process does
         resource.setrlimit(resource.RLIMIT_NOFILE, (1024 if hard < 0 else min(1024, hard), hard))

@@ -106,6 +106,7 @@ def test_commands_that_ask_one_node(cluster, tmp_path):
     assert "invalid user ID or password" in raftkv("defrag", code=1, RAFTKV_USER="root:wrong")
 
 
+@pytest.mark.real_starts
 def test_a_password_leaves_the_process_list_and_reaches_the_command_under_a_lock():
     script = '"$@" put shop/k v --guard "$RAFTKV_GUARD" && cat'
     command = [*RAFTKV, "lock", "shop/l", "--user", f"web:{PASSWORD}", "--", "sh", "-c", script, "sh", *RAFTKV]

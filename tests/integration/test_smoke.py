@@ -12,7 +12,7 @@ import raftkv
 from raftkv.local import LocalCluster
 from raftkv.storage.leveldb.binding import leveldb
 
-pytestmark = [pytest.mark.integration, pytest.mark.smoke]
+pytestmark = [pytest.mark.integration, pytest.mark.smoke, pytest.mark.real_starts]
 
 
 @pytest.mark.failover

@@ -16,7 +16,7 @@ from tests.support.commands import NODE
 from tests.support.nodes import Nodes, facts, http
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.real_starts]
 
 # Runs an entry point, and sends it SIGHUP when it imports click.
 HANG_UP_EARLY = """
