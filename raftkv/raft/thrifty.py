@@ -12,8 +12,9 @@ Skipping followers is safe because only the timing changes. Raft lets a leader s
 entry still commits only when a majority has it.
 
 A follower that is catching up is never skipped. Neither is a follower with a waiting client, such as a writer or a
-watcher. Skipping is disabled entirely for large entries, for the first entry of a term, and for conf changes. It is
-also disabled while several entries are uncommitted, in a joint conf state, and during a leadership transfer.
+watcher. Skipping is disabled entirely for large entries, for the first entry of a term, and for conf changes, so that a
+removed node learns of its removal. It is also disabled while several entries are uncommitted, in a joint conf state,
+and during a leadership transfer.
 
 See: "thrifty" operation in Moraru et al., There Is More Consensus in Egalitarian Parliaments, 2013;
 docs/internals/raft.md.

@@ -27,7 +27,8 @@ PINNED_FILES: Final = 128
 event loop (see `disk.file_pins`)."""
 EXTRA_TABLES_MAX: Final = 1000
 """Additional descriptors for the state's tables. With 2 MiB each, they cover the default quota. Opening a table for a
-read takes about 20 µs, and keeping it open 15 to 60 kB, or more if keys share a long prefix."""
+read takes about 20 µs, which doubles the cost of that read. Keeping it open takes 15 to 60 kB, or more if keys share a
+long prefix."""
 EXTRA_TABLES_DIVISOR: Final = 32
 """The tables get at most this fraction of the descriptor limit."""
 AMPLE_LIMIT_MIN: Final = 8192

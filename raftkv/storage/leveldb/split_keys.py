@@ -10,7 +10,8 @@ elsewhere. It is also safe if that version is a value, which a merge drops only 
 
 LevelDB may start a merge as soon as it is open. So this module reads the files itself, and writes the tombstones into a
 new log file, which LevelDB turns into a table before any merge. That file needs no sync: until the table is durable,
-nothing else has changed, and the next start finds the same keys.
+nothing else has changed, and the next start finds the same keys. These are ordinary writes, so earlier releases still
+open the directory.
 
 See: https://github.com/google/leveldb/issues/887, and LevelDB's commit 13e3c4e.
 """
