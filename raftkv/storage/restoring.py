@@ -22,7 +22,9 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Protocol, TypeVar
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import ConfState, HardState, Index, SnapshotMeta, Term
@@ -34,10 +36,27 @@ from raftkv.storage.log.opening import FIRST_STATE_NAME
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.state_store import StateStore
 
-ConvertState = Callable[[StateStore], tuple[Index, Term]]
-"""Converts the old cluster's state in place. The new log begins after the returned (index, term)."""
-OnReplaced = Callable[[Path], None]
-"""Giving one allows a node's data to be replaced. It is called with the directory to which that data was moved."""
+
+class ConvertedState(Protocol):
+    """What a conversion of the state returns. The new log begins after this index and term."""
+
+    @property
+    def applied_index(self) -> Index: ...
+
+    @property
+    def applied_term(self) -> Term: ...
+
+
+_Converted = TypeVar("_Converted", bound=ConvertedState)
+
+
+@dataclass(slots=True)
+class NewDataDir:
+    """A data directory that `new_data_dir` is creating."""
+
+    staging_dir: Path
+    replaced: Path | None = None
+    """After the `with` block: the directory to which the previous node's data was moved, if there was any."""
 
 
 def restore_data_dir(
@@ -45,39 +64,48 @@ def restore_data_dir(
     backup: Iterable[list[tuple[bytes, bytes]]],
     identity: Identity,
     conf: ConfState,
-    convert_state: ConvertState,
-    on_replaced: OnReplaced | None = None,
-) -> None:
+    convert_state: Callable[[StateStore], _Converted],
+    *,
+    replace: bool = False,
+) -> tuple[_Converted, Path | None]:
     """Create the data directory for one node of a new cluster. On failure, no files are left behind.
 
     Args:
-        data_dir: the directory to create. Without `on_replaced`, it must be empty or not exist.
+        data_dir: the directory to create. Without `replace`, it must be empty or not exist.
         backup: the blocks of a backup of any cluster.
         identity: the name, node id and cluster id of the node that will open the directory.
         conf: the members of the new cluster.
-        convert_state: converts the state for the new cluster. Its exceptions propagate.
+        convert_state: converts the state in place for the new cluster. Its exceptions propagate.
+        replace: whether to move the data of a stopped node in `data_dir` aside.
+    Returns:
+        The result of `convert_state`, and where the replaced data is now, if there was any.
     Raises:
         StoreOccupied: the directory is not empty, or cannot be replaced.
         SnapshotFailed: the backup is damaged.
         OSError, NodeFatal: the disk is full or fails.
     """
-    with new_data_dir(data_dir, on_replaced) as staging_dir:
-        with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=True)) as state:
+    with new_data_dir(data_dir, replace=replace) as new:
+        with closing(StateStore.open(new.staging_dir / FIRST_STATE_NAME, create=True)) as state:
             for key_value_pairs in backup:  # one block of the backup at a time
                 state.write(key_value_pairs, deletes=())
-        create_log(staging_dir, identity, conf, convert_state)
+        converted = create_log(new.staging_dir, identity, conf, convert_state)
+    return converted, new.replaced
 
 
-def create_log(staging_dir: Path, identity: Identity, conf: ConfState, convert_state: ConvertState) -> None:
+def create_log(
+    staging_dir: Path, identity: Identity, conf: ConfState, convert_state: Callable[[StateStore], _Converted]
+) -> _Converted:
     """Convert the state in `staging_dir` with `convert_state`, and create a log that begins after the converted state.
 
-    For the arguments, see `restore_data_dir`.
+    Return the result of `convert_state`. For the arguments, see `restore_data_dir`.
     """
     with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=False)) as state:
-        index, term = convert_state(state)
+        converted = convert_state(state)
+    index, term = converted.applied_index, converted.applied_term
     with closing(LogStore.open(staging_dir / "log", identity, create=True)) as log:
         # `vote=0` means that the node has not voted in this term.
         log.install(SnapshotMeta(index, term, conf), HardState(term, vote=0, commit=index), FIRST_STATE_NAME)
+    return converted
 
 
 def copy_owner(staging_dir: Path, original: Path) -> None:
@@ -108,7 +136,7 @@ def _take_after(staging_dir: Path, prepared: Path) -> None:
 
 
 @contextlib.contextmanager
-def new_data_dir(target: Path, on_replaced: OnReplaced | None = None) -> Iterator[Path]:
+def new_data_dir(target: Path, *, replace: bool = False) -> Iterator[NewDataDir]:
     """Create a staging directory for the caller to fill.
 
     If the `with` block succeeds, sync the files and move them to `target`. Otherwise remove them.
@@ -120,9 +148,9 @@ def new_data_dir(target: Path, on_replaced: OnReplaced | None = None) -> Iterato
     """
     check_reachable(target)
     target = target.resolve()
-    _check_vacant(target, may_replace=on_replaced is not None)
+    _check_vacant(target, may_replace=replace)
     if target.exists() and (_is_mount(target) or any(target.iterdir())):
-        yield from _in_place(target, on_replaced)
+        yield from _in_place(target, replace=replace)
         return
     missing_parents = [parent for parent in target.parents if not parent.exists()]  # the deepest first
     staging_dir = None
@@ -130,7 +158,7 @@ def new_data_dir(target: Path, on_replaced: OnReplaced | None = None) -> Iterato
         target.parent.mkdir(parents=True, exist_ok=True)
         # Use a random name, not the pid. A killed earlier run with the same pid may have left its directory behind.
         staging_dir = Path(tempfile.mkdtemp(prefix=f"{target.name}.restoring-", dir=target.parent))
-        yield staging_dir
+        yield NewDataDir(staging_dir)
         if target.exists():
             _take_after(staging_dir, target)
         _sync_all(staging_dir)
@@ -150,14 +178,14 @@ def new_data_dir(target: Path, on_replaced: OnReplaced | None = None) -> Iterato
         raise
 
 
-def _in_place(target: Path, on_replaced: OnReplaced | None) -> Iterator[Path]:
+def _in_place(target: Path, *, replace: bool) -> Iterator[NewDataDir]:
     with restoring_in_place.staging_inside(target) as staging_dir:
-        yield staging_dir
+        new = NewDataDir(staging_dir)
+        yield new
         _take_after(staging_dir, target)
         _sync_all(staging_dir)
-        _check_vacant(target, may_replace=on_replaced is not None)  # a node may have run there meanwhile
-        if (replaced := restoring_in_place.move_into(target, staging_dir)) and on_replaced:
-            on_replaced(replaced)
+        _check_vacant(target, may_replace=replace)  # a node may have run there meanwhile
+        new.replaced = restoring_in_place.move_into(target, staging_dir)
 
 
 def _check_vacant(target: Path, *, may_replace: bool) -> None:

@@ -18,8 +18,10 @@ import dataclasses
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkv.raft.types import ConfState, Index, Term
 from raftkv.server.errors import ConfigError
@@ -29,7 +31,6 @@ from raftkv.server.snapshots.portable import PortableBackup, open_any_backup
 from raftkv.state.consistency import StateInconsistent, header_in, readable
 from raftkv.state.etcd_buckets import Converted as Converted
 from raftkv.state.etcd_buckets import export_etcd, import_etcd, summarize_etcd
-from raftkv.state.keys import StateHeader
 from raftkv.state.mending import Mended as Mended
 from raftkv.state.mending import mend
 from raftkv.state.restoring import (
@@ -215,22 +216,17 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
     Raises:
         RestoreFailed: the file is not a valid backup, the directory is not empty, or the disk is full or failing.
     """
-    restored: Restored  # set by `convert_state`
-    replaced: list[Path] = []
 
-    def convert_state(state: StateStore) -> tuple[Index, Term]:
-        """Convert the backup's state for the new cluster, and return its new applied (index, term)."""
-        nonlocal restored
+    def convert_state(state: StateStore) -> _Conversion:
         old_header = read_state_header(state)
         if old_header.applied_index != index:
             raise SnapshotFailed(
                 f"{file}: claims to be at index {index}, but its state is at {old_header.applied_index}"
             )
         mended = mend(state)
-        # The conversion adds `bump_revision` to the revision, index and term.
-        new_header = convert_for_new_cluster(state, config.bump_revision or BUMP_MIN)
-        restored = dataclasses.replace(_restored(config, new_header.revision, old_header.revision, ()), mended=mended)
-        return new_header.applied_index, new_header.applied_term
+        header = convert_for_new_cluster(state, config.bump_revision or BUMP_MIN)
+        restored = dataclasses.replace(_restored(config, header.revision, old_header.revision), mended=mended)
+        return _Conversion(header.applied_index, header.applied_term, restored)
 
     with (
         _as_restore_failed(file, config.data_dir),
@@ -239,35 +235,39 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
         if isinstance(backup, BoltReader):
             return _restore_from_etcd(backup, config)
         index = backup.meta.index
-        restore_data_dir(
-            config.data_dir,
-            backup,
-            config.identity,
-            config.conf,
-            convert_state,
-            replaced.append if config.replace else None,
+        conversion, replaced = restore_data_dir(
+            config.data_dir, backup, config.identity, config.conf, convert_state, replace=config.replace
         )
-    return dataclasses.replace(restored, replaced=next(iter(replaced), None))
+    return dataclasses.replace(conversion.restored, replaced=replaced)
+
+
+class _Conversion(NamedTuple):
+    applied_index: Index
+    applied_term: Term
+    restored: Restored
 
 
 def _restored(
-    config: RestoreConfig, revision: int, old_revision: int, replaced: Sequence[Path], imported: Converted | None = None
+    config: RestoreConfig,
+    revision: int,
+    old_revision: int,
+    replaced: Path | None = None,
+    imported: Converted | None = None,
 ) -> Restored:
     identity = config.identity
-    return Restored(identity.cluster_id, identity.node_id, revision, old_revision, imported, next(iter(replaced), None))
+    return Restored(identity.cluster_id, identity.node_id, revision, old_revision, imported, replaced)
 
 
 def _restore_from_etcd(snapshot: BoltReader, config: RestoreConfig) -> Restored:
-    replaced: list[Path] = []
-    with new_data_dir(config.data_dir, replaced.append if config.replace else None) as staging_dir:
-        with contextlib.closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=True)) as state:
+    with new_data_dir(config.data_dir, replace=config.replace) as new:
+        with contextlib.closing(StateStore.open(new.staging_dir / FIRST_STATE_NAME, create=True)) as state:
             imported = import_etcd(snapshot.entries, state, snapshot.digest)
             bump = config.bump_revision
             header = convert_for_new_cluster(state, bump) if bump else read_state_header(state)
-        create_log(staging_dir, config.identity, config.conf, lambda _: (header.applied_index, header.applied_term))
+        create_log(new.staging_dir, config.identity, config.conf, lambda _: header)
     if not snapshot.has_hash:
         imported.notes.append("If etcd was killed, or this member was behind, its file lacks the latest writes.")
-    return _restored(config, header.revision, imported.revision, replaced, imported)
+    return _restored(config, header.revision, imported.revision, new.replaced, imported)
 
 
 def recover(
@@ -293,13 +293,11 @@ def recover(
                 f"{config.data_dir}: must be outside the surviving directories, which must remain unchanged, "
                 "or be one of them with --replace"
             )
-    replaced: list[Path] = []
     with (
         _as_restore_failed(directories[0], config.data_dir),
-        new_data_dir(config.data_dir, replaced.append if config.replace else None) as staging_dir,
+        new_data_dir(config.data_dir, replace=config.replace) as new,
     ):
-        # `new_data_dir` renames `staging_dir` to the data directory if this block succeeds.
-        # `recover_state` rebuilds the old state in `staging_dir / FIRST_STATE_NAME`.
+        staging_dir = new.staging_dir
         sources = list(dict.fromkeys(map(original_source, directories)))
         old_cluster = recover_state(sources, staging_dir, FIRST_STATE_NAME, on_step)
         if old_cluster.damage and not config.salvage:
@@ -311,25 +309,19 @@ def recover(
         if is_unused_recovery(old_cluster.path):
             old_cluster = dataclasses.replace(old_cluster, notes=[*old_cluster.notes, _RECOVERED_TWICE])
         restore_config = config.complete(old_cluster)
-        headers: list[StateHeader] = []  # `convert_state` stores the new header here
-
-        def convert_state(state: StateStore) -> tuple[Index, Term]:
-            headers.append(convert_for_new_cluster(state, config.bump_revision))
-            return headers[0].applied_index, headers[0].applied_term
-
         on_step(f"Writing {config.data_dir}")
         note_sources(config.data_dir, staging_dir, sources)
-        # `create_log` calls `convert_state`, and creates a Raft log that begins after the returned (index, term).
-        create_log(staging_dir, restore_config.identity, restore_config.conf, convert_state)
+        convert_state = partial(convert_for_new_cluster, bump=config.bump_revision)
+        header = create_log(staging_dir, restore_config.identity, restore_config.conf, convert_state)
         # Give the new directory the old one's owner, so that the node can open it even if root ran the recovery.
         copy_owner(staging_dir, old_cluster.path)
-    restored = _restored(restore_config, headers[0].revision, old_cluster.revision, replaced)
-    if replaced:  # the report must name the places where the old data is now
+    restored = _restored(restore_config, header.revision, old_cluster.revision, new.replaced)
+    if replaced := new.replaced:  # the report must name the places where the old data is now
         old_cluster = dataclasses.replace(
             old_cluster,
-            path=replaced[0] if old_cluster.path.resolve() == new_dir else old_cluster.path,
+            path=replaced if old_cluster.path.resolve() == new_dir else old_cluster.path,
             preserved=[
-                replaced[0] / path.name if path.parent.resolve() == new_dir else path for path in old_cluster.preserved
+                replaced / path.name if path.parent.resolve() == new_dir else path for path in old_cluster.preserved
             ],
         )
     return Recovered(old_cluster, restore_config, restored)

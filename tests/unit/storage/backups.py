@@ -35,9 +35,9 @@ CONF = ConfState((5, 6, 7))
 BEGIN = (10_000_000_120, 10_000_000_007)
 
 
-def renew(state: StateStore) -> tuple[int, int]:
+def renew(state: StateStore) -> StateHeader:
     state.write([(b"renewed", b"yes")], [b"00000"])
-    return BEGIN
+    return StateHeader(*BEGIN, revision=1, compact_revision=-1, rolling_hash=0)
 
 
 def restore(file: Path, data_dir: Path, identity: Identity = NODE) -> None:

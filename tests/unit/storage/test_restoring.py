@@ -211,7 +211,7 @@ def test_an_occupied_directory_is_never_changed(tmp_path: Path, file: Path) -> N
 def test_the_faster_command_keeps_the_directory(tmp_path: Path, file: Path, content: dict[bytes, bytes]) -> None:
     data_dir = tmp_path / "data"
 
-    def meanwhile(state: StateStore) -> tuple[int, int]:
+    def meanwhile(state: StateStore) -> restoring.ConvertedState:
         restore(file, data_dir)  # by another command
         return renew(state)
 
