@@ -1,7 +1,8 @@
 """`Node`: builds the parts of a node in order of dependency, starts them, and stops them.
 
 A part receives the earlier parts that it uses. Events flow the other way, into `Runtime`, which comes after the parts
-that it drives. They reach it through lambdas, none of which is called before `start`.
+that it drives. They reach it through lambdas, none of which is called before `start`. Where a later part listens to an
+earlier one that it also calls, it is assigned to a hook of that part, such as `Peers.handler` or `NodeApi.on_applied`.
 """
 
 from __future__ import annotations
@@ -104,8 +105,6 @@ class Node:
         self._build_core(config, environment, storage)
         self._build_peer_server(config, environment, storage, tls)
         self._build_client_server(config, tls)
-        # A node with a new store has forgotten what it promised, so the cluster ignores its votes.
-        self._gate_host.on_votes_ignored = lambda: self.tasks.spawn(rejoin(self.api, self.gate, storage), "rejoin")
 
     def _build_core(self, config: NodeConfig, environment: Environment, storage: NodeStorage) -> None:
         loop, clock, tick_s = asyncio.get_running_loop(), environment.clock, config.tick_ms / 1000
@@ -144,16 +143,16 @@ class Node:
         )
         commit_notices = CommitNotices(loop, is_idle=lambda: raft.log.last == raft.commit, notify=self._announce_commit)
         self.consensus = consensus = Consensus(
-            replica,
-            storage,
-            requests,
-            tracer,
-            commit_notices,
-            turns,
-            tasks,
-            clock,
-            tick_s,
-            lambda: self.runtime.deliver_skipped_ticks(),
+            replica=replica,
+            storage=storage,
+            requests=requests,
+            tracer=tracer,
+            commit_notices=commit_notices,
+            turns=turns,
+            tasks=tasks,
+            clock=clock,
+            tick_s=tick_s,
+            wake=lambda: self.runtime.deliver_skipped_ticks(),
         )
         lease_host = NodeLeaseHost(storage, raft, peers, requests, consensus)
         self.leases = leases = LeaseManager(
@@ -166,15 +165,15 @@ class Node:
         snapshot_sender = environment.snapshot_sender(storage, raft, peers, tasks.spawn, self._on_snapshot_sent, clock)
         compaction = LogCompaction(config, storage, raft, snapshot_sender.compactable_to, log_writer.run, tasks.spawn)
         space = SpaceManager(
-            config,
-            storage,
-            raft.room,
-            consensus.is_leader,
-            consensus.propose,
-            consensus.submit_as_leader,
-            tasks.spawn,
-            clock,
-            environment.executor,
+            config=config,
+            storage=storage,
+            room=raft.room,
+            is_leader=consensus.is_leader,
+            propose=consensus.propose,
+            submit_as_leader=consensus.submit_as_leader,
+            spawn=tasks.spawn,
+            clock=clock,
+            executor=environment.executor,
         )
         # Pins delay the return of space, which a defragmentation on a low disk counts on.
         file_pins = FilePins(
@@ -188,23 +187,39 @@ class Node:
         # Who is a member, and whose data can be trusted.
         self._scrubber = Scrubber(storage, tasks.spawn, environment.executor, environment.thread_clock)
         corruption_host = NodeCorruptionHost(
-            storage, raft, peers, self._scrubber, consensus.submit_as_leader, turns.schedule, self._on_corrupt_state
+            storage=storage,
+            raft=raft,
+            peers=peers,
+            scrubber=self._scrubber,
+            submit_as_leader=consensus.submit_as_leader,
+            notify_proposal=turns.schedule,
+            on_corrupt_state=self._on_corrupt_state,
         )
         self._corruption_check = corruption_check = CorruptionCheck(corruption_host, clock, incarnation)
         self._gate_host = gate_host = NodeGateHost(
-            config,
-            environment,
-            storage,
-            raft,
-            peers,
-            incoming,
-            incarnation,
-            log_writer.run,
+            config=config,
+            environment=environment,
+            storage=storage,
+            raft=raft,
+            peers=peers,
+            incoming=incoming,
+            incarnation=incarnation,
+            write_log=log_writer.run,
             raise_alarm=corruption_host.propose_alarm,
             restart=lambda: self._on_corrupt_state(is_marked_for_replacement=True),
+            on_votes_ignored=lambda: tasks.spawn(rejoin(self.api, self.gate, storage), "rejoin"),
         )
         self.gate = gate = gate_host.gate
-        members = Members(config, storage, raft, gate, peers, requests, lambda: consensus.leader, turns.schedule)
+        members = Members(
+            config=config,
+            storage=storage,
+            raft=raft,
+            gate=gate,
+            peers=peers,
+            requests=requests,
+            leader=lambda: consensus.leader,
+            schedule_turn=turns.schedule,
+        )
 
         # Health, and what the services see.
         def probe_read(probe: Waiter) -> None:
@@ -217,21 +232,76 @@ class Node:
             raft, peers, incoming, tasks.spawn, lambda: tasks.stopping, lambda peer: self.runtime.on_gone(peer)
         )
         self.api = api = NodeApi(
-            config, environment, storage, raft, gate, consensus, requests, leases, members, space, backups,
-            corruption_check.scrub, local_readers, freshness, serving_status, read_probe, measures, turns, tasks,
-        )  # fmt: skip
+            config=config,
+            environment=environment,
+            storage=storage,
+            raft=raft,
+            gate=gate,
+            consensus=consensus,
+            requests=requests,
+            leases=leases,
+            members=members,
+            space=space,
+            backups=backups,
+            scrub=corruption_check.scrub,
+            local_readers=local_readers,
+            freshness=freshness,
+            serving_status=serving_status,
+            read_probe=read_probe,
+            measures=measures,
+            turns=turns,
+            tasks=tasks,
+            conditions=lambda: self._conditions.active(),
+        )
         self.health = health = NodeHealth(
-            api, replica, lambda: self.runtime.driver, log_writer, requests, gate_host, leader_probe, serving_status,
-            read_probe, activity, slow_log,
-        )  # fmt: skip
+            node=api,
+            replica=replica,
+            driver=lambda: self.runtime.driver,
+            log_writer=log_writer,
+            requests=requests,
+            gate_host=gate_host,
+            leader_probe=leader_probe,
+            serving_status=serving_status,
+            read_probe=read_probe,
+            activity=activity,
+            slow_log=slow_log,
+        )
         self.peer_events = peers.handler = PeerEvents(
-            storage, replica, peers, gate, leases, corruption_check, leader_probe, health, turns, tasks
+            storage=storage,
+            replica=replica,
+            peers=peers,
+            gate=gate,
+            leases=leases,
+            corruption_check=corruption_check,
+            leader_probe=leader_probe,
+            health=health,
+            turns=turns,
+            tasks=tasks,
         )
         self.runtime: Runtime = Runtime(
-            api, storage, replica, turns, tasks, log_writer, peers, incoming, self.peer_events, gate, requests, leases,
-            members, commit_notices, snapshot_sender, compaction, file_pins, corruption_check, health, activity, tracer,
-            slow_log,
-        )  # fmt: skip
+            node=api,
+            storage=storage,
+            replica=replica,
+            turns=turns,
+            tasks=tasks,
+            log_writer=log_writer,
+            peers=peers,
+            incoming=incoming,
+            peer_events=self.peer_events,
+            gate=gate,
+            requests=requests,
+            leases=leases,
+            members=members,
+            commit_notices=commit_notices,
+            snapshot_sender=snapshot_sender,
+            compaction=compaction,
+            file_pins=file_pins,
+            corruption_check=corruption_check,
+            health=health,
+            activity=activity,
+            tracer=tracer,
+            slow_log=slow_log,
+        )
 
     def _build_peer_server(
         self, config: NodeConfig, environment: Environment, storage: NodeStorage, tls: NodeTls
@@ -259,7 +329,9 @@ class Node:
         self.client_server = server = listeners.client_server(config)
         server.before_read = self.runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
         server.tls = tls.client_port
-        api.conditions = NodeConditions(api, self.raft, self.gate, self._corruption_check, server, tls).active
+        self._conditions: NodeConditions = NodeConditions(
+            api, self.raft, self.gate, self._corruption_check, server, tls
+        )
         self.services = Services(
             server,
             api,
@@ -275,7 +347,16 @@ class Node:
             self.on_health(reasons)
 
         self.serving_status.on_change = on_health
-        metrics = Metrics(api, self.raft, self.requests, self.peers, self.incoming, self.services, server, tls)
+        metrics = Metrics(
+            node=api,
+            raft=self.raft,
+            requests=self.requests,
+            peers=self.peers,
+            incoming=self.incoming,
+            services=self.services,
+            client_server=server,
+            tls=tls,
+        )
         self.http = HttpPorts(api, metrics, server, tls)
 
     def _announce_commit(self) -> None:
@@ -297,7 +378,7 @@ class Node:
             self.on_must_restart("the replica differs")
 
     def start(self) -> None:
-        """Start the disk thread, the connections to the peers, and the clock."""
+        """Start the log thread, the connections to the peers, and the clock."""
         self.log_writer.start()
         self.peer_events.update_links(self.raft.conf)
         self.runtime.start()

@@ -41,6 +41,7 @@ class Consensus:
 
     def __init__(
         self,
+        *,
         replica: Replica,
         storage: NodeStorage,
         requests: PendingRequests,

@@ -109,6 +109,7 @@ class NodeApi:
 
     def __init__(
         self,
+        *,
         config: NodeConfig,
         environment: Environment,
         storage: NodeStorage,
@@ -128,6 +129,7 @@ class NodeApi:
         measures: Measures,
         turns: Turns,
         tasks: Tasks,
+        conditions: Callable[[], Sequence[ActiveCondition]],
     ) -> None:
         self._storage, self._raft, self._gate, self._requests, self._leases = storage, raft, gate, requests, leases
         self._consensus, self._serving_status, self._read_probe = consensus, serving_status, read_probe
@@ -158,7 +160,7 @@ class NodeApi:
         """Why this node must serve no data, such as "not a member". Normally "", and it may become "" again."""
         self.on_out_of_service: Callable[[str], None] = lambda reason: None
         """Called with the reason when `out_of_service` is set, to end the calls that are open."""
-        self.conditions: Callable[[], Sequence[ActiveCondition]] = tuple
+        self.conditions = conditions
         """Works out the states that need an operator."""
         self.propose, self.submit_with_waiter = consensus.propose, consensus.submit_with_waiter
         self.read_barrier, self.submit_read = consensus.read_barrier, consensus.submit_read

@@ -88,6 +88,7 @@ class SpaceManager:
 
     def __init__(
         self,
+        *,
         config: NodeConfig,
         storage: NodeStorage,
         room: Room,

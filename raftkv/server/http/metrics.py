@@ -80,6 +80,7 @@ class Metrics:
 
     def __init__(
         self,
+        *,
         node: NodeApi,
         raft: Raft,
         requests: PendingRequests,

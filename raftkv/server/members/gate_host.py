@@ -30,6 +30,7 @@ class NodeGateHost:
 
     def __init__(
         self,
+        *,
         config: NodeConfig,
         environment: Environment,
         storage: NodeStorage,
@@ -40,11 +41,13 @@ class NodeGateHost:
         write_log: WriteLog,
         raise_alarm: Callable[[AlarmRequest], None],
         restart: Callable[[], None],
+        on_votes_ignored: Callable[[], object],
     ) -> None:
         """
         Args:
-            write_log: runs a function on the thread that writes the log, between two of that thread's writes.
+            write_log: runs a function on the log thread, between two of its writes.
             restart: restarts the node, whose data is marked to be set aside.
+            on_votes_ignored: called when this node's votes no longer count because its store is not on record.
         """
         self._config = config
         self._environment = environment
@@ -55,9 +58,8 @@ class NodeGateHost:
         self._write_log = write_log
         self._raise_alarm = raise_alarm
         self._restart = restart
+        self._on_votes_ignored = on_votes_ignored
         self._logged = standing.GOOD
-        self.on_votes_ignored: Callable[[], object] = lambda: None
-        """Called when this node's votes no longer count because its store is not on record."""
         self.gate = Gate(
             raft,
             history_at_start(storage.log.history, storage.log, storage.machine.rolling_hash),
@@ -89,7 +91,7 @@ class NodeGateHost:
         way_out = current.remedy.value.replace("NAME", self._config.name)
         log.error(current.event, detail=current.detail, **({"way_out": way_out} if way_out else {}))
         if current.reason == standing.NOT_ON_RECORD != previous.reason:
-            self.on_votes_ignored()
+            self._on_votes_ignored()
 
     def save_history(self, history: History) -> None:
         log = self._storage.log

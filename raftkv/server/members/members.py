@@ -23,6 +23,7 @@ class Members:
 
     def __init__(
         self,
+        *,
         config: NodeConfig,
         storage: NodeStorage,
         raft: Raft,

@@ -26,6 +26,7 @@ class NodeCorruptionHost(RaftView):
 
     def __init__(
         self,
+        *,
         storage: NodeStorage,
         raft: Raft,
         peers: Peers,

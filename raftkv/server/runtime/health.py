@@ -34,6 +34,7 @@ class NodeHealth:
 
     def __init__(
         self,
+        *,
         node: NodeApi,
         replica: Replica,
         driver: Callable[[], Driver],

@@ -23,6 +23,7 @@ class PeerEvents:
 
     def __init__(
         self,
+        *,
         storage: NodeStorage,
         replica: Replica,
         peers: Peers,

@@ -92,6 +92,7 @@ class Runtime:
 
     def __init__(
         self,
+        *,
         node: NodeApi,
         storage: NodeStorage,
         replica: Replica,

@@ -56,7 +56,17 @@ class Node:
             tick_ms=10, quota_backend_bytes=0, auto_compaction_mode="periodic", auto_compaction_retention=""
         )
         room = mock.Mock()
-        self.space = space.SpaceManager(config, self, room, None, None, None, self.spawn, lambda: 0, ThreadPoolExecutor)
+        self.space = space.SpaceManager(
+            config=config,
+            storage=self,
+            room=room,
+            is_leader=None,
+            propose=None,
+            submit_as_leader=None,
+            spawn=self.spawn,
+            clock=lambda: 0,
+            executor=ThreadPoolExecutor,
+        )
         raft = SimpleNamespace(conf_at=lambda _: META.conf)
         self.backups = Backups(self, raft, self.spawn, ThreadPoolExecutor)
 
