@@ -1,7 +1,7 @@
 """Conf changes that a leader proposes automatically: founding the cluster, recording stores, and promoting learners.
 
-A *store* is a node's data directory, identified by a random id. The conf state (the cluster's membership) keeps a
-*store record* for each voter, so that a voter whose disk was wiped or replaced can be detected.
+The conf state keeps a record of each voter's store (see `stores`), so that a voter whose disk was wiped or replaced can
+be detected.
 
 *Founding.* The initial conf state of a new cluster lists all members as voters, and marks a minimal majority of them as
 *founders*. The cluster's first conf change is the *founding change*. Until then, every election and every commit needs

@@ -11,9 +11,8 @@ A `ConfChange` lists its `changes` as (kind, node) pairs. These are the transiti
     plain   -> joint    a change of several nodes
     joint   -> plain    an empty change, which the leader proposes automatically (`auto_leave`)
 
-A *store* is a node's data directory. Each voter's *store record* holds the id and last log index of its store, so
-that a replaced disk or lost entries can be detected. A change that lists no nodes but has store records only replaces
-the records.
+Each voter's *store record* holds the id and last log index of its store, so that a replaced disk or lost entries can be
+detected. A change that lists no nodes but has store records only replaces the records.
 
 The functions here depend only on the log, so all nodes compute the same conf states (invariant C3). The `membership`
 module proposes and applies the changes.

@@ -8,9 +8,8 @@ depends only on the inputs and the injected random generator, so a run can be re
 This file holds the state, the handling of messages from older and newer terms, and all role changes. The message
 handlers are in `election`, `replication`, `reads`, `snapshot` and `membership`.
 
-A *store* is a node's data directory, identified by a random id. The conf state (the cluster's membership) lists one
-store for each voter. A listed store is said to be *on record*. Votes and acknowledgements from any other store (a wiped
-disk, for example, or a copy, which gets a new id) do not count.
+Votes and acknowledgements count only if they come from the voter's store on record, and not from a wiped disk or a copy
+(see `stores`).
 
 Labels such as R1 and C2 refer to the invariants in docs/internals/invariants.md.
 

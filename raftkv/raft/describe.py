@@ -66,7 +66,7 @@ def conf_change(value: ConfChange) -> str:
 
     A change that lists no nodes is formatted as one of:
 
-    - `record stores`, if the change records the ids of the voters' data directories (their *stores*);
+    - `record stores`, if the change records the voters' stores;
     - `leave`, if the change ends joint consensus.
     """
     changes = " ".join(f"{_KIND_SIGN[kind]}{node}" for kind, node in value.changes)

@@ -13,10 +13,9 @@ the election timeout. They campaign one after another, and a voter's position in
 
 A vote counts only once it is durable. This also applies to a candidate's vote for itself.
 
-A *store* is a node's data directory, identified by a random id. A store is *on record* if the conf state (the cluster's
-membership) lists its id. Normally, only votes from stores on record count. A copy of a store gets a new id, so the copy
-is not on record. A vote from a copy counts only in a *reunion*: an election in which all voters vote for the same
-candidate (see the `stores` module). While a message is being handled, `raft.sender_store` is the store of its sender.
+Normally, only votes from stores on record count. A copy of a store gets a new id, so the copy is not on record. A vote
+from a copy counts only in a *reunion*: an election in which all voters vote for the same candidate (see the `stores`
+module). While a message is being handled, `raft.sender_store` is the store of its sender.
 
 A follower's *learned timeout* is an election timeout that adapts to the gaps between the leader's messages.
 

@@ -48,7 +48,7 @@ def _quorum_active(raft: Raft) -> bool:
     if raft.leader_since > cutoff_tick:
         return True  # a majority has just elected this node; with slow disks, the first replies take a while
     # Give each active node the value 1, and each other node 0. `value_reached_by_quorum` then returns 1 only if the
-    # active nodes form a quorum. It does not count a voter whose data directory (*store*) was replaced.
+    # active nodes form a quorum. It does not count a voter whose store was replaced.
     active_flags = {peer: int(progress.last_reply_tick > cutoff_tick) for peer, progress in raft.progress.items()}
     own_flag = 1
     return stores.value_reached_by_quorum(raft, own_flag, active_flags) == 1

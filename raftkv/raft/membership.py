@@ -9,9 +9,9 @@ A leader has at most one unapplied change at a time. It must commit an entry in 
 `conf_changes` has the rules for *conf states* (the sets of voters and learners). `automatic_changes` has the changes
 that a leader proposes by itself.
 
-The conf state also records the id of each voter's data directory, called its *store*, in `conf.stores`. A voter is
-`on_record` while it uses the recorded store, and not a wiped or copied one. If a voter is not on record, its votes and
-acknowledgements do not count (see the module `stores`).
+The conf state also records each voter's store, in `conf.stores`. A voter is `on_record` while it uses the recorded
+store, and not a wiped or copied one. If a voter is not on record, its votes and acknowledgements do not count (see the
+module `stores`).
 
 See: Ongaro 4.2, 4.3; C2 in docs/internals/invariants.md.
 """

@@ -116,7 +116,7 @@ class ReadIndexQueue:
             return
         tokens = {peer: progress.acked_token for peer, progress in raft.progress.items()}
         # Find the greatest token that a quorum has echoed. The leader counts as having echoed its own latest token.
-        # A *store* is a data directory. A voter whose store was replaced has forgotten its votes, so it does not count.
+        # A voter whose store was replaced has forgotten its votes, so it does not count.
         quorum_token = stores.value_reached_by_quorum(raft, raft.heartbeat_token, tokens)
         while self._rounds and self._rounds[0].token <= quorum_token:
             confirmed_round = self._rounds.popleft()

@@ -7,8 +7,8 @@ message, and all followers with the same `next` index share one message object.
 To save work, the leader may send an entry to a minimal majority first and skip the other followers for a tick. This is
 *thrifty replication*, and `raft.thrifty` selects the followers.
 
-A follower whose data directory (its *store*) was replaced may lack entries that it has acknowledged. The `stores`
-module therefore ignores the acknowledgements of such a follower.
+A follower whose store was replaced may lack entries that it has acknowledged. The `stores` module therefore ignores the
+acknowledgements of such a follower.
 
 Each heartbeat round has a sequence number, its *token*. A heartbeat with token 0 is a *commit notice*, which only
 announces the commit index and needs no reply.

@@ -47,8 +47,7 @@ def start(raft: Raft, target: NodeId) -> None:
     # transfers are refused.
     if raft.conf.founders:
         raise InvalidTransferee(target, "cannot lead yet: the cluster is still being formed")
-    # A voter's *store* is its data directory. The store is *on record* if the cluster configuration lists it.
-    # Any other store may lack votes and entries that the voter has promised to keep.
+    # A store that is not on record may lack votes and entries that the voter has promised to keep.
     if not raft.progress[target].on_record:
         raise InvalidTransferee(target, "cannot lead: its store is not the one on record")
     if target in raft.room.left_out:

@@ -1,7 +1,7 @@
 """Raft's data types: entries, hard state, conf state, stores, and the interface to the durable log.
 
-The *conf state* is the cluster's membership, as in etcd. A *store* is a node's data directory. A new cluster is *being
-formed* until its first conf change. "Ongaro 3.5" means section 3.5 of Ongaro's Raft dissertation.
+The *conf state* is the cluster's membership, as in etcd. A new cluster is *being formed* until its first conf change.
+"Ongaro 3.5" means section 3.5 of Ongaro's Raft dissertation.
 
 Indexes and terms start at 1; 0 means "none". All values are immutable and shared, never copied.
 """

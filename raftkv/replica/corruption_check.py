@@ -22,8 +22,8 @@ instead. A leader that stops serving transfers its leadership to a sound voter. 
 
 1. The leader raises a CORRUPT alarm for the node, unless another voter has one. So voters are repaired one at a time,
    even across leader changes.
-2. The node moves its data aside, restarts with an empty *store* (data directory), and receives a snapshot. The
-   membership records each voter's store, so Raft now ignores the node's votes and acknowledgements.
+2. The node moves its data aside, restarts with an empty store, and receives a snapshot. The membership records each
+   voter's store, so Raft now ignores the node's votes and acknowledgements.
 3. Once the node's hash is correct, the leader demotes it to learner. Only a promotion records a new store.
 4. Once the node has caught up, the leader promotes it and clears the alarm.
 

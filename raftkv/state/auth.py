@@ -43,8 +43,8 @@ NODE_IDENTITY: Final = IDENTITY.pack(0, 0)
 class AuthState:
     """The users and roles of one replica, loaded into memory.
 
-    Changes are saved through an `Overlay`, which buffers writes to the *store*, the replica's database. A refused
-    change has no effect and returns a `RefusalCode`.
+    Changes are saved through an `Overlay`, which buffers writes to the database. A refused change has no effect and
+    returns a `RefusalCode`.
     """
 
     def __init__(self, store: ReadableStore) -> None:
@@ -149,7 +149,7 @@ class AuthState:
         if request.name not in self.users:
             return RefusalCode.USER_NOT_FOUND
         del self.users_by_id[self.users.pop(request.name).id]
-        overlay.set_internal_entry(USER_PREFIX + request.name.encode(), None)  # None deletes the store entry
+        overlay.set_internal_entry(USER_PREFIX + request.name.encode(), None)  # None deletes the database entry
         return None
 
     def _user_grant_role(self, overlay: Overlay, request: pb.AuthUserGrantRoleRequest) -> RefusalCode | None:

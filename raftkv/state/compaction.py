@@ -1,11 +1,11 @@
-"""Physical compaction: the incremental *sweep* that deletes compacted data from the store.
+"""Physical compaction: the incremental *sweep* that deletes compacted data from the database.
 
 A compaction to revision C sets the replicated compact revision, which immediately forbids reads below C. The sweep that
 follows is not replicated, because it does not affect the result of any read. Each replica sweeps while it is idle.
 
-The *store* is the state machine's key-value database. It holds each change (a put or a delete) as a *record*. A
-*change id* consists of a revision and the change's position within that revision. The sweep saves the id of its next
-change in the store, so that it can resume after a restart.
+The database holds each change (a put or a delete) as a *record*. A *change id* consists of a revision and the change's
+position within that revision. The sweep saves the id of its next change in the database, so that it can resume after a
+restart.
 
 The sweep visits the changes from the previous compact revision to C, inclusive. For each change, it deletes:
 
@@ -26,7 +26,7 @@ from raftkv.state.keys import (
     NO_CHANGE_ID,
     RECORD_HEAD,  # the struct of a record's header, which precedes the user's key
     RECORD_HEAD_BYTES,
-    RECORD_PREFIX,  # a record's store key is this one byte plus the change id
+    RECORD_PREFIX,  # a record's database key is this one byte plus the change id
     TOMBSTONE,  # a flag in a record's header
     history_prefix,
 )
@@ -53,7 +53,7 @@ class SweepStep(NamedTuple):
     next_change: bytes | None
     """The change id at which to continue; None if the sweep is done."""
     deletes: list[bytes]
-    """The store keys to delete."""
+    """The database keys to delete."""
     bytes: int
     """The number of bytes that the deletes free, counting both keys and values."""
 

@@ -1,6 +1,6 @@
-"""The layout of the state in the underlying key-value store: its keys and the encoding of their values.
+"""The layout of the state in its database: its keys and the encoding of their values.
 
-<key> is a *user's key*: a key that a client has written. Comments refer to the store's own keys by their prefixes,
+<key> is a *user's key*: a key that a client has written. Comments refer to the database's own keys by their prefixes,
 such as `c` and `h`.
 
 A *change* is a put or a deletion of one key. A *change id* is a revision and the change's position in that revision:
@@ -20,7 +20,7 @@ executed only once.
     l/i<id>                            a lease: its time to live, and its remaining time at the last checkpoint, in ms
     l/k<id><key>                       this key is attached to this lease; no value
     m/state                            applied index and term, revision, compact revision, rolling hash
-    m/spilled/<store key>              this `e/r` entry belongs to an unfinished batch; see unfinished.py
+    m/spilled/<database key>           this `e/r` entry belongs to an unfinished batch; see unfinished.py
     m/sweep                            the change id at which deletion of compacted data resumes; absent when finished
     m/size                             applied index, and the total size of `c`, `h` and `r`; see size.py
     m/keys                             a revision, and the number of live keys at that revision; see key_count.py
@@ -123,17 +123,17 @@ SESSION_ID = struct.Struct(">Q")
 SESSION_TTL = struct.Struct(">q")  # milliseconds
 LARGE_ANSWER_ID = struct.Struct(">QQ")  # session id, sequence number of the call
 
-STATE_FORMAT = 2  # the first byte of `m/state`; a node refuses to open a store with an unknown format
+STATE_FORMAT = 2  # the first byte of `m/state`; a node refuses to open a database with an unknown format
 RESTRICTED_FORMAT = 3
 """Replaces STATE_FORMAT once a user, role or quota has been created. Both formats have the same layout. Older raftkv
-versions would ignore permissions and quotas, so the different number keeps them from opening the store.
+versions would ignore permissions and quotas, so the different number keeps them from opening the database.
 """
 ROLLBACK_FORMAT = 4
 """Replaces both once the revision has jumped or lost writes were reported. Older versions would give sessions other ids
 and misread the alarm.
 """
 UNFINISHED = 0x80
-"""Added to the format while the store has changes beyond its applied index; see `raftkv.state.unfinished`."""
+"""Added to the format while the database has changes beyond its applied index; see `raftkv.state.unfinished`."""
 CHANGE_ID_BYTES = 12
 KEY_META_BYTES = 36
 RECORD_HEAD_BYTES = RECORD_HEAD.size
@@ -191,7 +191,7 @@ def history_prefix(key: bytes) -> bytes:
 
 
 def history_bound(key: bytes | None) -> bytes:
-    """Return the store key at which the `h` entries for `key` begin, or the end of `h` if `key` is None."""
+    """Return the database key at which the `h` entries for `key` begin, or the end of `h` if `key` is None."""
     if key is None:
         return HISTORY_END
     return b"h" + key.replace(b"\0", b"\0\xff")
@@ -208,7 +208,7 @@ def key_from_history_prefix(prefix: bytes) -> bytes:
 
 
 def live_key_bound(key: bytes | None) -> bytes:
-    """Return the store key of `key` in `c`, or the end of `c` if `key` is None."""
+    """Return the database key of `key` in `c`, or the end of `c` if `key` is None."""
     return LIVE_KEY_END if key is None else b"c" + key
 
 

@@ -1,6 +1,6 @@
 """The replicated state machine: it applies committed entries and answers reads.
 
-The state is kept in a local key-value *database*. The `keys` module defines its layout.
+The state is kept in a local database. The `keys` module defines its layout.
 
 An entry holds *commands*, such as puts. A *group* holds those commands of an entry that came from one node.
 `apply_many` buffers the changes of several entries in an `Overlay`, and then writes them to the database atomically.
@@ -166,7 +166,7 @@ class StateMachine:
     """The state of one replica. It is changed by entries of the log, and by the sweep, which removes compacted data."""
 
     def __init__(self, store: KeyValueStore, index_bytes_max: int = BYTES_DEFAULT) -> None:
-        """Load the state in `store`. An empty store gives the state before the first entry.
+        """Load the state in `store`. An empty database gives the state before the first entry.
 
         Only the first keys are read into `index`. Its owner should run the loads that it wants.
 
@@ -195,7 +195,7 @@ class StateMachine:
         self._outlines: list[Outline] = []  # of this batch, for callers of this node
         self.applied_index = 0
         self.applied_term = 0
-        self.revision = 1  # an empty store has revision 1, as in etcd
+        self.revision = 1  # an empty database has revision 1, as in etcd
         self.compact_revision = -1  # never compacted, as in etcd
         self.jump_revision = 0
         """The revision after the last REVISION_JUMP that this object has applied, or 0."""
@@ -231,7 +231,7 @@ class StateMachine:
         self.quotas = PrefixQuotas(store)
         self.write_observers: list[Callable[[Mapping[bytes, bytes | None], Sequence[bytes]], None]] = []
         """Called after each `apply_many` with the database keys and values that it wrote, where None marks a deletion.
-        The second argument lists those store keys that describe leases or their attached keys."""
+        The second argument lists those database keys that describe leases or their attached keys."""
         self._format = STATE_FORMAT  # the database's format; RESTRICTED_FORMAT after the first user, role or quota
         self._entry_index = self._entry_term = 0  # index and term of the entry that is being applied
         # The next change to sweep, as a packed (revision, position in the revision). None if the sweep is done.
@@ -249,7 +249,7 @@ class StateMachine:
         for key, value in store.iterate(MEMBER_PREFIX, MEMBER_END):
             self._members[MEMBER_ID.unpack_from(key, len(MEMBER_PREFIX))[0]] = value
         self.size = KeySpaceSize(store, self.applied_index)
-        """The size of the key space in this replica's store."""
+        """The size of the key space in this replica's database."""
         self.key_count = KeyCount(store, self.revision)
         self.operations = Operations()
         self.hashes = hashing.RecentHashes(self.applied_index, self.rolling_hash)
@@ -349,7 +349,7 @@ class StateMachine:
             self.applied_index = index
             self.applied_term = term
         self._sessions.flush(overlay)
-        pending = overlay.pending  # the buffered writes: store key -> value, or None for a deletion
+        pending = overlay.pending  # the buffered writes: database key -> value, or None for a deletion
         pending[STATE_KEY] = self._encode_header()
         self.size.bytes += overlay.added_bytes
         self.deleted_keys += overlay.deleted_keys
@@ -917,7 +917,7 @@ class StateMachine:
         return self.rolling_hash & 0xFFFFFFFF
 
     def hash_kv(self, revision: int) -> HashKVResult:
-        """Hash the key space at a revision in a single step. For large stores, use `hashing.hash_kv_steps`."""
+        """Hash the key space at a revision in a single step. For large databases, use `hashing.hash_kv_steps`."""
         return hashing.hash_kv(self.reader(), revision)
 
     def dump(self) -> Iterator[bytes]:

@@ -1,12 +1,12 @@
 """`Reader`, which reads the key space at the current or a past revision.
 
-A reader's source is the *store* (the database itself), a *view*, or an `Overlay`. A view is the store as it was at one
-moment, for another thread. An overlay shows the store together with changes that are not written to it yet.
+A reader's source is the database itself, a *view*, or an `Overlay`. A view is the database as it was at one moment, for
+another thread. An overlay shows the database together with changes that are not written to it yet.
 
 The live keys come from the `LiveIndex`, as far as it has them in memory.
 
-A *change id* consists of a revision and the position of the change within that revision. The store has three kinds of
-entries, which `raftkv.state.keys` describes in detail:
+A *change id* consists of a revision and the position of the change within that revision. The database has three kinds
+of entries, which `raftkv.state.keys` describes in detail:
 - `c` + key: the current metadata of a *live* key, which is a key that exists now.
 - `h` + key + change id: a history entry, which holds the metadata that the change replaced.
 - `r` + change id: the *record* of the change, which holds a header (`RECORD_HEAD`), the key and the value.
@@ -266,7 +266,7 @@ class Reader:
         yield pairs, cost
 
     def _walk_at(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield each key that the store knows, with its metadata at a past cutoff; None if it did not exist then."""
+        """Yield each key that the database knows, with its metadata at a past cutoff; None if it did not exist then."""
         # Merge two sorted streams. `history` yields the old metadata of each key that was replaced or deleted after the
         # cutoff. Every other live key is either unchanged or was created later.
         history = self._history(start, stop, cutoff)
@@ -342,7 +342,7 @@ class Reader:
     def records(self, revision: int) -> Iterator[tuple[bytes, bytes]]:
         """Yield (change id, record) for all changes up to `revision` that are still readable, oldest first.
 
-        Compacted records are skipped even if they are still in the store, or have come back. Replicas with the same
+        Compacted records are skipped even if they are still in the database, or have come back. Replicas with the same
         compact revision therefore give the same result.
         """
         entries = self.iterate(RECORD_PREFIX, RECORD_PREFIX + CHANGE_ID.pack(revision + 1, 0))
@@ -418,7 +418,7 @@ class Reader:
             yield revision, events
 
     def changed_keys(self, first_revision: int, last_revision: int) -> Iterator[tuple[bytes, bytes, bytes]]:
-        """Yield (change id, record, key) for each change of these revisions that the store still has."""
+        """Yield (change id, record, key) for each change of these revisions that the database still has."""
         first, end = CHANGE_ID.pack(first_revision, 0), CHANGE_ID.pack(last_revision + 1, 0)
         for store_key, record in self.iterate(RECORD_PREFIX + first, RECORD_PREFIX + end):
             (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)

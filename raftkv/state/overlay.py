@@ -1,16 +1,15 @@
 """`Overlay`, a write buffer that holds the changes of a batch of log entries.
 
-The overlay lies over the *store*, the state machine's database. A *store entry* is a key-value pair of that database,
-and its key is a *store key*. One client key is represented by several store entries.
+The overlay lies over the state's database. One client key is represented by several database entries.
 
 Later commands of the batch read the changes of earlier commands through the overlay. At the end of the batch, the state
-machine stores all changes in one write. A very large batch *spills* into the store before that; see
+machine stores all changes in one write. A very large batch *spills* into the database before that; see
 `raftkv.state.unfinished`.
 
 A put or delete *opens* a new revision, unless one is open already. All further changes belong to that revision until
 `close_revision` is called. A *change id* consists of the revision and the change's position within it.
 
-The prefix of a store key says what the store entry holds (see `raftkv.state.keys`):
+The prefix of a database key says what the database entry holds (see `raftkv.state.keys`):
 
     b"c"     the current metadata of a live key
     b"h"     the history of a key: its metadata before a change
@@ -59,7 +58,7 @@ _SPILLED_PREFIXES = (b"c", b"h", b"r", KEYS_BY_LEASE_PREFIX)
 
 
 class Overlay:
-    """A readable and writable layer over a store. `get` and `iterate` work as in `KeyValueStore`."""
+    """A readable and writable layer over a database. `get` and `iterate` work as in `KeyValueStore`."""
 
     def __init__(
         self,
@@ -70,7 +69,7 @@ class Overlay:
         operations: Operations | None = None,
     ) -> None:
         self.pending: dict[bytes, bytes | None] = {}
-        """Store keys with their new values; None means deleted. The dict only grows, until a spill replaces it."""
+        """Database keys with their new values; None means deleted. The dict only grows, until a spill replaces it."""
         self.lease_store_keys: list[bytes] = []
         """The keys in `pending` that describe leases or attachments. Searching `pending` for them would be slow."""
         self.revision = revision
@@ -85,7 +84,7 @@ class Overlay:
         self.unspilled_changes = 0
         self.spill_changes = SPILL_CHANGES
         self.write_spilled: Callable[[dict[bytes, bytes | None]], None] | None = None
-        """Writes a piece of the batch to the store. Without it, the overlay never spills."""
+        """Writes a piece of the batch to the database. Without it, the overlay never spills."""
         self.has_spilled = False
         self.created_keys = self.deleted_keys = 0
         self.operations = operations or Operations()
@@ -93,7 +92,7 @@ class Overlay:
         self.index = index
         """The live keys, with the changes in this overlay. Every put and delete must update it."""
         self.get_from_store = store.get
-        """Reads a key from the store, without the changes in this overlay."""
+        """Reads a key from the database, without the changes in this overlay."""
         self._lease_keys = lease_keys  # a cache of the keys attached to leases; every attach and detach must update it
         self._sorted_keys_cache: list[bytes] = []  # the last result of `_sorted_keys`
 
@@ -196,13 +195,13 @@ class Overlay:
         # A record starts with its flags, which are 0 for a put.
         record = RECORD_HEAD.pack(0, replaced_id, create_revision, version, lease, len(key), len(value)) + key + value
         pending[b"r" + change_id] = record
-        self.added_bytes += len(record) + RECORD_STORE_KEY_BYTES  # the record and its store key
+        self.added_bytes += len(record) + RECORD_STORE_KEY_BYTES  # the record and its database key
         self.unspilled_changes += 1 + len(record) // BYTES_PER_CHANGE
         self.hash_input.append(change_id)
         self.hash_input.append(record)
 
     def set_lease_entry(self, store_key: bytes, value: bytes | None) -> None:
-        """Write the store entry of a lease, or of a key's attachment to a lease. None deletes the entry."""
+        """Write the database entry of a lease, or of a key's attachment to a lease. None deletes the entry."""
         self.pending[store_key] = value
         self.lease_store_keys.append(store_key)
 
@@ -264,7 +263,7 @@ class Overlay:
                 return deleted
 
     def set_internal_entry(self, store_key: bytes, value: bytes | None) -> None:
-        """Set an internal store entry, such as an access-control role, and hash the change. None deletes the entry."""
+        """Set an internal entry, such as an access-control role, and hash the change. None deletes the entry."""
         self.pending[store_key] = value
         self.hash_input.append(store_key + (value or b""))
 
@@ -276,7 +275,7 @@ class Overlay:
         return self.revision
 
     def spill_if_full(self) -> None:
-        """Move the changes of keys and the new large answers into the store, if there are many.
+        """Move the changes of keys and the new large answers into the database, if there are many.
 
         No iteration over the overlay may be under way.
         """

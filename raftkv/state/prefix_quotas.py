@@ -8,11 +8,11 @@ The state machine calls three methods:
 
 For a single small put, the fast paths call `check_and_count_put` instead of the first two methods.
 
-The *store* is the state machine's database. All changes go to the `Overlay`, which buffers them in its `pending` dict
-until they are written to the store. A `Reader` reads the keys as they are at one moment.
+All changes go to the `Overlay`, which buffers them in its `pending` dict until they are written to the database. A
+`Reader` reads the keys as they are at one moment.
 
 Each change of a key has a *change id*, which consists of a revision and the change's position in that revision. The
-store holds:
+database holds:
 
     RECORD_PREFIX + change id   the *record* of that change: a header (`RECORD_HEAD`), the key and the value
     LIVE_KEY_PREFIX + key       a live key's metadata, which starts with the id of its latest change
@@ -74,7 +74,7 @@ class PrefixQuotas:
         self._prefix_lengths: list[int] = []  # the distinct lengths of the prefixes, sorted
         self._incomplete_quotas: list[StoredQuota] = []  # quotas with uncounted keys, sorted by prefix
         # A cache for `check_and_count_put`: the quotas that applied to the key of its latest call.
-        # Each item is (`StoredQuota`, its `quota` field, its store key).
+        # Each item is (`StoredQuota`, its `quota` field, its database key).
         self._cached_quotas: list[tuple[StoredQuota, PrefixQuota, bytes]] = []
         # That key, cut to the length of the longest prefix. Keys with the same start have the same quotas.
         self._cached_key_start = b""
@@ -108,7 +108,7 @@ class PrefixQuotas:
         deleted = self.by_prefix.pop(prefix, None) is not None
         if deleted:
             self._rebuild_index()
-            overlay.set_internal_entry(QUOTA_PREFIX + prefix, None)  # None deletes the store key
+            overlay.set_internal_entry(QUOTA_PREFIX + prefix, None)  # None deletes the database key
         return QuotaDeleteResponse(deleted=deleted)
 
     def check_writes(
@@ -154,7 +154,7 @@ class PrefixQuotas:
             record_key = RECORD_PREFIX + replaced_change_id
             old_record = pending[record_key] if record_key in pending else overlay.get_from_store(record_key)
             if old_record is None:
-                return None  # a missing record means that the store is damaged, which the general path reports
+                return None  # a missing record means that the database is damaged, which the general path reports
             added_keys, added_bytes = 0, size - (len(old_record) - RECORD_HEAD_BYTES)
         # Protobuf creates a wrapper object on each access to `stored.quota`, so the loops use cached references.
         key_start = key[: self._prefix_lengths[-1]]

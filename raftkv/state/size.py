@@ -1,13 +1,13 @@
 """Tracks the size of the key space in bytes.
 
-The size covers three kinds of entries in the *store*, the state machine's key-value database: *live keys* (the current
-metadata of each key), *history* (earlier metadata), and *records* (the key and value of each change).
+The size covers three kinds of entries in the database: *live keys* (the current metadata of each key), *history*
+(earlier metadata), and *records* (the key and value of each change).
 
 The storage quota is checked before every write, so the size is maintained incrementally. Both puts and deletes increase
 the size, because they add to the history. Only the removal of compacted data decreases it. The size is not replicated,
 because each replica deletes compacted data at its own pace.
 
-The size and the applied index are saved under the store key `m/size`, atomically with each change of the key space.
+The size and the applied index are saved under the database key `m/size`, atomically with each change of the key space.
 Older versions of raftkv apply log entries without updating that key. So if the saved index differs from the applied
 index, the saved size is ignored, and `count_steps` recounts the key space.
 """
@@ -30,9 +30,9 @@ from raftkv.state.keys import (
 from raftkv.state.store import KeyValueStore, KeyValueView
 
 LIVE_KEY_OVERHEAD = 1 + KEY_META_BYTES
-"""A live key's store entry adds a one-byte prefix and metadata to the user's key."""
+"""A live key's database entry adds a one-byte prefix and metadata to the user's key."""
 RECORD_STORE_KEY_BYTES = 1 + CHANGE_ID_BYTES
-"""A record's store key consists of a one-byte prefix and the change's id."""
+"""A record's database key consists of a one-byte prefix and the change's id."""
 
 
 class KeySpaceSize:
@@ -41,9 +41,9 @@ class KeySpaceSize:
     __slots__ = ("_freed_bytes", "bytes", "known")
 
     def __init__(self, store: KeyValueStore, applied_index: int) -> None:
-        """Load the size from `store`. An empty store has size 0."""
+        """Load the size from `store`. An empty database has size 0."""
         self.bytes = self._freed_bytes = 0
-        self.known = not applied_index  # if nothing was applied yet, the store is empty
+        self.known = not applied_index  # if nothing was applied yet, the database is empty
         """Whether `bytes` is the total size. If False, `bytes` is only the growth since the node started, and the key
         space has to be recounted.
         """
@@ -71,7 +71,7 @@ class KeySpaceSize:
         return INDEX_AND_SIZE.pack(applied_index, max(0, self.bytes)) if self.known else b""
 
     def begin_count(self) -> Callable[[int], None]:
-        """Start a recount. Call this right after taking the store view for `count_steps`, with no write in between.
+        """Start a recount. Call this right after taking the database view for `count_steps`, with no write in between.
 
         Returns:
             A function to call with the counted size. It adds the growth since the view was taken.
@@ -88,7 +88,7 @@ class KeySpaceSize:
 def count_steps(view: KeyValueView, step_bytes: int = 256 << 10) -> Generator[None, None, int]:
     """Return the size of the key space in `view`. Yield after every `step_bytes` bytes, so that other work can run."""
     total = bytes_in_step = 0
-    # The store ranges of the live keys, of their history, and of the records of changes.
+    # The database ranges of the live keys, of their history, and of the records of changes.
     for start, stop in ((LIVE_KEY_PREFIX, LIVE_KEY_END), (HISTORY_PREFIX, HISTORY_END), (RECORD_PREFIX, None)):
         for key, value in view.iterate(start, stop):
             bytes_in_step += len(key) + len(value)

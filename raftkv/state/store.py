@@ -1,11 +1,11 @@
 """The storage interface of the state machine, and its in-memory implementation.
 
-A store is an ordered map from bytes to bytes that changes only by atomic batches. `raftkv.storage.StateStore`
+A *database* is an ordered map from bytes to bytes that changes only by atomic batches. `raftkv.storage.StateStore`
 implements it with LevelDB; the simulator and the tests use `MemoryStore`. The same contract tests in tests/unit/storage
-run against both.
+run against both. In identifiers, such as `KeyValueStore` and `store_key`, a database is still called "store".
 
 `write` does not fsync, so a crash may lose the most recent writes, but never part of a write. The applied index in the
-store then shows which entries have to be applied again. To simulate a crash, the simulator reverts to a
+database then shows which entries have to be applied again. To simulate a crash, the simulator reverts to a
 `MemoryStore.copy()` that it took at or after the last simulated fsync.
 """
 
@@ -17,14 +17,14 @@ from typing import Protocol
 
 
 class StateDamaged(Exception):
-    """The store is inconsistent: something that must exist is missing or cannot be decoded.
+    """The database is inconsistent: something that must exist is missing or cannot be decoded.
 
     The node can no longer trust its state and must stop. No request can cause this.
     """
 
 
 class ReadableStore(Protocol):
-    """What a reader reads: a store, a view of it, or an overlay."""
+    """What a reader reads: a database, a view of it, or an overlay."""
 
     def get(self, key: bytes) -> bytes | None: ...
 
@@ -58,7 +58,7 @@ class KeyValueStore(Protocol):
         ...
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate like `KeyValueView.iterate`. The store must not be modified during the iteration."""
+        """Iterate like `KeyValueView.iterate`. The database must not be modified during the iteration."""
         ...
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
@@ -139,7 +139,7 @@ class MemoryStore:
         return MemoryView(self._values, self._keys)
 
     def copy(self) -> MemoryStore:
-        """Return an independent store with the same content. Both stores share the memory until either is modified."""
+        """Return an independent database with the same content. Both share the memory until either is modified."""
         other = MemoryStore()
         other._values, other._keys = self._values, self._keys
         self._shared = other._shared = True

@@ -1,4 +1,4 @@
-"""Helpers for a node's data directory: file permissions, naming of state directories, and cleanup.
+"""The *data directory*, a node's folder: file permissions, naming of state directories, and cleanup.
 
 A *state directory* holds the state machine's database. The Raft log records which one is in use. At startup, any other
 state directory is an unfinished or obsolete *leftover*. Cleanup removes only state directories. In particular, it keeps

@@ -1,8 +1,8 @@
 """Exceptions of the storage layer.
 
 There are three base classes, with different consequences:
-- `StoreUnusable` is raised while opening a store (a data directory, or a database in it). The node has not started yet,
-  so the command prints the error and exits.
+- `StoreUnusable` is raised while opening a data directory, or a database in it. The node has not started yet, so the
+  command prints the error and exits.
 - `NodeFatal` is raised while the node is running. The process must exit immediately, with code 70, without responding
   to any request. Clients never see this error.
 - `SnapshotFailed` aborts the transfer or reading of one snapshot. The node keeps running.
@@ -22,7 +22,7 @@ DAMAGED_STORE_ADVICE = (
     f"nothing was changed; {REPLACE_NODE_ADVICE}; "
     "if a majority of the nodes are lost, rebuild the cluster with `raftkv recover`"
 )
-"""The advice shown to the operator for a damaged store."""
+"""The advice shown to the operator for a damaged data directory."""
 
 READ_ONLY_ADVICE = (
     "under systemd, add the data directory to ReadWritePaths= with `systemctl edit raftkv`; "
@@ -31,7 +31,7 @@ READ_ONLY_ADVICE = (
 
 
 class StoreUnusable(Exception):
-    """A store that cannot be opened.
+    """A data directory or database that cannot be opened.
 
     Attributes:
         path: the file or directory that has the problem.
@@ -47,27 +47,27 @@ class StoreUnusable(Exception):
 
 
 class StoreMissing(StoreUnusable):
-    """There is no store, and the caller did not ask for a new one."""
+    """It does not exist, and the caller did not ask for a new one."""
 
 
 class StoreLocked(StoreUnusable):
-    """The store is already open, in another process or in this one."""
+    """It is already open, in another process or in this one."""
 
 
 class StoreForeign(StoreUnusable):
-    """The store belongs to another node, another cluster, or another program."""
+    """It belongs to another node, another cluster, or another program."""
 
 
 class StoreOccupied(StoreUnusable):
-    """A new store cannot be created, because its path is already in use."""
+    """It cannot be created, because its path is already in use."""
 
 
 class StoreFormatUnknown(StoreUnusable):
-    """The store has an unknown format. It was written by a later version of raftkv, or by a pre-release version."""
+    """It has an unknown format. It was written by a later version of raftkv, or by a pre-release version."""
 
 
 class StoreDamaged(StoreUnusable):
-    """The store is corrupt, or cannot be opened because of missing permissions or a full disk."""
+    """It is corrupt, or cannot be opened because of missing permissions or a full disk."""
 
 
 class NodeFatal(Exception):

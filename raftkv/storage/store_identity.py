@@ -1,4 +1,4 @@
-"""Gives each *store* (a node's data directory) a random id, and detects when the directory has been copied.
+"""Gives each data directory the random id of its store, and detects when the directory has been copied.
 
 A copy lacks the votes and log entries that the original wrote later. Other nodes must not mistake the copy for the
 original, so the two must not share an id.

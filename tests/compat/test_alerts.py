@@ -199,7 +199,7 @@ def lose_entries(member):
 
 
 def stall_disk(member):
-    writer = member.node.log_writer  # in virtual time, its `close` does the work of the disk thread
+    writer = member.node.log_writer  # in virtual time, its `close` does the work of the log thread
     writer.close = lambda: setattr(writer, "busy_since", writer.busy_since or member.loop.time())
 
 

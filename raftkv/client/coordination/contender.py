@@ -125,7 +125,6 @@ class Contender(Acquisition):
         self.adoptions = 0  # how often the lock has been taken over
         self._has_seen_data = False
         self.prefix: Final = context.namespace.prefix + to_bytes(name, "name") + b"/"
-        # `linger_s` is the time that is added to the lease's TTL on the server.
         lease = Lease(context, ttl_s, keep_alive=True, timeout=DEFAULT, linger_s=lock_delay_s, id=lease_id)
         # `lease.chosen` is the lease id, which the client picks before the grant. `lease.id` is 0 until the grant.
         super().__init__(

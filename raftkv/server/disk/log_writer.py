@@ -1,4 +1,4 @@
-"""`RaftLogWriter`, which writes the Raft log either in a dedicated *disk thread* or directly on the event loop.
+"""`RaftLogWriter`, which writes the Raft log either in a dedicated *log thread* or directly on the event loop.
 
 A `Persist` is a numbered write request that contains hard state, entries or a received snapshot. Normally the event
 loop queues it for the thread with `persist`. All writes that are queued during one fsync form the next batch (group
@@ -58,7 +58,7 @@ class _InstallJob:
 
 @dataclass(frozen=True, slots=True)
 class _CallJob:
-    """A function to call in the disk thread."""
+    """A function to call in the log thread."""
 
     call: Callable[[], None]
 
@@ -177,7 +177,7 @@ class RaftLogWriter:
         self._thread.join()
         self._log.close()
 
-    # The methods below run in the disk thread. Only `_write` can also run on the event loop.
+    # The methods below run in the log thread. Only `_write` can also run on the event loop.
 
     def _process_jobs(self) -> None:
         try:

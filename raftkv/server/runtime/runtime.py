@@ -5,7 +5,7 @@ send these messages, apply these commands. The `Driver` executes those actions b
 
 `raftkv.server.assembly` builds the other parts of the node. None of them knows `Runtime`.
 
-Everything here runs on one event loop. Writes to the Raft log can be handed to a background thread, the *disk thread*.
+Everything here runs on one event loop. Writes to the Raft log can be handed to the log thread.
 
 A *turn* (`turn`) is one run of the driver, which executes all pending actions. Requests and messages that arrive
 together are handled in the same turn. Each tick of the Raft clock also triggers a turn. An idle node sleeps through the
@@ -225,7 +225,7 @@ class Runtime:
     def turn(self, *, resumes_apply: bool = False) -> None:
         """Run a turn now."""
         if self._closed:
-            return  # the disk thread may report its last write after `close`
+            return  # the log thread may report its last write after `close`
         self._turn_deadline = self._loop.time() + TURN_S_MAX
         try:
             if self._ticker.skipped_ticks:
@@ -244,7 +244,7 @@ class Runtime:
             self._storage.exit_fatal(error)
 
     def on_persisted(self, number: int) -> None:
-        """Handle the disk thread's report that all writes up to the sequence number `number` are durable."""
+        """Handle the log thread's report that all writes up to the sequence number `number` are durable."""
         self.driver.persisted(number)
         if self._tracer.timings:
             self._tracer.synced(self._raft.log.stable)  # `stable` is the last durable index
@@ -253,7 +253,7 @@ class Runtime:
     # Called by the driver during a turn (the `DriverHost` protocol).
 
     def begin_write(self, persist: Persist) -> bool:
-        """Pass `persist`, a write to the Raft log, to the disk thread and return True.
+        """Pass `persist`, a write to the Raft log, to the log thread and return True.
 
         If a synchronous write would be faster, return False instead. The driver then calls `write`.
         """

@@ -3,11 +3,11 @@
 A *page* is the part of the key list that the dashboard shows. A *sample* is the state of that page at one moment, plus
 a rate-limited *log* of the recent changes under the prefix.
 
-The *store* is the state machine's LevelDB database. A key is *live* if it exists at the current revision. The sampler
-mirrors a small *window* of the live keys, starting at the page's first key. Scanning the store for each sample would be
-slow, because LevelDB steps over every overwritten or deleted entry that it has not compacted yet.
+A key is *live* if it exists at the current revision. The sampler mirrors a small *window* of the live keys, starting at
+the page's first key. Scanning the database for each sample would be slow, because LevelDB steps over every overwritten
+or deleted entry that it has not compacted yet.
 
-In the store, `LIVE_KEY_PREFIX + key` holds a live key's *metadata*, which starts with the id of the latest change.
+In the database, `LIVE_KEY_PREFIX + key` holds a live key's *metadata*, which starts with the id of the latest change.
 `RECORD_PREFIX + change id` holds the *record* of that change: a fixed-size header, the key, and the value. A sample
 carries a record in decoded form, as a *version* of the key. The version's id is the change id.
 """
@@ -35,7 +35,7 @@ CHANGES_PER_SAMPLE = 5
 
 
 class KeySampler(Sampler):
-    """Samples keys. The bounds of the prefix and of the window are store keys, so they include `LIVE_KEY_PREFIX`."""
+    """Samples keys. The bounds of the prefix and of the window are database keys, so they include `LIVE_KEY_PREFIX`."""
 
     def __init__(self, machine: StateMachine, request: SampleRequest) -> None:
         self._machine = machine
@@ -45,7 +45,7 @@ class KeySampler(Sampler):
         # Changes of this key are omitted from the log. The dashboard passes the key that its test load writes.
         self._unlogged_key = LIVE_KEY_PREFIX + request.unlogged_key
         self._window_start = self._window_end = max(self._prefix_start, LIVE_KEY_PREFIX + request.start)
-        self._window: dict[bytes, bytes] = {}  # the metadata of every live key between these bounds, by store key
+        self._window: dict[bytes, bytes] = {}  # the metadata of every live key between these bounds, by database key
         self._window_size = 2 * request.limit + 1  # spare keys refill the page after deletions, without a new scan
         self._version_encoder = VersionEncoder(machine)  # skips key versions that the client already has
         self._next_sample = Sample()  # collects the logged changes
@@ -61,17 +61,17 @@ class KeySampler(Sampler):
         return self._window_covers_page()
 
     def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
-        """Update the window and the log. `writes` maps store keys to their new values, or to None if deleted.
+        """Update the window and the log. `writes` maps database keys to their new values, or to None if deleted.
 
         This sampler ignores `lease_store_keys`, the part of `writes` that concerns leases.
         """
         window, start, end = self._window, self._window_start, self._window_end
-        # Most store keys sort after `end`, so that bound is tested first.
+        # Most database keys sort after `end`, so that bound is tested first.
         store_keys = [store_key for store_key in writes if end > store_key >= start]
         for store_key in store_keys:
             if metadata := writes[store_key]:
                 window[store_key] = metadata
-                # With the record cached, the next sample need not read it from the store.
+                # With the record cached, the next sample need not read it from the database.
                 self._version_encoder.cache_record(metadata[:CHANGE_ID_BYTES], writes)
             else:
                 window.pop(store_key, None)  # the key was deleted
@@ -109,7 +109,7 @@ class KeySampler(Sampler):
     def _log_changes(self, writes: StoreWrites) -> None:
         prefix = self._prefix_start.removeprefix(LIVE_KEY_PREFIX)
         for store_key, record in writes.items():
-            # Records sort after all other entries, so a store key below `RECORD_PREFIX` is not a record.
+            # Records sort after all other entries, so a database key below `RECORD_PREFIX` is not a record.
             # The `startswith` test can run past the key into the value: the key "a" with the value "b" matches the
             # prefix "ab". The length test below rejects such a key.
             if store_key < RECORD_PREFIX or record is None or not record.startswith(prefix, RECORD_HEAD_BYTES):
@@ -130,7 +130,7 @@ class KeySampler(Sampler):
         return len(self._window) > self._limit or self._window_end >= self._prefix_end
 
     def _extend_window(self) -> None:
-        # `scan_step` reads a limited number of entries, and also returns the store key at which to continue.
+        # `scan_step` reads a limited number of entries, and also returns the database key at which to continue.
         entries, self._window_end = scan_step(self._machine, self._window_end, self._prefix_end, self._window_size + 1)
         self._window.update(entries)
         if len(self._window) > self._window_size:

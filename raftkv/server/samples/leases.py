@@ -2,7 +2,7 @@
 
 Each update is a *sample*. `observe` is called with every applied batch of writes, and `sample` builds the next update.
 
-A *store key* is a key in the node's database, as opposed to a user's key. Leases use two kinds of store keys:
+Leases use two kinds of database keys:
 
     LEASE_PREFIX + lease id                         the lease itself
     KEYS_BY_LEASE_PREFIX + lease id + user's key    a key that is attached to the lease
@@ -78,7 +78,7 @@ class LeaseSampler(Sampler):
     def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
         """Note which leases a batch has changed. `lease_store_keys` are the keys in `writes` that belong to leases."""
         for store_key in lease_store_keys:
-            # Both kinds of store keys have the lease id at the same offset.
+            # Both kinds of database keys have the lease id at the same offset.
             self._unchanged_ids.discard(LEASE_ID.unpack_from(store_key, len(LEASE_PREFIX))[0])
             self._has_changed = True
 

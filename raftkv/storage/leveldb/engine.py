@@ -8,8 +8,6 @@ log file, it continues with a wrong file offset. Later writes appear to succeed,
 
 One thread writes. Closing while another thread still uses the handle crashes the interpreter, so call `close` only
 after joining the writing thread.
-
-In the names of errors, such as `StoreMissing`, a *store* is a database.
 """
 
 from __future__ import annotations

@@ -7,8 +7,6 @@ The log is written in numbered batches. A batch ends with a *tail*: a record of 
 index and term. A tail's key sorts directly after the key of that last entry. Only the newest tail is valid. The
 *watermark* is a file beside the log with the number of the last synced batch. A batch is acknowledged only after it is
 synced. The *state* is the state machine's database.
-
-In exception names and messages, "store" means the log's LevelDB database.
 """
 
 from __future__ import annotations

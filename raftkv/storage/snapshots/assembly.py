@@ -9,7 +9,7 @@ A snapshot consists of a header, *blocks* of sorted key-value records, and a tra
 
 Local blocks come from an earlier unfinished transfer (of any snapshot) or from this node's current state. If the local
 version of a block differs, the receiver splits it into *pieces* and sends their digests. The sender responds with a
-*recipe*, which describes how to build the block from those pieces and some new bytes (see `snapshot_blocks`).
+*recipe*, which describes how to build the block from those pieces and some new bytes (see the module `blocks`).
 
 The .part file is never synced, and no progress is recorded. Instead, a resumed transfer checks the digest of each block
 in the file. After a power loss, some blocks may therefore have to be sent again. `finish` does sync the new database.

@@ -9,10 +9,10 @@
 The *state* is the state machine's database. A *state directory* holds one such database, and each new directory gets a
 higher number n. The node switches to the new directory afterwards, in `LogStore.install`.
 
-A snapshot's key-value pairs are grouped into *blocks* (see `snapshot_format`). A *chunk* is any range of its bytes.
+A snapshot's key-value pairs are grouped into *blocks* (see the module `format`). A *chunk* is any range of its bytes.
 
 `IncomingSnapshot` receives a whole snapshot sequentially, which is how older versions of raftkv send it. For delta
-transfers, which fetch only what the receiver lacks, see `snapshot_assembly`.
+transfers, which fetch only what the receiver lacks, see the module `assembly`.
 
 The sender uses one file for all followers.
 
@@ -124,7 +124,7 @@ class SnapshotFile:
         """Return (recipe, missing bytes) for one block of a delta transfer.
 
         The receiver has split its own version of the block into *pieces*. The recipe says how to combine those pieces
-        with the missing bytes. See `snapshot_blocks.make_recipe` for the format.
+        with the missing bytes. See `blocks.make_recipe` for the format.
 
         Args:
             offset: the offset of the block's header.

@@ -41,7 +41,7 @@ EPOCH_S = 1_800_000_000
 
 
 class LogWriter(RaftLogWriter):
-    """Does the work of the disk thread on the loop, after a delay."""
+    """Does the work of the log thread on the loop, after a delay."""
 
     def start(self) -> None:
         pass

@@ -1,4 +1,4 @@
-"""The disk thread: order, group commit, and what a failed write means."""
+"""The log thread: order, group commit, and what a failed write means."""
 
 from __future__ import annotations
 
