@@ -18,8 +18,8 @@ from tests.soak.finding import Finding
 # A sync is named by its module, its function and what it calls.
 NEEDED = {
     "first_start": (
-        "file_sync.py sync_descriptor fsync",
-        "file_sync.py sync_directory sync_descriptor",
+        "common/file_sync.py sync_descriptor fsync",
+        "common/file_sync.py sync_directory sync_descriptor",
         "storage/data_dir.py _make_path_durable sync_directory",
         "storage/log/opening.py write_empty_log sync_directory",
         "storage/log/store.py open sync_directory",
@@ -75,7 +75,7 @@ NEEDED = {
 _ONE_TORN_WRITE = "a start repairs only a torn last write, so no two writes of the log may be unsynced together"
 _RESUMING = "without it, an interrupted transfer starts again from an earlier offset"
 REASONS = {
-    "file_sync.py sync_descriptor F_FULLFSYNC": "on macOS, fsync leaves the data in the drive's cache",
+    "common/file_sync.py sync_descriptor F_FULLFSYNC": "on macOS, fsync leaves the data in the drive's cache",
     "local/layout.py save sync_descriptor": "a local cluster's description must never be empty",
     "server/disk/log_compaction.py _compact _sync_state": "runs `_sync_state`, which is needed, in a thread",
     "storage/leveldb/c_api.py  _Options": "declares LevelDB's option",
