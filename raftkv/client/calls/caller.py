@@ -1,4 +1,4 @@
-"""`Caller` makes RPCs, each over a session stream or as a unary call."""
+"""`RpcCaller` makes RPCs, each over a session stream or as a unary call."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from raftkv.client.options import DEFAULT, Timeout, TimeoutArg, timeout_from
 
 KEYS_IN_ERROR_MAX: Final = 3
 KEY_BYTES_MAX: Final = 1_024
-"""The longest key that may be read over a session stream (see `Caller.call`).
+"""The longest key that may be read over a session stream (see `RpcCaller.call`).
 
 The stream packs many reads into one message. With longer keys, that message could exceed a node's size limit.
 """
@@ -35,7 +35,7 @@ _ETCD: Final = ServerKind.ETCD
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class RpcCaller:
     """The connections, and the settings that apply to every call."""
 
     pool: Pool

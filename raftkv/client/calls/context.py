@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftkv.client.calls.caller import Caller
+from raftkv.client.calls.caller import RpcCaller
 from raftkv.client.calls.turns import Turns
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.keys import Namespace
@@ -18,7 +18,7 @@ _STALE_READ: Final = RoutingPurpose.STALE_READ
 
 
 @dataclass(frozen=True, slots=True)
-class ClientContext(Caller):
+class ClientContext(RpcCaller):
     """The settings of one client. Clones made by `with_options` have their own settings but share the `pool`."""
 
     namespace: Namespace  # adds the client's prefix to each key, and removes it from responses

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from raftkv.client.calls.authenticate import authenticate
-from raftkv.client.calls.caller import Caller
+from raftkv.client.calls.caller import RpcCaller
 from raftkv.client.calls.retry import Retry
 from raftkv.client.connections.addresses import resolve_endpoints
 from raftkv.client.connections.breaker import BreakerConfig
@@ -46,7 +46,7 @@ async def call_once(
         authenticate=None if credentials is None else partial(authenticate, credentials),
         discover="replacements",
     )
-    caller = Caller(pool, timeout_from(timeout_s, Timeout()), Retry())
+    caller = RpcCaller(pool, timeout_from(timeout_s, Timeout()), Retry())
     try:
         return await caller.call(method, request, purpose, DEFAULT)
     finally:

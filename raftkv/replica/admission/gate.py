@@ -21,7 +21,7 @@ from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import Index, NodeId, Role, Store, StoreId, TermStart
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.evidence import Evidence, mark_of
-from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Verdict
 from raftkv.replica.admission.history import LEGACY, LEGACY_ID, History
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
@@ -85,7 +85,7 @@ _FORBIDDING: Final = {act: [state for state in STATES if act in state.forbids] f
 
 
 @dataclass(slots=True, eq=False)
-class Caller:
+class PeerCaller:
     """A peer's admitted stream to this node."""
 
     node: NodeId
@@ -129,7 +129,7 @@ class GateHost(Protocol):
     def greet_again(self) -> None:
         """Send a greeting on each open stream to a peer, ahead of all later messages."""
 
-    def close(self, caller: Caller) -> None:
+    def close(self, caller: PeerCaller) -> None:
         """End a peer's stream, so that the peer dials again."""
 
     def report_lost_writes(self, former_member: NodeId) -> None:
@@ -187,7 +187,7 @@ class Gate:
         self._forked_at: dict[StoreId, int] = {}  # the peers' stores whose logs have forked, and when they last dialed
         self.history = history
         self.standing = standing.GOOD
-        self.callers: dict[Caller, None] = {}  # an ordered set
+        self.callers: dict[PeerCaller, None] = {}  # an ordered set
         self._greetings: dict[NodeId, Greeting] = {}  # the latest admitted one of each peer
         self._rivals: dict[NodeId, _Rival] = {}
         self._invited: dict[NodeId, StoreId] = {}
@@ -254,12 +254,12 @@ class Gate:
 
     # Streams.
 
-    def admit(self, sender: NodeId, greeting: Greeting) -> Caller | Refusal:
+    def admit(self, sender: NodeId, greeting: Greeting) -> PeerCaller | GreetingRefusal:
         """Judge a new stream. The host must call `closed` when an admitted stream ends."""
-        caller = Caller(sender, greeting)
+        caller = PeerCaller(sender, greeting)
         return self.greeted(caller, greeting) or caller
 
-    def greeted(self, caller: Caller, greeting: Greeting) -> Refusal | None:
+    def greeted(self, caller: PeerCaller, greeting: Greeting) -> GreetingRefusal | None:
         """Judge a greeting on a stream. After a refusal, the host must end the stream."""
         refusal = self.check_call(caller.node, greeting)
         if refusal is None:
@@ -271,7 +271,7 @@ class Gate:
             self.closed(caller)
         return refusal
 
-    def check_call(self, sender: NodeId, greeting: Greeting, *, is_snapshot: bool = False) -> Refusal | None:
+    def check_call(self, sender: NodeId, greeting: Greeting, *, is_snapshot: bool = False) -> GreetingRefusal | None:
         """Judge a single call of a peer."""
         self._hear(sender, greeting)
         refusal = self._objection(sender, greeting) or self._objection_to_store(sender, greeting)
@@ -282,7 +282,7 @@ class Gate:
         self.update()
         return refusal and refusal._replace(greeting=self.greeting(sender))
 
-    def closed(self, caller: Caller) -> None:
+    def closed(self, caller: PeerCaller) -> None:
         """Handle the end of an admitted stream."""
         self.callers.pop(caller, None)
         for other in self.callers:
@@ -294,7 +294,7 @@ class Gate:
         """Handle the news that `peer` has admitted this node's stream."""
         self._removed_by.discard(peer)
 
-    def refused_by(self, peer: NodeId, refusal: Refusal) -> None:
+    def refused_by(self, peer: NodeId, refusal: GreetingRefusal) -> None:
         """Handle the refusal of this node's stream."""
         if refusal.greeting is not None:
             self._hear(peer, refusal.greeting)
@@ -308,12 +308,12 @@ class Gate:
             self._removed_by.add(peer)
         self.update()
 
-    def trusts(self, caller: Caller) -> bool:
+    def trusts(self, caller: PeerCaller) -> bool:
         """Return whether all messages of `caller` may be handled. If not, each has to pass `screen`."""
         history = caller.greeting.history
         return history is not None and history.id == self._trusted_id and caller in self.callers
 
-    def screen(self, caller: Caller, message: object) -> bool:
+    def screen(self, caller: PeerCaller, message: object) -> bool:
         """Return whether a message may be handled. The first message of a leader binds this node to its history."""
         raft, own, greeting = self._raft, self.history, caller.greeting
         if not self._may(Act.TALK) or caller not in self.callers or self._is_foreign(caller.node, greeting):
@@ -380,29 +380,33 @@ class Gate:
             "" if own == other else f"etcdserver: cluster ID mismatch: this node is in cluster {own:x}, not {other:x}"
         )
 
-    def _objection(self, sender: NodeId, greeting: Greeting) -> Refusal | None:
+    def _objection(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
         """Return why `sender` may not talk to this node, if anything speaks against it."""
         raft, machine = self._raft, self._host.machine
         if mismatch := self.cluster_mismatch(greeting):
-            return Refusal(mismatch)
+            return GreetingRefusal(mismatch)
         if greeting.level < RESTRICTIONS_LEVEL and machine.has_had_restrictions:
-            return Refusal(
+            return GreetingRefusal(
                 f"this cluster has users, roles or quotas, which this node's version would ignore: {_UPGRADE_ADVICE}"
             )
         if greeting.level < ROLLBACK_LEVEL and machine.has_had_rollback:
             problem = "this cluster has started from copies or lost writes, which this node's version would ignore"
-            return Refusal(f"{problem}: {_UPGRADE_ADVICE}")
+            return GreetingRefusal(f"{problem}: {_UPGRADE_ADVICE}")
         if not greeting.level and raft.store_records:
             problem = "this cluster records its members' stores, which this node's version does not support"
-            return Refusal(f"{problem}: {_UPGRADE_ADVICE}")
+            return GreetingRefusal(f"{problem}: {_UPGRADE_ADVICE}")
         if self._is_foreign(sender, greeting):
-            return Refusal("another history: the nodes' data stems from different bootstraps, restores or recoveries")
+            return GreetingRefusal(
+                "another history: the nodes' data stems from different bootstraps, restores or recoveries"
+            )
         if not self._may(Act.TALK):
-            return Refusal(f"this node is out of service: {self.standing.reason}")
+            return GreetingRefusal(f"this node is out of service: {self.standing.reason}")
         if greeting.store.id in self._forked_at:
-            return Refusal("the nodes have committed different entries, after a disk was rolled back", Verdict.FORKED)
+            return GreetingRefusal(
+                "the nodes have committed different entries, after a disk was rolled back", Verdict.FORKED
+            )
         if self._is_removed(sender, greeting):
-            return Refusal(f"node {sender:x} {NOT_A_MEMBER_SUFFIX}", Verdict.REMOVED)
+            return GreetingRefusal(f"node {sender:x} {NOT_A_MEMBER_SUFFIX}", Verdict.REMOVED)
         return None
 
     def _is_removed(self, peer: NodeId, greeting: Greeting) -> bool:
@@ -414,11 +418,11 @@ class Gate:
             return raft.role is Role.LEADER and raft.log.applied >= raft.term_start_index
         return self._applied >= (greeting.last if greeting.history is None else greeting.applied)
 
-    def _objection_to_store(self, sender: NodeId, greeting: Greeting) -> Refusal | None:
+    def _objection_to_store(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
         """Refuse a store that seems to have lost something. Its node learns why, and checks that for itself."""
         promise = self._raft.promise_of(sender)
         if greeting.store.id and promise.is_broken_by(greeting.store, greeting.term, greeting.last):
-            return Refusal(f"node {sender:x} had reached term {promise.term} and index {promise.last}")
+            return GreetingRefusal(f"node {sender:x} had reached term {promise.term} and index {promise.last}")
         return None
 
     # What a peer's greeting means for this node.
@@ -595,7 +599,7 @@ class Gate:
     def _silent_before(self) -> int:
         return self._raft.now - RIVAL_REDIALS * self._redial_ticks
 
-    def _is_long_removed(self, caller: Caller) -> bool:
+    def _is_long_removed(self, caller: PeerCaller) -> bool:
         """Return whether the peer was removed, and has had time to hand over its leadership."""
         raft = self._raft
         if not self._is_removed(caller.node, caller.greeting):
@@ -604,7 +608,7 @@ class Gate:
             caller.removed_at = raft.now
         return caller.removed_at is not None and raft.now - caller.removed_at >= 2 * raft.config.election_ticks
 
-    def _close(self, caller: Caller) -> None:
+    def _close(self, caller: PeerCaller) -> None:
         self.closed(caller)
         self._host.close(caller)
 

@@ -66,7 +66,7 @@ class Verdict(enum.Enum):
     """The two nodes have committed entries that exclude each other."""
 
 
-class Refusal(NamedTuple):
+class GreetingRefusal(NamedTuple):
     """The answer to a greeting that is not admitted."""
 
     reason: str

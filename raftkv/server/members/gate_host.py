@@ -10,7 +10,7 @@ from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId, Store, TermStart
 from raftkv.replica.admission import standing
-from raftkv.replica.admission.gate import Caller, Gate
+from raftkv.replica.admission.gate import Gate, PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
 from raftkv.replica.admission.standing import Standing
@@ -127,7 +127,7 @@ class NodeGateHost:
     def greet_again(self) -> None:
         self._peers.greet_again()
 
-    def close(self, caller: Caller) -> None:
+    def close(self, caller: PeerCaller) -> None:
         self._incoming.cancel(caller)
 
     def report_revision_not_raised(self) -> None:

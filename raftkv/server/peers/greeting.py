@@ -1,4 +1,4 @@
-"""Converts a `Greeting` and a `Refusal` to gRPC metadata and back.
+"""Converts a `Greeting` and a `GreetingRefusal` to gRPC metadata and back.
 
 Numbers are hexadecimal, and separated by dots. Older versions send only the first groups, and ignore unknown headers.
 
@@ -30,7 +30,7 @@ import grpc
 
 import raftkv
 from raftkv.raft.types import EntryMark, Promise, Store, TermStart
-from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Verdict
 from raftkv.replica.admission.history import History
 from raftkv.rpc.call import CallStatus
 
@@ -107,7 +107,7 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
     )
 
 
-def to_status(refusal: Refusal) -> CallStatus:
+def to_status(refusal: GreetingRefusal) -> CallStatus:
     """Return the status with which a refused call ends."""
     trailers = () if refusal.greeting is None else to_headers(refusal.greeting)
     if refusal.verdict is not Verdict.NONE:
@@ -115,9 +115,9 @@ def to_status(refusal: Refusal) -> CallStatus:
     return CallStatus(grpc.StatusCode.FAILED_PRECONDITION, refusal.reason, trailers)
 
 
-def from_status(status: CallStatus) -> Refusal:
+def from_status(status: CallStatus) -> GreetingRefusal:
     """Return the refusal in the status of a call. What this version cannot read is left out."""
-    trailers, refusal = dict(status.trailers), Refusal(status.reason)
+    trailers, refusal = dict(status.trailers), GreetingRefusal(status.reason)
     with contextlib.suppress(ValueError):
         refusal = refusal._replace(greeting=from_headers(trailers))
         refusal = refusal._replace(verdict=Verdict(trailers.get("raftkv-verdict", "")))

@@ -11,8 +11,8 @@ import structlog
 from raftkv._pb import raft_pb2
 from raftkv.raft.messages import Heartbeat
 from raftkv.raft.types import NodeId
-from raftkv.replica.admission.gate import Caller, Gate
-from raftkv.replica.admission.greeting import Greeting, Refusal
+from raftkv.replica.admission.gate import Gate, PeerCaller
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.peers import codec
@@ -23,7 +23,7 @@ from raftkv.server.peers.greeting import from_headers, to_status
 class IncomingHandler(Protocol):
     """The callbacks through which the peers' streams reach the local node."""
 
-    def on_greeted(self, caller: Caller | None) -> None:
+    def on_greeted(self, caller: PeerCaller | None) -> None:
         """React to a greeting that the gate has judged. `caller` is None unless a stream was admitted."""
 
     def on_stream_lost(self, peer: NodeId) -> None:
@@ -39,22 +39,22 @@ class IncomingStreams:
 
     def __init__(self) -> None:
         self._streams: dict[NodeId, Call] = {}  # the newest stream from each peer
-        self._streams_by_caller: dict[Caller, Call] = {}
+        self._streams_by_caller: dict[PeerCaller, Call] = {}
         self._message_counts: dict[NodeId, int] = {}  # the number of messages received from each peer
         self.received_bytes: dict[NodeId, int] = {}  # the total size of those messages
         self._last_check: tuple[NodeId, int, int] = (0, 0, 0)
         """(peer, message count, socket read count) as of the previous call to `is_receiving_message`."""
 
-    def opened(self, caller: Caller, stream: Call) -> None:
+    def opened(self, caller: PeerCaller, stream: Call) -> None:
         """Register an admitted stream."""
         self._streams[caller.node] = self._streams_by_caller[caller] = stream
 
-    def closed(self, caller: Caller) -> None:
+    def closed(self, caller: PeerCaller) -> None:
         """Unregister a closed stream. An older stream of the same peer that is still open takes its place."""
         del self._streams_by_caller[caller]
         self._streams = {other.node: stream for other, stream in self._streams_by_caller.items()}
 
-    def cancel(self, caller: Caller) -> None:
+    def cancel(self, caller: PeerCaller) -> None:
         """End a stream. The peer then dials again, and learns from the refusal what is wrong."""
         if caller in self._streams_by_caller:
             self._streams_by_caller[caller].cancel()
@@ -92,7 +92,7 @@ class PeerService:
         gate: Gate,
         handler: IncomingHandler,
         streams: IncomingStreams,
-        on_messages: Callable[[Caller, list[PeerMessage]], None],
+        on_messages: Callable[[PeerCaller, list[PeerMessage]], None],
     ) -> None:
         """
         Args:
@@ -114,7 +114,7 @@ class PeerService:
         try:
             sender, greeting = self._identify(call.headers)
             caller = self._gate.admit(sender, greeting)
-            if isinstance(caller, Refusal):
+            if isinstance(caller, GreetingRefusal):
                 self._handler.on_greeted(None)
                 raise to_status(caller)
         except CallStatus as status:
@@ -123,7 +123,7 @@ class PeerService:
             raise
         await self._serve(caller, call)
 
-    async def _serve(self, caller: Caller, call: Call) -> None:
+    async def _serve(self, caller: PeerCaller, call: Call) -> None:
         sender, parse, handle_messages, count_message = (
             caller.node,
             raft_pb2.PeerBatch.FromString,

@@ -22,7 +22,7 @@ import grpc
 from raftkv._pb.raft_pb2 import PeerBatch
 from raftkv.common.backoff import Backoff
 from raftkv.raft.types import NodeId
-from raftkv.replica.admission.greeting import Greeting, Refusal
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial, dial
 from raftkv.server.observe.measures import LinkMeasures
@@ -66,7 +66,7 @@ class PeerHandler(Protocol):
     def on_stream_lost(self, peer: NodeId) -> None:
         """Handle the loss of a stream to or from `peer`."""
 
-    def on_refused(self, peer: NodeId, refusal: Refusal) -> None:
+    def on_refused(self, peer: NodeId, refusal: GreetingRefusal) -> None:
         """Handle the rejection of this node's stream by `peer`."""
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftkv.raft.types import ConfState, NodeId
-from raftkv.replica.admission.gate import Caller, Gate
-from raftkv.replica.admission.greeting import Greeting, Refusal
+from raftkv.replica.admission.gate import Gate, PeerCaller
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.replica.corruption_check import CorruptionCheck
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.replica import Replica
@@ -47,7 +47,7 @@ class PeerEvents:
         """Return the handshake metadata that this node sends when it opens a stream to `peer`."""
         return self._gate.greeting(peer, with_snapshot=with_snapshot)
 
-    def on_greeted(self, caller: Caller | None) -> None:
+    def on_greeted(self, caller: PeerCaller | None) -> None:
         """React to a greeting. An admitted `caller` may be a new member that this node does not know yet."""
         if caller is not None and has_port(address := caller.greeting.address):
             if not self._peers.has_link(caller.node) or caller.node not in self._raft.conf.members():
@@ -57,7 +57,7 @@ class PeerEvents:
         self._health.update()
         self._turns.schedule()
 
-    def on_refused(self, peer: NodeId, refusal: Refusal) -> None:
+    def on_refused(self, peer: NodeId, refusal: GreetingRefusal) -> None:
         """Handle a peer's rejection of this node's stream."""
         self._gate.refused_by(peer, refusal)
         self.on_greeted(None)

@@ -40,7 +40,7 @@ from raftkv.raft.types import (
     Role,
     SnapshotMeta,
 )
-from raftkv.replica.admission.gate import Caller, Gate
+from raftkv.replica.admission.gate import Gate, PeerCaller
 from raftkv.replica.corruption_check import CheckMessage, CorruptionCheck
 from raftkv.replica.driver import Applying, Driver
 from raftkv.replica.effects import Answers, Apply, Persist
@@ -169,7 +169,7 @@ class Runtime:
 
     # Used by the peer connections.
 
-    def on_messages(self, caller: Caller, messages: list[PeerMessage]) -> None:
+    def on_messages(self, caller: PeerCaller, messages: list[PeerMessage]) -> None:
         """Handle a batch of messages from a peer."""
         sender, store = caller.node, caller.greeting.store
         if not self._gate.trusts(caller):

@@ -53,14 +53,14 @@ class Accepted:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class Rejection:
     """A rejection. `number` is the higher proposal number that the acceptor has already promised."""
 
     number: int
 
 
 Request = Prepare | Accept
-Reply = Promise | Accepted | Refusal
+Reply = Promise | Accepted | Rejection
 
 
 @dataclass(slots=True)
@@ -73,7 +73,7 @@ class Acceptor:
     def answer(self, request: Request) -> Reply:
         """Handle a request."""
         if request.number < self.promised:
-            return Refusal(self.promised)
+            return Rejection(self.promised)
         self.promised = request.number
         if isinstance(request, Prepare):
             return Promise(request.number, self.accepted)

@@ -23,7 +23,7 @@ _DISPLAY_KINDS = {
     paxos.Promise: "vote-reply",
     paxos.Accept: "entries",
     paxos.Accepted: "entries-reply",
-    paxos.Refusal: "refusal",
+    paxos.Rejection: "refusal",
 }
 
 
@@ -173,7 +173,7 @@ class PaxosStage(Stage):
 
         def on_written() -> None:
             self._stored_acceptors[acceptor] = state
-            if isinstance(reply, paxos.Refusal):
+            if isinstance(reply, paxos.Rejection):
                 self.narrate(f"{acceptor} refuses {request.number}: it has promised {reply.number}", acceptor)
             elif isinstance(request, paxos.Accept):
                 self.narrate(f"{acceptor} accepts {request.number}: {request.value}", acceptor)

@@ -11,7 +11,7 @@ from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store, TermStart
-from raftkv.replica.admission.gate import Caller, Gate
+from raftkv.replica.admission.gate import Gate, PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
 from raftkv.replica.admission.standing import Standing
@@ -123,7 +123,7 @@ class OperatedNode(SimNode):
             self.world.streams.dial(self, peer)
         self.world.check_standing(self)
 
-    def handle(self, caller: Caller, message: object, lineage: int) -> None:
+    def handle(self, caller: PeerCaller, message: object, lineage: int) -> None:
         """Handle a message on an admitted stream. `lineage` is the sender's."""
         if not (self.gate.trusts(caller) or self.gate.screen(caller, message)):
             return
@@ -185,7 +185,7 @@ class OperatedNode(SimNode):
     def greet_again(self) -> None:
         self.world.streams.greet_again(self)
 
-    def close(self, caller: Caller) -> None:
+    def close(self, caller: PeerCaller) -> None:
         self.world.streams.end_all(lambda stream: stream.caller is caller)
 
     def report_lost_writes(self, former_member: NodeId) -> None:

@@ -8,8 +8,8 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from raftkv.raft.types import NodeId
-from raftkv.replica.admission.gate import Caller
-from raftkv.replica.admission.greeting import Greeting, Refusal
+from raftkv.replica.admission.gate import PeerCaller
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ class Stream:
 
     sender: OperatedNode
     receiver: OperatedNode
-    caller: Caller | None = None  # while the receiver has admitted it
+    caller: PeerCaller | None = None  # while the receiver has admitted it
     is_open: bool = False  # whether the sender knows that it is admitted
     is_greeting_outdated: bool = False
     last_arrival: int = 0
@@ -69,10 +69,10 @@ class Streams:
     def _is_current(self, stream: Stream) -> bool:
         return self._dialed.get((stream.sender.id, stream.receiver.id)) is stream
 
-    def _admit(self, stream: Stream, greeting: Greeting) -> Refusal | None:
+    def _admit(self, stream: Stream, greeting: Greeting) -> GreetingRefusal | None:
         answer = stream.receiver.gate.admit(stream.sender.id, greeting)
         stream.receiver.schedule_turn()
-        if isinstance(answer, Refusal):
+        if isinstance(answer, GreetingRefusal):
             return answer
         stream.caller = answer
         self._admitted.append(stream)
@@ -88,7 +88,7 @@ class Streams:
             refusal = self._admit(stream, greeting)
             self._travel(lambda: self._answered(stream, refusal))
 
-    def _answered(self, stream: Stream, refusal: Refusal | None) -> None:
+    def _answered(self, stream: Stream, refusal: GreetingRefusal | None) -> None:
         if not self._is_current(stream):
             return
         sender, peer = stream.sender, stream.receiver.id

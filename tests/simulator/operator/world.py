@@ -16,7 +16,7 @@ from raftkv.raft.messages import Append, AppendReply, InstallSnapshot
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, EntryKind, Index, NodeId, Role, SnapshotMeta, StoreId, Term
 from raftkv.replica.admission import standing
-from raftkv.replica.admission.gate import Caller
+from raftkv.replica.admission.gate import PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.effects import Apply, Persist
@@ -134,7 +134,7 @@ class World:
 
     # Checks that the nodes call.
 
-    def check_message(self, node: OperatedNode, caller: Caller, message: object, lineage: int) -> None:
+    def check_message(self, node: OperatedNode, caller: PeerCaller, message: object, lineage: int) -> None:
         """Check a message that has passed the gate. `lineage` is the sender's."""
         if node.lineage and lineage and node.lineage != lineage:
             raise InvariantViolation("H1", f"node {node.id} takes {message} from node {caller.node} of another history")

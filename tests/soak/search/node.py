@@ -31,8 +31,8 @@ from raftkv.raft.types import (
     Store,
     TermStart,
 )
-from raftkv.replica.admission.gate import Caller, Gate
-from raftkv.replica.admission.greeting import Greeting, Refusal
+from raftkv.replica.admission.gate import Gate, PeerCaller
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.replica.admission.history import History, history_at_start
 from raftkv.replica.admission.standing import Standing
 from raftkv.sim.disk import SimLog
@@ -265,7 +265,7 @@ class Node:
         if gate:
             caller = next((caller for caller in gate.callers if caller.node == sender), None)
             is_connected = caller and _stream(caller.greeting) == (envelope.store, *envelope.stream)
-            if isinstance(message, Refusal):
+            if isinstance(message, GreetingRefusal):
                 gate.refused_by(sender, message)
                 return
             if isinstance(message, Greeting):
@@ -273,7 +273,7 @@ class Node:
                     return  # a node has no other reason to greet again
                 if caller:
                     gate.closed(caller)
-                if isinstance(answer := gate.admit(sender, message), Refusal):
+                if isinstance(answer := gate.admit(sender, message), GreetingRefusal):
                     self.output.append(self._envelope(sender, answer))
                 return
             if not (caller and is_connected and (gate.trusts(caller) or gate.screen(caller, message))):
@@ -421,7 +421,7 @@ class Node:
 
     def greet_again(self) -> None: ...
 
-    def close(self, caller: Caller) -> None: ...
+    def close(self, caller: PeerCaller) -> None: ...
 
     def report_revision_not_raised(self) -> None: ...
 

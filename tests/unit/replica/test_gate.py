@@ -24,8 +24,8 @@ from raftkv.raft.types import (
 )
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.evidence import Evidence, mark_of
-from raftkv.replica.admission.gate import PATIENCE_ELECTIONS, RIVAL_REDIALS, Caller, Gate
-from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
+from raftkv.replica.admission.gate import PATIENCE_ELECTIONS, RIVAL_REDIALS, Gate, PeerCaller
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Verdict
 from raftkv.replica.admission.history import LEGACY, History, history_at_start
 from raftkv.replica.corruption_view import RaftView
 from raftkv.replica.levels import RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
@@ -42,30 +42,30 @@ from tests.unit.replica.gates import FORMED, FORMING, OTHER, OURS, Host, hello, 
 def test_a_version_that_would_ignore_what_the_cluster_has_is_refused(feature: str, level: int) -> None:
     gate, _, host = node(LEGACY)
     older = hello(history=None, level=level - 1)
-    assert isinstance(gate.admit(2, older), Caller)
+    assert isinstance(gate.admit(2, older), PeerCaller)
     setattr(host.machine, feature, True)
     assert "start the node with the same version" in gate.admit(2, older).reason
-    assert isinstance(gate.admit(2, replace(older, level=level)), Caller)
+    assert isinstance(gate.admit(2, replace(older, level=level)), PeerCaller)
 
 
 def test_the_first_version_is_refused_once_stores_are_on_record() -> None:
     first = Greeting(cluster_id=5)
-    assert isinstance(node(LEGACY, ConfState((1, 2, 3)))[0].admit(2, first), Caller)
+    assert isinstance(node(LEGACY, ConfState((1, 2, 3)))[0].admit(2, first), PeerCaller)
     assert "records its members' stores" in node(LEGACY)[0].admit(2, first).reason
 
 
 @pytest.mark.parametrize(("store", "yours", "is_admitted"), [(20, 99, True), (21, 10, True), (21, 99, False)])
 def test_an_older_version_is_foreign_only_if_no_record_ties_it_to_this_node(store, yours, is_admitted) -> None:
     answer = node()[0].admit(2, hello(store, None, level=3, yours=Promise(yours)))
-    assert isinstance(answer, Caller) == is_admitted
+    assert isinstance(answer, PeerCaller) == is_admitted
 
 
 def test_a_log_that_an_older_version_has_filled_takes_the_id_of_its_cluster() -> None:
     upgraded, _, _ = node(LEGACY)
-    assert isinstance(upgraded.admit(2, hello()), Caller)
+    assert isinstance(upgraded.admit(2, hello()), PeerCaller)
     assert upgraded.history == OURS
     peer, _, _ = node()
-    assert isinstance(peer.admit(2, hello(history=LEGACY, leader=4)), Refusal)
+    assert isinstance(peer.admit(2, hello(history=LEGACY, leader=4)), GreetingRefusal)
     assert (peer.history, peer.standing) == (OURS, standing.GOOD), "it is no older history to give way to"
 
 
@@ -121,9 +121,9 @@ def test_no_vote_is_given_before_every_running_voter_could_say_what_it_knows() -
 
 def test_only_a_peer_that_knows_more_can_say_that_a_node_was_removed() -> None:
     gate, _, _ = node()
-    assert isinstance(gate.admit(4, hello(40, applied=11)), Caller)
+    assert isinstance(gate.admit(4, hello(40, applied=11)), PeerCaller)
     assert gate.admit(4, hello(40, applied=9)).verdict is Verdict.REMOVED
-    gate.refused_by(2, Refusal("node 1 is no member"))  # from an older version, which may have been away
+    gate.refused_by(2, GreetingRefusal("node 1 is no member"))  # from an older version, which may have been away
     assert gate.standing == standing.GOOD
 
 
@@ -229,7 +229,7 @@ def test_a_greeting_says_what_the_node_holds() -> None:
 def test_an_open_stream_ends_when_its_store_turns_out_to_have_forked() -> None:
     gate, _, host = node()
     forked, other = gate.admit(2, hello()), gate.admit(3, hello(30))
-    gate.refused_by(2, Refusal("", Verdict.FORKED, hello()))
+    gate.refused_by(2, GreetingRefusal("", Verdict.FORKED, hello()))
     assert (list(gate.callers), host.calls.count("close")) == ([other], 1)
     assert not gate.screen(forked, Heartbeat(1, 0, 1))
     assert gate.admit(2, hello()).verdict is Verdict.FORKED
@@ -300,7 +300,7 @@ def test_a_node_without_a_leader_minds_a_rival_without_one_after_a_while_and_as_
 def test_a_node_without_a_leader_minds_a_fork_as_long_as_the_peer_dials() -> None:
     gate, raft, _ = node()
     raft.now = heard_at = PATIENCE_ELECTIONS * raft.config.election_ticks - 1
-    gate.refused_by(2, Refusal("", Verdict.FORKED, hello()))
+    gate.refused_by(2, GreetingRefusal("", Verdict.FORKED, hello()))
     assert gate.standing == standing.GOOD
     assert standing_at(gate, raft, heard_at + RIVAL_REDIALS * 30 - 1) == standing.BESIDE_OTHER_DATA
     assert standing_at(gate, raft, heard_at + RIVAL_REDIALS * 30) == standing.GOOD
@@ -318,11 +318,11 @@ def test_a_node_that_lacks_committed_entries_says_after_a_while_why_it_elects_no
 
 def test_a_node_is_removed_while_a_peer_says_so_and_no_leader_says_otherwise() -> None:
     gate, raft, _ = node()
-    gate.refused_by(2, Refusal("", Verdict.REMOVED, hello()))
+    gate.refused_by(2, GreetingRefusal("", Verdict.REMOVED, hello()))
     assert gate.standing == standing.REMOVED
     gate.accepted_by(2)
     assert standing_at(gate, raft, 1) == standing.GOOD
-    gate.refused_by(3, Refusal("", Verdict.REMOVED, hello(30)))
+    gate.refused_by(3, GreetingRefusal("", Verdict.REMOVED, hello(30)))
     follow(gate, raft)
     assert gate.standing == standing.GOOD
 

@@ -17,8 +17,8 @@ from google.protobuf.message import DecodeError
 from raftkv._pb import raft_pb2
 from raftkv.raft.messages import Append
 from raftkv.raft.types import ConfChange, ConfChangeKind, Entry, EntryKind, StoreRecord
-from raftkv.replica.admission.gate import Caller
-from raftkv.replica.admission.greeting import Refusal
+from raftkv.replica.admission.gate import PeerCaller
+from raftkv.replica.admission.greeting import GreetingRefusal
 from raftkv.replica.admission.history import LEGACY, History
 from raftkv.replica.effects import PeerMessage
 from raftkv.rpc.call import CallStatus
@@ -95,10 +95,10 @@ def _greet(gate: Any, sender: int, text: bytes) -> None:
     again = greeting.from_headers(dict(greeting.to_headers(hello)))
     assert greeting.to_headers(again) == greeting.to_headers(hello)
     answer = gate.admit(sender, hello)
-    if isinstance(answer, Refusal):
+    if isinstance(answer, GreetingRefusal):
         assert greeting.from_status(greeting.to_status(answer)).verdict == answer.verdict
     else:
-        assert isinstance(answer, Caller)
+        assert isinstance(answer, PeerCaller)
         gate.greeted(answer, hello)
     gate.update()
     gate.history.encode()

@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from raftkv.raft.types import UNKNOWN_STORE, Promise, Store
-from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Verdict
 from raftkv.replica.admission.history import History
 from raftkv.rpc.call import CallStatus
 from raftkv.server.peers.greeting import from_headers, from_status, to_headers, to_status
@@ -27,12 +27,12 @@ def test_a_greeting_arrives_as_it_was_meant(greeting: Greeting) -> None:
 
 @pytest.mark.parametrize("verdict", Verdict)
 def test_so_does_a_refusal(verdict: Verdict) -> None:
-    refusal = Refusal("no", verdict, FULL)
+    refusal = GreetingRefusal("no", verdict, FULL)
     assert from_status(to_status(refusal)) == refusal
 
 
 def test_the_refusal_of_an_older_version_has_only_its_reason() -> None:
-    assert from_status(CallStatus(grpc.StatusCode.FAILED_PRECONDITION, "no")) == Refusal("no")
+    assert from_status(CallStatus(grpc.StatusCode.FAILED_PRECONDITION, "no")) == GreetingRefusal("no")
 
 
 def test_a_node_without_a_level_understands_the_record_of_stores() -> None:

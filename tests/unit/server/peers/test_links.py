@@ -15,8 +15,8 @@ from raftkv._pb.raft_pb2 import PeerBatch
 from raftkv.common.backoff import Backoff
 from raftkv.raft.messages import Append, Heartbeat
 from raftkv.raft.types import Entry, EntryKind
-from raftkv.replica.admission.gate import Caller
-from raftkv.replica.admission.greeting import Greeting, Refusal
+from raftkv.replica.admission.gate import PeerCaller
+from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.connection import dial as rpc_dial
@@ -31,7 +31,7 @@ from tests.support.waiting import eventually
 def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
     streams, stream = IncomingStreams(), cast("Any", FakeCall())
     assert not streams.is_receiving_message(2)
-    caller = Caller(2, Greeting())
+    caller = PeerCaller(2, Greeting())
     streams.opened(caller, stream)
     assert not streams.is_receiving_message(2), "nothing is known of what came before"
     assert not streams.is_receiving_message(2)
@@ -46,7 +46,7 @@ def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
 
 
 def test_a_stream_that_arrives_late_does_not_hide_the_one_in_use() -> None:
-    streams, in_use, late = IncomingStreams(), Caller(2, Greeting()), Caller(2, Greeting())
+    streams, in_use, late = IncomingStreams(), PeerCaller(2, Greeting()), PeerCaller(2, Greeting())
     calls = {in_use: FakeCall(), late: FakeCall()}
     for caller, call in calls.items():
         streams.opened(caller, cast("Any", call))
@@ -84,7 +84,7 @@ class Named:
     def on_stream_lost(self, peer: int) -> None:
         pass
 
-    def on_refused(self, peer: int, refusal: Refusal) -> None:
+    def on_refused(self, peer: int, refusal: GreetingRefusal) -> None:
         pass
 
 
@@ -229,7 +229,7 @@ async def test_each_refusal_is_reported_also_after_the_peer_has_accepted_a_strea
             events.append("accepted")
             accepted.set()
 
-        def on_refused(self, peer: int, refusal: Refusal) -> None:
+        def on_refused(self, peer: int, refusal: GreetingRefusal) -> None:
             events.append(refusal.reason)
             if accepted.is_set():
                 refused_again.set()

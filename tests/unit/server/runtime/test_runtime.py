@@ -20,7 +20,7 @@ from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.errors import InvalidTransferee
 from raftkv.raft.types import ConfChange, ConfChangeKind
-from raftkv.replica.admission.gate import Caller
+from raftkv.replica.admission.gate import PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.server.assembly import Node
 from raftkv.server.disk.node_storage import NodeStorage
@@ -84,7 +84,7 @@ def slip_in(node: Node, key: bytes) -> asyncio.Future[object]:
     """As `submit`, but the node does not know that anybody waits: as commands of other nodes come."""
     future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     node.replica.propose(CommandKind.PUT, PutRequest(key=key, value=b"v").SerializeToString(), future)
-    node.runtime.on_messages(Caller(node.api.node_id, Greeting()), [])
+    node.runtime.on_messages(PeerCaller(node.api.node_id, Greeting()), [])
     return future
 
 
@@ -170,7 +170,7 @@ async def test_a_malformed_address_of_a_peer_is_not_dialled(node: Node) -> None:
     await node.consensus.propose(CommandKind.MEMBER_ATTR, attributes.SerializeToString(), None)
     assert "127.0.0.1:2381" in node.storage.peer_addresses(node.api.conf)[node.api.node_id]
     assert "127.0.0.1:2380?" not in node.storage.peer_addresses(node.api.conf)[node.api.node_id]
-    caller = Caller(7, Greeting(address="127.0.0.1:2380#"))
+    caller = PeerCaller(7, Greeting(address="127.0.0.1:2380#"))
     node.gate.callers[caller] = None
     node.peer_events.on_greeted(caller)
     assert not node.peers.has_link(7)
