@@ -25,6 +25,7 @@ plugins:
       handlers:
         python:
           options:
+            extensions: [scripts/internals.py]  # leaves out the internals that have public names
             filters: ["!^_", "^__version__$"]
             inherited_members: true
             members_order: source

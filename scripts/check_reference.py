@@ -1,12 +1,15 @@
-"""Fails if an exported name or a command has no entry in the site that scripts/docs has built."""
+"""Fails if an exported name or a command has no entry in the site that scripts/docs has built, or an internal has."""
 
 import importlib
+import inspect
+import pkgutil
 import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import click
+from internals import internals_of
 
 from raftkv.cli import cli
 
@@ -34,6 +37,13 @@ def commands(command: click.Command, path: str) -> Iterator[str]:
 
 
 missing = set(commands(cli, "raftkv")) - anchors("commands")
+shown: set[str] = set()
 for module, page in PAGES.items():
-    missing |= {f"{module}.{name}" for name in importlib.import_module(module).__all__} - anchors(page)
-sys.exit(f"missing from the reference: {', '.join(sorted(missing))}" if missing else 0)
+    exported, present = {f"{module}.{name}" for name in importlib.import_module(module).__all__}, anchors(page)
+    missing |= exported - present
+    for path in exported:
+        if inspect.isclass(cls := pkgutil.resolve_name(path)):
+            shown |= {f"{path}.{name}" for name in internals_of(cls)} & present
+if missing:
+    sys.exit(f"missing from the reference: {', '.join(sorted(missing))}")
+sys.exit(f"internal, but in the reference: {', '.join(sorted(shown))}" if shown else 0)

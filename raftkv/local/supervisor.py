@@ -328,7 +328,14 @@ class AsyncLocalCluster:
         return list(dict.fromkeys(names))
 
     async def kill(self, target: str) -> list[str]:
-        """Send SIGKILL and wait for the processes to exit. Return the names of the killed nodes."""
+        """Send SIGKILL and wait for the processes to exit. Return the names of the killed nodes.
+
+        Args:
+            target: a node's name, `leader`, `followers`, `all`, or a comma-separated list of these. While a majority of
+                the nodes is running, `leader` and `followers` wait up to 10 s for a leader.
+        Raises:
+            UnknownNode: there is no such node, or no leader.
+        """
         return await self._signal_and_wait(target, NodeProcess.kill, grace_s=5.0)
 
     async def stop(self, target: str, *, grace_s: float = 10.0) -> list[str]:
@@ -453,7 +460,7 @@ class AsyncLocalCluster:
 
         Args:
             kind: partition, cut, delay, drop, reset, slow-disk, full-disk, clock or memory.
-            target: nodes, as for `resolve`. Network faults also accept "n1,n2/n3" (between groups) and "n1:n2" (one
+            target: nodes, as for `kill`. Network faults also accept "n1,n2/n3" (between groups) and "n1:n2" (one
                 direction).
             amount: a number, or text such as "200ms", "10%", "2x" or "64M". None selects the default for `kind`.
         Raises:
