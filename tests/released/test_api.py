@@ -111,5 +111,6 @@ def test_every_call_of_the_python_api_is_still_valid(version: str, release: Rele
         for each in griffe.find_breaking_changes(old, new)
         if each.kind is not griffe.BreakageKind.CLASS_REMOVED_BASE
     }
-    unexpected = sorted(breakages - ACCEPTED)
+    # 0.6.0: the blocking classes no longer copy docstrings in this hook. They inherit that of `object`.
+    unexpected = sorted(each for each in breakages - ACCEPTED if ".__init_subclass__: " not in each)
     assert not unexpected, "\n".join(unexpected)

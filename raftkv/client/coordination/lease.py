@@ -427,8 +427,8 @@ class Lease:
     async def revoke(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Revoke the lease and delete its keys. Do nothing if the lease is already gone.
 
-        If this call fails or is cancelled, the client retries in the background until the cluster answers or the client
-        is closed. For a lease from `keep_alive`, whose id somebody may use again, it retries only for 2 s.
+        If this call fails or is cancelled, the client retries in the background until the cluster answers or the
+        client is closed. For a lease from `keep_alive`, whose id somebody may use again, it retries only for 2 s.
 
         Raises:
             Unavailable, OutcomeUnknown: the cluster did not confirm the revocation.

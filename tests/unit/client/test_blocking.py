@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import subprocess
 import sys
 import textwrap
@@ -13,31 +12,15 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftkv.client import (
-    AsyncClient,
-    BlockingCluster,
-    BlockingElection,
-    BlockingLeadership,
-    BlockingLease,
-    BlockingLock,
-    BlockingMaintenance,
-    BlockingWatch,
     Client,
     Closed,
-    Election,
     Get,
     Key,
-    Leadership,
-    Lease,
-    Lock,
     OutcomeUnknown,
     Put,
     RaftkvError,
-    Watch,
 )
 from raftkv.client.blocking.loop_thread import LoopThread
-from raftkv.client.cluster import Cluster
-from raftkv.client.maintenance import Maintenance
-from tests.unit.client.twins import check_twins
 
 
 @pytest.fixture
@@ -112,33 +95,6 @@ def test_a_callback_that_would_wait_for_itself_is_told(cluster_in_thread):
     client.put("k", "v")
     client.close()
     assert "callback" in str(raised[0])
-
-
-LEASE_INTERNALS = {"undecided", "end", "give_back", "why_key_is_gone", "renewed", "chosen", "confirmed"}
-
-
-@pytest.mark.parametrize(
-    ("blocking", "twin", "left_out"),
-    [
-        (
-            Client,
-            AsyncClient,
-            {"pages", "root", "delay_close", "before_close"},
-        ),  # reached through `Client.async_client`
-        (BlockingCluster, Cluster, ()),
-        (BlockingMaintenance, Maintenance, ()),
-        (BlockingElection, Election, ()),
-        (BlockingLeadership, Leadership, ()),
-        (BlockingLease, Lease, LEASE_INTERNALS),
-        (BlockingLock, Lock, ()),
-        (BlockingWatch, Watch, {"aclose", "stop"}),  # `close`
-    ],
-)
-def test_whatever_is_public_has_a_twin_with_the_same_parameters(blocking, twin, left_out):
-    check_twins(blocking, twin, left_out)
-    if blocking is Client:
-        ours, theirs = inspect.signature(Client.__init__), inspect.signature(AsyncClient.__init__)
-        assert list(ours.parameters.values()) == list(theirs.parameters.values())
 
 
 def run(program: str, *arguments: str) -> str:

@@ -10,13 +10,9 @@ import pytest
 from raftkv._pb import maintenance_pb2, session_pb2
 from raftkv.cli import run
 from raftkv.client import AsyncClient, Closed, ConfigError, DeadlineExceeded, OutcomeUnknown, Unauthenticated
-from raftkv.client.auth import Auth
-from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
-from raftkv.client.quotas import Quotas
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import FakeNode
 from tests.unit.client.session_nodes import nodes_of, puts_only, refusal, with_sessions
-from tests.unit.client.twins import check_twins
 
 USER = {"user": "web", "password": "secret", "timeout": 20}
 BAD_TOKEN = refusal("INVALID_AUTH_TOKEN", 16)
@@ -50,11 +46,6 @@ def script(cluster, *verdicts):
     left = iter(verdicts)
     for node in nodes_of(cluster):
         node.rule = lambda request: next(left, None) if request.method == session_pb2.SESSION_METHOD_PUT else None
-
-
-def test_the_twins_agree():
-    check_twins(BlockingAuth, Auth)
-    check_twins(BlockingQuotas, Quotas)
 
 
 @pytest.mark.parametrize(

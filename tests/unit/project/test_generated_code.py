@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from google.protobuf.descriptor import ServiceDescriptor
@@ -47,6 +49,66 @@ def test_generated_code_is_what_the_sources_generate() -> None:
         check=False,
     )
     assert run.returncode == 0, run.stdout + run.stderr
+
+
+def run_blocking(root: Path, *arguments: str) -> tuple[int, str]:
+    command = [sys.executable, root / "scripts" / "blocking", *arguments]
+    run = subprocess.run(command, capture_output=True, text=True, timeout=110, check=False)
+    return run.returncode, run.stdout + run.stderr
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    for folder in ("raftkv", "scripts"):
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    return tmp_path
+
+
+def edit(path: Path, old: str, new: str) -> None:
+    """Replace the first occurrence."""
+    text = path.read_text(encoding="utf-8")
+    assert old in text
+    path.write_text(text.replace(old, new, 1), encoding="utf-8")
+
+
+def test_a_dropped_option_fails_the_check_and_is_restored(checkout: Path) -> None:
+    path = "raftkv/client/blocking/client.py"
+    edit(checkout / path, "                ignore_lease=ignore_lease,\n", "")
+    code, output = run_blocking(checkout, "--check")
+    assert code == 1
+    assert "+                ignore_lease=ignore_lease," in output
+    assert run_blocking(checkout) == (0, f"wrote {path}\n"), "the committed code is stale: run scripts/blocking"
+    assert (checkout / path).read_bytes() == (ROOT / path).read_bytes()
+
+
+def test_a_new_asyncio_option_fails_the_check(checkout: Path) -> None:
+    option = "        ignore_lease: bool = False,\n"
+    edit(checkout / "raftkv/client/kv.py", option, f"{option}        urgent: bool = False,\n")
+    code, output = run_blocking(checkout, "--check")
+    assert code == 1
+    assert "+                urgent=urgent," in output
+
+
+def test_a_docstring_that_holds_only_for_asyncio_is_not_copied(checkout: Path) -> None:
+    edit(checkout / "raftkv/client/auth.py", '"""Disable authentication.', '"""An `AsyncClient` needs a loop.')
+    code, output = run_blocking(checkout)
+    assert code == 1
+    assert "the docstring of `disable` would say 'AsyncClient'" in output
+
+
+def test_what_is_not_generated_must_match_its_twin_too(checkout: Path) -> None:
+    method = "    async def holders("
+    edit(checkout / "raftkv/recipes/coordination/semaphore.py", method, f"    async def drain(self): ...\n\n{method}")
+    edit(checkout / "raftkv/client/blocking/client.py", "grace_s: float = 0.0", "grace_s: float = 1.0")
+    edit(checkout / "raftkv/local/blocking.py", "tls: bool | None = None", "tls: bool | None = True")
+    code, output = run_blocking(checkout, "--check")
+    assert code == 1
+    assert output.splitlines() == [
+        "scripts/blocking: Client.close has other parameters than its twin",
+        "scripts/blocking: Semaphore lacks `drain`, which its twin has",
+        "scripts/blocking: LocalCluster has other parameters than its twin",
+    ]
 
 
 def test_every_message_lives_in_our_package() -> None:

@@ -1,9 +1,9 @@
-"""The recipes for threads have everything that those for asyncio have."""
+"""What the recipes for threads and those for asyncio have in common."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -11,40 +11,6 @@ import pytest
 
 from raftkv import AsyncClient, Client, ConfigError, recipes
 from raftkv.recipes import blocking
-from raftkv.recipes.coordination.recipe_lock import RecipeLock
-from tests.unit.client.twins import check_twins
-
-LINE = {"claim_of", "item", "obtain"}  # between a queue and its claims
-
-
-@pytest.mark.parametrize(
-    ("ours", "twin", "left_out"),
-    [
-        (blocking.Barrier, recipes.Barrier, ()),
-        (blocking.BlockingClaim, recipes.Claim, ()),
-        (blocking.BlockingHolding, RecipeLock, ()),
-        (blocking.BlockingHolding, recipes.Permit, ()),
-        (blocking.BlockingHolding, recipes.ReadLock, ()),
-        (blocking.BlockingHolding, recipes.WriteLock, ()),
-        (blocking.Counter, recipes.Counter, ()),
-        (blocking.DoubleBarrier, recipes.DoubleBarrier, ()),
-        (blocking.EventLog, recipes.EventLog, ()),
-        (blocking.Ids, recipes.Ids, ()),
-        (blocking.LeaderTask, recipes.LeaderTask, ()),
-        (blocking.Saga, recipes.Saga, ()),
-        (blocking.PriorityQueue, recipes.PriorityQueue, LINE),
-        (blocking.Queue, recipes.Queue, LINE),
-        (blocking.ReadWriteLock, recipes.ReadWriteLock, ()),
-        (blocking.Registration, recipes.Registration, ()),
-        (blocking.Registry, recipes.Registry, ()),
-        (blocking.ScheduledTask, recipes.ScheduledTask, ()),
-        (blocking.Semaphore, recipes.Semaphore, {"agree", "places"}),  # between it and its permits
-    ],
-)
-def test_whatever_is_public_has_a_twin_with_the_same_parameters(
-    ours: type, twin: type, left_out: Collection[str]
-) -> None:
-    check_twins(ours, twin, left_out)
 
 
 @pytest.mark.parametrize(

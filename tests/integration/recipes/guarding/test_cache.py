@@ -23,7 +23,6 @@ from tests.integration.recipes.faults import is_closed_after_a_fork
 from tests.integration.recipes.guarding.helpers import StartWorker, becomes, only_raftkv
 from tests.support.load import Pace
 from tests.support.waiting import eventually
-from tests.unit.client.twins import check_twins
 
 pytestmark = pytest.mark.integration
 
@@ -205,8 +204,6 @@ async def test_keys_follow_any_writer_without_another_load(client: AsyncClient, 
 
 
 def test_threads(blocking_client: Client) -> None:
-    check_twins(blocking.Cache, Cache)
-    check_twins(blocking.KeyCache, KeyCache)
     rows = {"k": 1}
     make = partial(blocking.Cache, blocking_client, "rows", rows.get, store=rows.__setitem__)
     with make() as cache, make(write_behind=3600) as behind, ThreadPoolExecutor(8) as threads:

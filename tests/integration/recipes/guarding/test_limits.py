@@ -24,18 +24,12 @@ from tests.integration.recipes.faults import is_closed_after_a_fork, kill
 from tests.integration.recipes.guarding.helpers import StartWorker, becomes, only_raftkv, three_nodes
 from tests.integration.recipes.guarding.worker import BURST, RATE
 from tests.support.waiting import eventually
-from tests.unit.client.twins import check_twins
 
 pytestmark = pytest.mark.integration
 
 
 def daily(client: AsyncClient, rate: int = 20) -> RateLimit:
     return RateLimit(client, "api", rate, per=86_400, timeout=30)
-
-
-def test_threads_have_the_same_calls() -> None:
-    check_twins(blocking.RateLimit, RateLimit)
-    check_twins(blocking.Bulkhead, Bulkhead)
 
 
 async def test_a_small_limit_is_exact(client: AsyncClient, other: AsyncClient) -> None:
