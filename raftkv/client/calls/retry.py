@@ -44,6 +44,8 @@ class Retry:
     a caller that retries in a loop. That protects the cluster, because every attempt costs a log entry.
     True: keep waiting and trying until the timeout expires.
     False: raise immediately.
+
+    The client never waits if the timeout is too short for another attempt.
     """
 
     def __post_init__(self) -> None:

@@ -122,7 +122,7 @@ def build_state(received_path: Path, directory: Path) -> tuple[SnapshotMeta, byt
     """Build a durable state directory from a received snapshot, and return the snapshot's metadata and digest.
 
     The file's disk space is freed as the file is read, so peak disk usage is little more than one copy of the data.
-    This requires a file system that can punch holes in files.
+    This requires a file system that can punch holes in files. If the node exits, the freed part is sent again.
 
     Args:
         received_path: the received file; unusable afterwards.
