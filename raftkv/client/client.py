@@ -134,6 +134,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         discover: "replacements" moves on to all current members once the member behind an endpoint was removed. "all"
             uses all members from the start. "none" never contacts an address that is not in `endpoints`. If an etcd
             requires a login, a member at a new address is followed only over TLS.
+
     Raises:
         ConfigError: an argument is wrong; the error names it. Nothing was sent.
     """
@@ -236,6 +237,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             url: must name at least one host. A percent-encoded `user:password@` may precede the hosts. The path is the
                 namespace.
             settings: arguments of the constructor; they override the URL.
+
         Raises:
             ConfigError: a part of the URL is wrong; the error names it.
         """
@@ -381,6 +383,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             purpose: determines the routing and whether the request may be retried. A WRITE with an unknown outcome is
                 retried only if the cluster can deduplicate that method.
             timeout: overrides the client's timeout for this call.
+
         Raises:
             RaftkvError: the call failed.
         """

@@ -42,6 +42,7 @@ class Cluster:
             linearizable: if False, a single node answers from its local member list, which works even without a quorum.
             endpoint: the endpoint to ask. By default, the client chooses one and fails over.
             timeout: overrides the client's timeout for this call.
+
         Raises:
             Unavailable: the member list could not be read in time.
 
@@ -69,6 +70,7 @@ class Cluster:
             name: the member's name, if known already.
             learner: whether the member stays a learner until `promote`.
             timeout: overrides the client's timeout for this call.
+
         Raises:
             InvalidRequest: the cluster refused the change.
             OutcomeUnknown: the request was sent and no response arrived; check `members`.
@@ -167,6 +169,7 @@ class Cluster:
         Args:
             target: the member's id or name.
             timeout: overrides the client's timeout for this call.
+
         Raises:
             InvalidRequest: there is no such member, or it cannot lead.
             LeaderChanged: the leader is not among the endpoints, or has just changed.

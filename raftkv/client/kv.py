@@ -96,8 +96,10 @@ class KV:
             min_revision: lets a node answer from its local state once it has applied this revision, for example the
                 revision of an earlier write. If `max_staleness` is also set, both bounds apply.
             timeout: seconds for the whole call, retries included; None waits forever.
+
         Returns:
             The item, or None if the key did not exist.
+
         Raises:
             Compacted: history before `.compact_revision` is gone.
             FutureRevision: `revision` or `min_revision` has not been written yet.
@@ -132,6 +134,7 @@ class KV:
 
         Returns:
             For each key, in their order, its item or None.
+
         Raises:
             Unavailable: the keys were not read within `timeout`.
             Compacted: there were more than 128 keys, and their revision was compacted during the call.
@@ -180,6 +183,7 @@ class KV:
             min_mod_revision, max_mod_revision, min_create_revision, max_create_revision: inclusive filters; 0 is off.
             serializable, max_staleness, min_revision: as in `get`.
             timeout: as in `get`.
+
         Raises:
             Compacted, FutureRevision, Unavailable: as in `get`.
 
@@ -240,6 +244,7 @@ class KV:
             keys_only: leave the values out.
             serializable, max_staleness, min_revision: as in `get`. Staleness is checked only for the first page.
             timeout: for each page.
+
         Raises:
             Compacted: the revision of the first page was compacted during the scan.
             Unavailable: a page was not read in time.
@@ -349,6 +354,7 @@ class KV:
             guards: locks, elections or scheduled runs, or their guards. The write takes effect only if all those
                 locks are still held.
             timeout: seconds for the whole call, retries included; None waits forever.
+
         Raises:
             ConditionFailed: `if_revision` or `if_absent` does not hold; `.current` is what the key holds.
             LeaseNotFound: there is no such lease.
@@ -486,8 +492,10 @@ class KV:
             if_revision: delete only if the key's `mod_revision` is exactly this. Requires a single key.
             guards: as in `put`.
             timeout: as in `put`.
+
         Returns:
             `.deleted` is 0 if there was nothing to delete.
+
         Raises:
             ConditionFailed, LockLost, OutcomeUnknown, Unavailable: as in `put`.
 
@@ -568,8 +576,10 @@ class KV:
             max_retries: the maximum number of retries after conflicts. None retries until `timeout` has passed.
             guards: as in `put`.
             timeout: applies to each request, and to a wait in which no update of the key succeeds.
+
         Returns:
             The key as written.
+
         Raises:
             ConditionFailed: every attempt conflicted with another write. `.current` is the key's current item.
             LockLost: a guard failed, so the key was not changed.
@@ -641,6 +651,7 @@ class KV:
             revision: at most the current revision.
             physical: wait until the node that answers has freed the space.
             timeout: as in `put`.
+
         Raises:
             Compacted: `revision` or a later one has been compacted already.
             FutureRevision: `revision` has not been written yet.

@@ -44,6 +44,7 @@ class Maintenance:
             revision: 0 uses each node's latest revision, which may differ between nodes.
             endpoint: the endpoint to query. None queries all endpoints in sequence.
             timeout: the timeout for each endpoint.
+
         Raises:
             Compacted, FutureRevision: an endpoint does not have `revision`.
             Unavailable: an endpoint did not respond.
@@ -66,8 +67,10 @@ class Maintenance:
         Args:
             endpoint: the endpoint to defragment, or None for all endpoints.
             timeout: seconds for each node. The default is no limit, because defragmenting can be slow.
+
         Returns:
             The endpoints that were defragmented.
+
         Raises:
             Unavailable: an endpoint did not respond. The preceding endpoints have been defragmented.
 
@@ -131,6 +134,7 @@ class Maintenance:
             timeout: seconds for the whole snapshot. The default, None, means no limit. Logging in and connecting are
                 then still limited by the timeout that the client was created with.
             compact: leave out the history, which a restore discards. etcd and nodes before 0.6.0 ignore this.
+
         Raises:
             SnapshotDamaged: the stream ended early, a checksum does not match, or the snapshot has no state. Discard
                 what was yielded.

@@ -309,6 +309,7 @@ class AsyncLocalCluster:
 
         Args:
             target: a node's name, `leader`, `followers`, `all`, or a comma-separated list of these.
+
         Raises:
             UnknownNode: there is no such node, or no leader.
         """
@@ -333,6 +334,7 @@ class AsyncLocalCluster:
         Args:
             target: a node's name, `leader`, `followers`, `all`, or a comma-separated list of these. While a majority of
                 the nodes is running, `leader` and `followers` wait up to 10 s for a leader.
+
         Raises:
             UnknownNode: there is no such node, or no leader.
         """
@@ -463,6 +465,7 @@ class AsyncLocalCluster:
             target: nodes, as for `kill`. Network faults also accept "n1,n2/n3" (between groups) and "n1:n2" (one
                 direction).
             amount: a number, or text such as "200ms", "10%", "2x" or "64M". None selects the default for `kind`.
+
         Raises:
             LocalClusterError: an argument is invalid, or the nodes do not support fault injection.
         """

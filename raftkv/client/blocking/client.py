@@ -86,6 +86,7 @@ class BlockingCluster(Wrapper):
             linearizable: if False, a single node answers from its local member list, which works even without a quorum.
             endpoint: the endpoint to ask. By default, the client chooses one and fails over.
             timeout: overrides the client's timeout for this call.
+
         Raises:
             Unavailable: the member list could not be read in time.
 
@@ -106,6 +107,7 @@ class BlockingCluster(Wrapper):
             name: the member's name, if known already.
             learner: whether the member stays a learner until `promote`.
             timeout: overrides the client's timeout for this call.
+
         Raises:
             InvalidRequest: the cluster refused the change.
             OutcomeUnknown: the request was sent and no response arrived; check `members`.
@@ -170,6 +172,7 @@ class BlockingCluster(Wrapper):
         Args:
             target: the member's id or name.
             timeout: overrides the client's timeout for this call.
+
         Raises:
             InvalidRequest: there is no such member, or it cannot lead.
             LeaderChanged: the leader is not among the endpoints, or has just changed.
@@ -201,6 +204,7 @@ class BlockingMaintenance(Wrapper):
             revision: 0 uses each node's latest revision, which may differ between nodes.
             endpoint: the endpoint to query. None queries all endpoints in sequence.
             timeout: the timeout for each endpoint.
+
         Raises:
             Compacted, FutureRevision: an endpoint does not have `revision`.
             Unavailable: an endpoint did not respond.
@@ -216,8 +220,10 @@ class BlockingMaintenance(Wrapper):
         Args:
             endpoint: the endpoint to defragment, or None for all endpoints.
             timeout: seconds for each node. The default is no limit, because defragmenting can be slow.
+
         Returns:
             The endpoints that were defragmented.
+
         Raises:
             Unavailable: an endpoint did not respond. The preceding endpoints have been defragmented.
 
@@ -263,6 +269,7 @@ class BlockingMaintenance(Wrapper):
             timeout: seconds for the whole snapshot. The default, None, means no limit. Logging in and connecting are
                 then still limited by the timeout that the client was created with.
             compact: leave out the history, which a restore discards. etcd and nodes before 0.6.0 ignore this.
+
         Raises:
             SnapshotDamaged: the stream ended early, a checksum does not match, or the snapshot has no state. Discard
                 what was yielded.
@@ -348,6 +355,7 @@ class Client(BlockingCoordination):
         discover: "replacements" moves on to all current members once the member behind an endpoint was removed. "all"
             uses all members from the start. "none" never contacts an address that is not in `endpoints`. If an etcd
             requires a login, a member at a new address is followed only over TLS.
+
     Raises:
         ConfigError: an argument is wrong; the error names it. Nothing was sent.
 
@@ -420,6 +428,7 @@ class Client(BlockingCoordination):
             url: must name at least one host. A percent-encoded `user:password@` may precede the hosts. The path is the
                 namespace.
             settings: arguments of the constructor; they override the URL.
+
         Raises:
             ConfigError: a part of the URL is wrong; the error names it.
         """
@@ -558,6 +567,7 @@ class Client(BlockingCoordination):
             purpose: determines the routing and whether the request may be retried. A WRITE with an unknown outcome is
                 retried only if the cluster can deduplicate that method.
             timeout: overrides the client's timeout for this call.
+
         Raises:
             RaftkvError: the call failed.
         """
@@ -624,8 +634,10 @@ class Client(BlockingCoordination):
             min_revision: lets a node answer from its local state once it has applied this revision, for example the
                 revision of an earlier write. If `max_staleness` is also set, both bounds apply.
             timeout: seconds for the whole call, retries included; None waits forever.
+
         Returns:
             The item, or None if the key did not exist.
+
         Raises:
             Compacted: history before `.compact_revision` is gone.
             FutureRevision: `revision` or `min_revision` has not been written yet.
@@ -650,6 +662,7 @@ class Client(BlockingCoordination):
 
         Returns:
             For each key, in their order, its item or None.
+
         Raises:
             Unavailable: the keys were not read within `timeout`.
             Compacted: there were more than 128 keys, and their revision was compacted during the call.
@@ -691,6 +704,7 @@ class Client(BlockingCoordination):
             min_mod_revision, max_mod_revision, min_create_revision, max_create_revision: inclusive filters; 0 is off.
             serializable, max_staleness, min_revision: as in `get`.
             timeout: as in `get`.
+
         Raises:
             Compacted, FutureRevision, Unavailable: as in `get`.
 
@@ -739,6 +753,7 @@ class Client(BlockingCoordination):
             keys_only: leave the values out.
             serializable, max_staleness, min_revision: as in `get`. Staleness is checked only for the first page.
             timeout: for each page.
+
         Raises:
             Compacted: the revision of the first page was compacted during the scan.
             Unavailable: a page was not read in time.
@@ -787,6 +802,7 @@ class Client(BlockingCoordination):
             guards: locks, elections or scheduled runs, or their guards. The write takes effect only if all those
                 locks are still held.
             timeout: seconds for the whole call, retries included; None waits forever.
+
         Raises:
             ConditionFailed: `if_revision` or `if_absent` does not hold; `.current` is what the key holds.
             LeaseNotFound: there is no such lease.
@@ -865,8 +881,10 @@ class Client(BlockingCoordination):
             if_revision: delete only if the key's `mod_revision` is exactly this. Requires a single key.
             guards: as in `put`.
             timeout: as in `put`.
+
         Returns:
             `.deleted` is 0 if there was nothing to delete.
+
         Raises:
             ConditionFailed, LockLost, OutcomeUnknown, Unavailable: as in `put`.
 
@@ -922,8 +940,10 @@ class Client(BlockingCoordination):
             max_retries: the maximum number of retries after conflicts. None retries until `timeout` has passed.
             guards: as in `put`.
             timeout: applies to each request, and to a wait in which no update of the key succeeds.
+
         Returns:
             The key as written.
+
         Raises:
             ConditionFailed: every attempt conflicted with another write. `.current` is the key's current item.
             LockLost: a guard failed, so the key was not changed.
@@ -946,6 +966,7 @@ class Client(BlockingCoordination):
             revision: at most the current revision.
             physical: wait until the node that answers has freed the space.
             timeout: as in `put`.
+
         Raises:
             Compacted: `revision` or a later one has been compacted already.
             FutureRevision: `revision` has not been written yet.

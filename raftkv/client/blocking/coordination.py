@@ -378,6 +378,7 @@ class BlockingLock(BlockingBaseLock):
         Args:
             timeout: seconds to wait. None waits forever, and 0 acquires the lock only if it is free. Defaults to the
                 `timeout` passed to `client.lock`.
+
         Raises:
             LockTimeout: the lock did not become free in time. The caller is removed from the wait queue.
             LockLost: the lease expired while waiting.
@@ -510,6 +511,7 @@ class BlockingCoordination(Wrapper):
 
         Args:
             timeout: seconds to wait for the first renewal.
+
         Raises:
             LeaseNotFound: there is no such lease. Raised by the `with` or `grant`.
 
@@ -528,6 +530,7 @@ class BlockingCoordination(Wrapper):
             id: the lease's id; 0 lets the SDK choose.
             never_renewed: the lease serves as a timer, which a new leader continues instead of starting it again. It
                 can still be renewed. etcd ignores this.
+
         Raises:
             ConditionFailed: `id` is taken (code LEASE_EXISTS).
             Unavailable: no lease was granted.
@@ -592,6 +595,7 @@ class BlockingCoordination(Wrapper):
             progress: `.batches()` also yields batches without events, when the server reports its revision.
             filters: "noput" leaves out puts; "nodelete" leaves out deletes.
             timeout: seconds to wait for a node to create the watch. Once created, the watch runs until it is closed.
+
         Raises:
             Compacted: on iteration, if the next events have been compacted. `.compact_revision` is the oldest available
                 revision. Also if the cluster was wiped or restored (code HISTORY_REPLACED). Read the keys again.
@@ -642,6 +646,7 @@ class BlockingCoordination(Wrapper):
                 lock, and raises LockTimeout immediately if the lock is not free.
             lock_delay: if a holder stops renewing, the lock stays unavailable for this many extra seconds (at most 60).
                 The old holder's in-flight requests can finish in that time. There is no delay after a normal release.
+
         Raises:
             ConfigError: `ttl`, `lock_delay` or `name` is not valid.
 
@@ -660,6 +665,7 @@ class BlockingCoordination(Wrapper):
 
         Args:
             token: the string that `BlockingLock.hand_over` returned. This is not the fencing token.
+
         Raises:
             ConfigError: `token` is malformed.
             LockLost: at the start of the `with`, if the lock was lost or adopted since the handover.

@@ -134,6 +134,7 @@ class LeaseCalls:
 
         Args:
             timeout: seconds to wait for the first renewal.
+
         Raises:
             LeaseNotFound: there is no such lease. Raised by the `async with` or `grant`.
 
@@ -153,6 +154,7 @@ class LeaseCalls:
             id: the lease's id; 0 lets the SDK choose.
             never_renewed: the lease serves as a timer, which a new leader continues instead of starting it again. It
                 can still be renewed. etcd ignores this.
+
         Raises:
             ConditionFailed: `id` is taken (code LEASE_EXISTS).
             Unavailable: no lease was granted.

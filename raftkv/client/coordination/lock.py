@@ -76,6 +76,7 @@ class LockCalls:
                 lock, and raises LockTimeout immediately if the lock is not free.
             lock_delay: if a holder stops renewing, the lock stays unavailable for this many extra seconds (at most 60).
                 The old holder's in-flight requests can finish in that time. There is no delay after a normal release.
+
         Raises:
             ConfigError: `ttl`, `lock_delay` or `name` is not valid.
         """
@@ -90,6 +91,7 @@ class LockCalls:
 
         Args:
             token: the string that `Lock.hand_over` returned. This is not the fencing token.
+
         Raises:
             ConfigError: `token` is malformed.
             LockLost: at the start of the `async with`, if the lock was lost or adopted since the handover.
@@ -125,6 +127,7 @@ class Lock(BaseLock[Contender]):
         Args:
             timeout: seconds to wait. None waits forever, and 0 acquires the lock only if it is free. Defaults to the
                 `timeout` passed to `client.lock`.
+
         Raises:
             LockTimeout: the lock did not become free in time. The caller is removed from the wait queue.
             LockLost: the lease expired while waiting.

@@ -64,6 +64,7 @@ class WatchCalls:
             progress: `.batches()` also yields batches without events, when the server reports its revision.
             filters: "noput" leaves out puts; "nodelete" leaves out deletes.
             timeout: seconds to wait for a node to create the watch. Once created, the watch runs until it is closed.
+
         Raises:
             Compacted: on iteration, if the next events have been compacted. `.compact_revision` is the oldest available
                 revision. Also if the cluster was wiped or restored (code HISTORY_REPLACED). Read the keys again.

@@ -77,7 +77,7 @@ class IdempotencyMiddleware:
     without a key pass through. The statuses 400, 409 and 422 are those of the IETF draft *The Idempotency-Key HTTP
     Header Field*.
 
-    A retry gets 422 if it differs from the first request in one of these:
+    A retry gets 422 if it differs from the first request in its method, path, query or body, or in one of these:
 
     - The host, which is the name in `X-Forwarded-Host` or `Forwarded`, or else in `Host`.
     - The organization: headers such as `X-Tenant`, `X-Org-Id` and `OpenAI-Project`.

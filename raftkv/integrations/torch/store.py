@@ -56,6 +56,7 @@ class Store(dist.Store):
         client: by default, a client of its own that connects by the RAFTKV_ variables.
         timeout: how long a call waits for a key or for the cluster; zero waits forever.
         ttl: the keys are deleted this many seconds after the last store with this prefix was closed or has died.
+
     Raises:
         torch.distributed.DistStoreError: a key did not appear in time.
         torch.distributed.DistNetworkError: the cluster was unavailable all that time. A write may have been applied.

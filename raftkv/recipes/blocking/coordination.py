@@ -73,6 +73,7 @@ class BlockingHolding(BlockingBaseLock):
         Args:
             timeout: seconds to wait. None waits forever, and 0 only takes a free lock. The default is the timeout with
                 which the lock was made.
+
         Raises:
             LockTimeout: the lock was not free in time. This caller's place in the queue is given up.
             LockLost: the lease expired during the wait.
@@ -174,6 +175,7 @@ class Barrier(Wrapper):
             owner: stored as the key's value, to show who closed the barrier.
             lease: the id of a lease; the barrier opens when the lease expires. 0 means no lease.
             timeout: as in `Client.put`. `DEFAULT` means the client's own setting.
+
         Raises:
             LeaseNotFound, OutcomeUnknown, Unavailable: as in `Client.put`.
         """
@@ -199,6 +201,7 @@ class Barrier(Wrapper):
 
         Args:
             timeout: seconds to wait. None waits forever, and 0 only checks.
+
         Raises:
             DeadlineExceeded: the barrier stayed closed until the timeout.
             Unavailable: the cluster was unreachable.
@@ -293,6 +296,7 @@ class Queue(Wrapper):
 
         Args:
             delay: hand out the item only after this many seconds, or up to 4% later. The minimum is that of leases.
+
         Raises:
             OutcomeUnknown: the item may have been added. A retry could duplicate it.
             Unavailable, InvalidRequest: the item was not added.
@@ -308,6 +312,7 @@ class Queue(Wrapper):
 
         Args:
             timeout: seconds to wait for an item. None waits forever, and 0 only takes an item that is free now.
+
         Raises:
             DeadlineExceeded: no item became available in time. Nothing was removed.
             OutcomeUnknown: an item may have been removed and lost.
@@ -354,6 +359,7 @@ class PriorityQueue(Queue):
         Args:
             priority: 0 (first) to 65,535 (last).
             delay: as in `Queue.put`.
+
         Raises:
             ConfigError: the priority is out of range.
             OutcomeUnknown, Unavailable, InvalidRequest: as in `Queue.put`.
@@ -446,6 +452,7 @@ class Counter(Wrapper):
             at_least, at_most: bounds for the number after this change.
             guards: as in `Client.put`. The change is made only if all those locks are still held.
             timeout: total seconds for all attempts. None retries forever, and 0 makes one attempt.
+
         Raises:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
                 (NOT_A_NUMBER). Nothing was changed. `error.current` holds the counter's `KeyValue`.

@@ -42,6 +42,7 @@ class EventLog(Wrapper):
         Args:
             expected_version: append only if the log has this version (0: it is empty). None skips the check.
             guards: as in `Client.put`. The events are appended only if all those locks are still held.
+
         Raises:
             VersionConflict: the log has a different version.
             ValueError: the codec refuses an event, or could not read it.

@@ -220,6 +220,7 @@ class Saga(Wrapper):
                 manually. "compensate" declares that the action has not taken effect, and undoes the earlier steps.
             note: a comment to record in the saga's history.
             result: with "done", the value that later steps see as the action's result.
+
         Raises:
             ConditionFailed: the saga is not stuck (code NOT_STUCK).
         """

@@ -45,6 +45,8 @@ class Cache(BaseCache[V]):
 
     `BaseCache` provides `get`, `put` and `delete`. It calls `_read`, `_set`, `_write` and `_on_event` of this class.
 
+    In the blocking version, loads and write-behind stores run in a pool of 64 threads.
+
     Args:
         client: a raftkv or etcd client.
         name: caches with the same name receive each other's invalidations.

@@ -42,6 +42,7 @@ class Barrier(Named):
             owner: stored as the key's value, to show who closed the barrier.
             lease: the id of a lease; the barrier opens when the lease expires. 0 means no lease.
             timeout: as in `AsyncClient.put`. `DEFAULT` means the client's own setting.
+
         Raises:
             LeaseNotFound, OutcomeUnknown, Unavailable: as in `AsyncClient.put`.
         """
@@ -72,6 +73,7 @@ class Barrier(Named):
 
         Args:
             timeout: seconds to wait. None waits forever, and 0 only checks.
+
         Raises:
             DeadlineExceeded: the barrier stayed closed until the timeout.
             Unavailable: the cluster was unreachable.

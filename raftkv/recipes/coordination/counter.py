@@ -81,6 +81,7 @@ class Counter(Named):
             at_least, at_most: bounds for the number after this change.
             guards: as in `AsyncClient.put`. The change is made only if all those locks are still held.
             timeout: total seconds for all attempts. None retries forever, and 0 makes one attempt.
+
         Raises:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
                 (NOT_A_NUMBER). Nothing was changed. `error.current` holds the counter's `KeyValue`.

@@ -60,6 +60,7 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
         client: a raftkv or etcd client.
         key: the prefix to follow; "" follows all keys.
         prefix: False follows only the key that is exactly `key`.
+
     Raises:
         Unavailable: the initial read timed out. After that read, `follow` waits indefinitely for the cluster.
         InvalidRequest: the cluster rejects the read or the watch permanently.

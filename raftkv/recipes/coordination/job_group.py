@@ -210,6 +210,7 @@ class JobGroup(Named):
             revision: 0 for a job without a state.
             state: must differ from what any other call writes, because it identifies this one. None deletes the state.
             ttl: delete the new state after this many seconds.
+
         Raises:
             Unavailable: nothing was written.
         """

@@ -31,6 +31,7 @@ class PriorityQueue(Queue):
         Args:
             priority: 0 (first) to 65,535 (last).
             delay: as in `Queue.put`.
+
         Raises:
             ConfigError: the priority is out of range.
             OutcomeUnknown, Unavailable, InvalidRequest: as in `Queue.put`.

@@ -169,6 +169,7 @@ class Queue(Named):
 
         Args:
             delay: hand out the item only after this many seconds, or up to 4% later. The minimum is that of leases.
+
         Raises:
             OutcomeUnknown: the item may have been added. A retry could duplicate it.
             Unavailable, InvalidRequest: the item was not added.
@@ -204,6 +205,7 @@ class Queue(Named):
 
         Args:
             timeout: seconds to wait for an item. None waits forever, and 0 only takes an item that is free now.
+
         Raises:
             DeadlineExceeded: no item became available in time. Nothing was removed.
             OutcomeUnknown: an item may have been removed and lost.

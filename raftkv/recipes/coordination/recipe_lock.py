@@ -213,6 +213,7 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         Args:
             timeout: seconds to wait. None waits forever, and 0 only takes a free lock. The default is the timeout with
                 which the lock was made.
+
         Raises:
             LockTimeout: the lock was not free in time. This caller's place in the queue is given up.
             LockLost: the lease expired during the wait.

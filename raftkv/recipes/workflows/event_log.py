@@ -138,6 +138,7 @@ class EventLog(Named):
         Args:
             expected_version: append only if the log has this version (0: it is empty). None skips the check.
             guards: as in `AsyncClient.put`. The events are appended only if all those locks are still held.
+
         Raises:
             VersionConflict: the log has a different version.
             ValueError: the codec refuses an event, or could not read it.
@@ -251,6 +252,7 @@ class EventLog(Named):
 
         Args:
             after_time: as in `subscribe`.
+
         Raises:
             ConditionFailed: the log was removed during the read, or does not match `after_time`.
         """
@@ -267,6 +269,7 @@ class EventLog(Named):
         Args:
             after_time: the `time` of event `after`. Save it with the version: it reveals a log that was begun again,
                 and has grown past that version since.
+
         Raises:
             ConditionFailed: event `after` or one that was yielded is gone, because the log was removed or the cluster
                 was restored or wiped (code LOG_REPLACED). Rebuild what depends on the events, and subscribe again.

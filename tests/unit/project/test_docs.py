@@ -108,6 +108,17 @@ def test_every_option_and_error_of_the_sdk_is_explained() -> None:
     assert not [name for name in sorted(options | errors) if f"`{name}`" not in page]
 
 
+@pytest.mark.parametrize("name", ["raftkv", "raftkv.recipes", "raftkv.local", "raftkv.testing.checkers"])
+def test_the_reference_finds_the_sections_of_docstrings(name: str) -> None:
+    """Without a blank line before its heading, the site shows a section as running text."""
+    module = importlib.import_module(name)
+    shown = [getattr(module, each) for each in module.__all__]
+    for kind in list(filter(inspect.isclass, shown)):
+        shown += [member for each, member in inspect.getmembers(kind) if not each.startswith("_")]
+    heading = re.compile(r"\S\n(Args|Attributes|Returns|Yields|Raises):\n")
+    assert not [each for each in shown if heading.search(inspect.getdoc(each) or "")]
+
+
 def test_the_index_and_the_site_list_every_page() -> None:
     index, site = (ROOT / "docs" / "index.md").read_text(), (ROOT / "mkdocs.yml").read_text()
     pages = [str(path.relative_to(ROOT / "docs")) for path in ROOT.glob("docs/*/*.md")]
