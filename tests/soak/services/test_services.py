@@ -52,6 +52,11 @@ COVERED = (
     *("SDK watch events", "SDK writes with an unknown outcome", "leases that the SDK has kept"),
     "locks that the SDK has lost",
 )
+# Few seeds have the features that these cases need, and playing the others in search of them would take minutes.
+IS_POSSIBLE = {
+    "leases that the SDK has kept": lambda world: "SDK" in world.features and world.checks_holders,
+    "locks that the SDK has lost": lambda world: "SDK" in world.features,
+}
 
 
 @pytest.mark.timeout(20)
@@ -72,9 +77,12 @@ def test_a_loop_can_be_killed_after_a_callback_has_raised() -> None:
 @pytest.mark.slow
 def test_seeds_pass_and_exercise_every_feature() -> None:
     counts = Counter[str]()
-    for seed in range(200):  # a change to raftkv turns each seed into another run, which may miss a rare case
-        if seed < 40 or not all(counts[name] for name in COVERED):
-            counts += run(seed, 0)
+    for seed in range(400):  # a change to raftkv turns each seed into another run, which may miss a rare case
+        world, missing = World(seed), [name for name in COVERED if not counts[name]]
+        if seed < 40 or any(name not in IS_POSSIBLE or IS_POSSIBLE[name](world) for name in missing):
+            counts += world.play()
+        elif not missing:
+            break
     assert [name for name in COVERED if not counts[name]] == []
 
 

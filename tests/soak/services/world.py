@@ -49,6 +49,7 @@ class World(Cluster):
         self.features = [feature for feature in FEATURES if draw.random() < SHARES.get(feature, 0.55)]
         self.faults = [fault for fault in FAULTS if draw.random() < 0.6]
         self.settings: dict[str, Any] = {"features": self.features, "faults": self.faults}
+        self.checks_holders = seed % 4 == 0 and "slices" in self.features
         self.think_s = draw.choice((0.15, 0.3, 0.6))  # the longest pause of a reader or writer
         self.slice_s = draw.choice((0.002, 0.01))  # the longest that one step of a sliced batch takes
         self.is_busy = True
@@ -136,7 +137,7 @@ class World(Cluster):
         await self._settle(lambda: [watcher.unfinished() for watcher in self._watchers])
         for task in endless:
             task.cancel()
-        if self.seed % 4 == 0 and "slices" in features:
+        if self.checks_holders:
             await liveness.check_holders(self)
         await self._settle(self._leftovers)
         self._check_end()
