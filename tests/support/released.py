@@ -6,6 +6,7 @@ The old code comes from the repository itself and runs with today's packages, by
 from __future__ import annotations
 
 import dataclasses
+import fcntl
 import functools
 import json
 import os
@@ -97,10 +98,14 @@ def unpack(version: str, directory: Path) -> Release:
 
 
 def unpack_once(version: str, factory: pytest.TempPathFactory) -> Release:
-    """Unpack a version for all tests of this process, which must not change its files."""
-    if version not in _unpacked:
-        _unpacked[version] = unpack(version, factory.mktemp(f"raftkv-{version}-"))
-    return _unpacked[version]
-
-
-_unpacked: dict[str, Release] = {}
+    """Unpack a version for all tests of this run, which must not change its files."""
+    base = factory.getbasetemp()
+    if base.name.startswith("popen-gw"):  # the processes of `-n` share it, so that it is compiled only once
+        base = base.parent
+    directory, done = base / f"raftkv-{version}", base / f"raftkv-{version}.done"
+    with (base / f"raftkv-{version}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not done.exists():
+            unpack(version, directory)
+            done.touch()
+    return Release(directory)
