@@ -4,20 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
-import grpc
-
 from raftkv._pb import kv_pb2, session_pb2, state_pb2
+from tests.support.stubs import channel_to
 
 
 class Talk:
     """A session stream to one node, one request at a time."""
 
-    def __init__(self, address: str) -> None:
-        self._channel = grpc.aio.insecure_channel(address)
-        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._channel.stream_stream("/raftkv.v1.Session/Stream")(
-            wait_for_ready=True
-        )
-        self._call = call
+    def __init__(self, address: str, *, virtual: bool = False) -> None:
+        self._channel, options = channel_to(address, virtual=virtual)
+        self._call = self._channel.stream_stream("/raftkv.v1.Session/Stream", bytes, bytes)(**options)
         self._next = 1
 
     async def ask(

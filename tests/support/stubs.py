@@ -3,8 +3,20 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from typing import Any
 
+import grpc
 from google.protobuf.message_factory import GetMessageClass
+
+from raftkv.rpc.channel import Channel
+from raftkv.rpc.limits import Limits
+
+
+def channel_to(address: str, *, virtual: bool) -> tuple[Any, dict[str, bool]]:
+    """An asyncio channel, and the options with which a call waits for it to connect. grpcio has no virtual time."""
+    if virtual:
+        return Channel(address, Limits(keepalive_s=3600)), {}
+    return grpc.aio.insecure_channel(address), {"wait_for_ready": True}
 
 
 def stub(module, channel) -> SimpleNamespace:

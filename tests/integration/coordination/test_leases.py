@@ -1,62 +1,19 @@
-"""Leases on real nodes that are killed and frozen: none ends early, and each ends."""
+"""Leases on real nodes that are killed and frozen. More timers are in unit/server/test_lifetimes.py."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
 
-import grpc
 import pytest
 
 from raftkv._pb import kv_pb2, session_pb2
 from raftkv._pb import lease_pb2 as pb
 from raftkv.local import AsyncLocalCluster
+from tests.support.holders import KEPT_TTL_S, Holder, check_change_of_leader
 from tests.support.sessions import Talk, revision_of
-from tests.support.stubs import stub
 
 pytestmark = pytest.mark.integration
-
-TTL_S = 3
-KEPT_TTL_S = 6  # of what is kept alive: a stall of two seconds and an election must not cost it
-
-
-class Holder:
-    """Holds leases through one node as a careful client does: what it may believe, it counts from when it sent."""
-
-    def __init__(self, address: str) -> None:
-        self.channel = grpc.aio.insecure_channel(address)
-        self.leases = stub(pb, self.channel)
-        self.kv = stub(kv_pb2, self.channel)
-        self.safe_until: dict[int, float] = {}
-
-    async def grant(self, ttl_s: int = TTL_S, **options: float) -> int:
-        sent = time.monotonic()
-        response = await self.leases.LeaseGrant(pb.LeaseGrantRequest(TTL=ttl_s), wait_for_ready=True, timeout=10)
-        self.safe_until[response.ID] = sent + response.ttl_ms / 1000
-        put = kv_pb2.PutRequest(key=b"lease/%x" % response.ID, value=b"v", lease=response.ID)
-        await self.kv.Put(put, timeout=10)
-        lease: int = response.ID
-        return lease
-
-    async def renew(self, lease: int, timeout_s: float = 10) -> int:
-        async def one() -> AsyncIterator[pb.LeaseKeepAliveRequest]:
-            yield pb.LeaseKeepAliveRequest(ID=lease)
-
-        sent = time.monotonic()
-        async for response in self.leases.LeaseKeepAlive(one(), wait_for_ready=True, timeout=timeout_s):
-            if response.ttl_ms:
-                self.safe_until[lease] = sent + response.ttl_ms / 1000
-            ttl_ms: int = response.ttl_ms
-            return ttl_ms
-        raise AssertionError("no answer")
-
-    async def alive(self, *leases: int) -> list[int]:
-        """Those that have not ended."""
-        response = await self.kv.Range(kv_pb2.RangeRequest(key=b"lease/", range_end=b"lease0"), timeout=10)
-        there = {item.lease for item in response.kvs}
-        assert all(time.monotonic() >= self.safe_until[each] for each in set(leases) - there), "it ended early"
-        return [each for each in leases if each in there]
 
 
 async def gone(holder: Holder, lease: int, timeout_s: float) -> float:
@@ -86,61 +43,18 @@ async def test_a_lease_through_any_node_ends_in_time(endpoints: tuple[str, ...])
         assert look.TTL == -1
 
 
-@pytest.mark.parametrize("how", ["kill", "stop", "pause"])
 @pytest.mark.failover
-async def test_no_lease_is_lost_early_when_the_leader_goes(how: str) -> None:
+async def test_no_lease_is_lost_early_when_the_leader_is_frozen() -> None:
+    """Its process wakes with its real clocks far ahead."""
+
+    async def depose() -> None:
+        await cluster.pause(leader)
+        await cluster.wait_leader(other_than=leader)
+
     async with AsyncLocalCluster(3) as cluster:
         leader = await cluster.wait_leader()
         holder = Holder(cluster.endpoint(next(name for name in cluster.names if name != leader)))
-        kept = await asyncio.gather(*(holder.grant(KEPT_TTL_S) for _ in range(20)))
-        keeping = True
-
-        async def keep() -> None:
-            while keeping:
-                # At once: one after the other, the last would come late on a busy machine.
-                left_ms = await asyncio.gather(*map(holder.renew, kept))
-                assert min(left_ms) > 0, "a lease that is kept alive in time was lost"
-                await asyncio.sleep(0.5)
-
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(keep())
-            left = [await holder.grant() for _ in range(20)]
-            await asyncio.sleep(1)
-            await getattr(cluster, how)(leader)
-            await cluster.wait_leader(other_than=leader)
-            began = time.monotonic()
-            # What is left gets its time anew, and is gone before this is over; so would be what is kept.
-            while time.monotonic() - began < KEPT_TTL_S + 2:
-                await holder.alive(*kept, *left)
-                await asyncio.sleep(0.1)
-            if how == "pause":  # what the old leader believed must harm nobody
-                await cluster.resume(leader)
-                began = time.monotonic()
-                while time.monotonic() - began < 3:
-                    assert await holder.alive(*kept) == kept
-                    await asyncio.sleep(0.1)
-            keeping = False
-        assert await holder.alive(*left, *kept) == kept
-
-
-@pytest.mark.failover
-async def test_leases_end_however_often_the_leader_goes() -> None:
-    async with AsyncLocalCluster(3) as cluster:
-        leader = await cluster.wait_leader()
-        holder = Holder(cluster.endpoint(leader))
-        lease = await holder.grant(10)
-        born = time.monotonic()
-        alive = True
-        while alive:
-            assert time.monotonic() - born < 30, "three times its time is the most"
-            await asyncio.sleep(6)  # a checkpoint comes at half of its time
-            leader = await cluster.wait_leader()
-            await cluster.kill(leader)
-            other = await cluster.wait_leader(other_than=leader)
-            checker = Holder(cluster.endpoint(other))
-            checker.safe_until = holder.safe_until
-            alive = bool(await checker.alive(lease))
-            await cluster.restart(leader)
+        await check_change_of_leader(holder, depose, lambda: cluster.resume(leader))
 
 
 async def test_a_session_stream_survives_nothing_but_its_calls_are_done_once() -> None:

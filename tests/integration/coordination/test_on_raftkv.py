@@ -17,7 +17,6 @@ from raftkv.client import (
     Compacted,
     ConditionFailed,
     Key,
-    LeaseState,
     LockLost,
     LockTimeout,
     Put,
@@ -123,34 +122,6 @@ async def test_a_lease_lives_through_the_death_of_every_node(client: AsyncClient
         lease.check()
         assert await client.get("leased") is not None
     assert await client.get("leased") is None
-
-
-async def test_a_lease_whose_grant_took_longer_than_it_lasts_is_held_all_the_same(
-    client: AsyncClient, raftkv_cluster: LocalCluster
-) -> None:
-    """The time runs from when it was asked for, but nothing was held by it yet: its first renewal decides."""
-    await client.connect()
-    raftkv_cluster.pause("all")
-    granting = [asyncio.create_task(client.lease(4.0).grant()) for _ in range(2)]
-    await asyncio.sleep(5)
-    raftkv_cluster.resume("all")
-    for lease in await asyncio.gather(*granting):
-        lease.check()
-        await client.put(f"held/{lease.id}", "x", lease=lease.id)
-    await asyncio.sleep(4.5)
-    for task in granting:
-        task.result().check()
-
-
-async def test_an_abandoned_lease_runs_out_and_the_event_says_so(client: AsyncClient) -> None:
-    async with client.watch("left") as watch:
-        lease = await client.lease(6, keep_alive=False)
-        await client.put("left", "1", lease=lease.id)
-        async with asyncio.timeout(20):
-            assert (await anext(watch)).kind == "put"
-            event = await anext(watch)
-    assert (event.kind, event.expired) == ("delete", True)
-    assert lease.state is LeaseState.LOST
 
 
 @pytest.mark.failover

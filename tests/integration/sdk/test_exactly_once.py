@@ -1,18 +1,17 @@
 """Exactly once, end to end: what the SDK and the sessions of the state promise, while real nodes are killed.
 
-Invariants X1 to X4, K3.
+Invariants X1 to X3, K3.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-import sys
 from collections import Counter
 
 import pytest
 
-from raftkv._pb import kv_pb2, session_pb2, state_pb2
+from raftkv._pb import session_pb2, state_pb2
 from raftkv.client import AsyncClient, OutcomeUnknown, RaftkvError, RequestTooLarge, Unavailable
 from raftkv.client.calls.pipeline import Pipeline
 from raftkv.local import AsyncLocalCluster
@@ -22,14 +21,6 @@ from tests.support.sessions import Talk, revision_of
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
-
-# Nodes add 30 s to the time of every session. unit/replica/leases/test_lessor.py checks that.
-NODE_WITH_SHORT_GRACE = """
-import runpy
-from raftkv.replica.leases import lessor
-lessor.SESSION_GRACE_S = 2.0
-runpy.run_module("raftkv", run_name="__main__")
-"""
 
 
 async def disturb(cluster: AsyncLocalCluster, pace: Pace) -> None:
@@ -228,38 +219,6 @@ async def test_what_an_ended_session_sends_is_never_executed() -> None:
             assert item.version == 1
         for talk in (*talks, again):
             await talk.close()
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-async def test_a_session_that_is_not_used_runs_out_whoever_leads() -> None:
-    """X4: its end is an entry of the log; the SDK's next write begins a new session and is done."""
-    command = (sys.executable, "-c", NODE_WITH_SHORT_GRACE, "node")
-    async with AsyncLocalCluster(3, command=command) as cluster, AsyncClient(cluster.endpoints, timeout=20) as client:
-        leader = await cluster.wait_leader()
-        talk = Talk(cluster.endpoint(next(name for name in cluster.names if name != leader)))
-        session = await talk.open(ttl_ms=10_000)
-        used = await talk.open(ttl_ms=10_000)
-        assert revision_of(await talk.put("x", session, 1))
-        await asyncio.sleep(1)  # the first leader has begun to count
-        await cluster.kill(leader)
-        await cluster.wait_leader(other_than=leader)
-        await cluster.restart(leader)
-        term = seq = turns = 0
-        while turns < 18:  # 10 s, 2 s of grace and a margin, from when the last leader has begun
-            await asyncio.sleep(1)
-            seq += 1
-            response = await talk.put("used", used, seq)
-            assert revision_of(response)
-            now = kv_pb2.PutResponse.FromString(response.payload).header.raft_term
-            turns = turns + 1 if now == term else 1
-            term = now
-        assert (await talk.put("x", session, 1)).error.reason == "SESSION_EXPIRED", "not even what was done before"
-        assert (await talk.put("x", session, 2)).error.reason == "SESSION_EXPIRED"
-        item = await client.get("x")
-        assert item is not None
-        assert item.version == 1
-        await talk.close()
 
 
 async def test_the_sdk_goes_on_under_a_new_session_where_nothing_was_sent() -> None:
