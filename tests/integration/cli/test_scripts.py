@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import os
 import pty
 import resource
@@ -20,6 +22,7 @@ from raftkv import Client
 from raftkv.local import LocalCluster
 from tests.support.commands import RAFTKV, ask_raftkv, environment, run_raftkv
 from tests.support.proxies import AnswerLost
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -235,20 +238,24 @@ WRITES = {
 }
 
 
-@pytest.mark.parametrize("closed", [False, True], ids=["silent", "closed"])
-def test_a_write_without_an_answer_has_exit_code_3(endpoint: str, closed: bool) -> None:
+def test_a_write_without_an_answer_has_exit_code_3(endpoint: str) -> None:
     """The node gets the request, but its answer does not arrive: the connection is silent, or closed."""
 
-    def check(words: str) -> None:
-        with AnswerLost(endpoint, WRITES[words], closed=closed) as lost:
-            given = {"input": b"\nput doubted 1\n\n"} if words == "txn" else {}
-            code, out, error = run(lost.endpoint, *words.split(), "--timeout", "8s", **given)
-            assert (lost.happened.is_set(), code, out) == (True, 3, b""), (words, error)
-            assert error.startswith("Error: the write was sent, but its outcome is unknown: "), words
-            assert error.count("\n") == 1, words
+    def check(words: str, closed: bool, lost: AnswerLost) -> None:
+        given = {"input": b"\nput doubted 1\n\n"} if words == "txn" else {}
+        code, out, error = run(lost.endpoint, *words.split(), "--timeout", "8s", **given)
+        assert (lost.happened.is_set(), code, out) == (True, 3, b""), (words, closed, error)
+        assert error.startswith("Error: the write was sent, but its outcome is unknown: "), (words, closed)
+        assert error.count("\n") == 1, (words, closed)
 
-    with ThreadPoolExecutor(4) as threads:  # they wait for their timeouts together, but more would starve
-        list(threads.map(check, WRITES))
+    cases, checks = list(itertools.product(WRITES, (True, False))), []
+    with contextlib.ExitStack() as proxies, ThreadPoolExecutor(len(cases)) as threads:
+        for words, closed in cases:  # they start one at a time, so that none starves, and then wait together
+            lost = proxies.enter_context(AnswerLost(endpoint, WRITES[words], closed=closed))
+            checks.append(threads.submit(check, words, closed, lost))
+            until(lambda lost=lost: lost.happened.is_set() or checks[-1].done())
+    for each in checks:
+        each.result()
 
 
 def test_what_was_not_sent_is_not_in_doubt(endpoint: str) -> None:

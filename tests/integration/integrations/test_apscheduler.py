@@ -210,6 +210,8 @@ def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path, caplog):
         scheduler.add_job(int, executor="other")
         until(lambda: start.ran)
         assert [job.id for job in scheduler.get_jobs()] == ["1", "2"]
+        full_since = until(lambda: scheduler._jobstores["default"]._dispatcher._full_since)
+        full_since["default"] -= 30  # instead of waiting for the store's `ttl`
         until(lambda: "executor 'default' has had no free worker" in caplog.text)
     finally:
         (tmp_path / "go").touch()

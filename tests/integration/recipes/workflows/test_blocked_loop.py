@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
@@ -44,21 +45,28 @@ async def test_claims_outlast_a_blocked_loop_and_a_plain_lock_does_not(endpoints
             lock.check()
 
 
-@pytest.mark.parametrize("limit", ["deadline", "timeout", "interceptors"])
-async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, limit: str, caplog) -> None:
-    namespace = f"{PREFIX}{uuid.uuid4()}/"
-    settings = {"timeout": {"timeout": 1e-6, "retry": None}, "interceptors": {"interceptors": [Passing()]}}
-    async with AsyncClient(endpoints, namespace=namespace, **settings.get(limit, {})) as root:
-        client = root.with_options(timeout=30, retry=Retry())
-        cache = Cache(client, "cache", asyncio.sleep, writer_ttl=TTL_S)
-        block = deadline(3600, interrupt=True)
-        with block:
-            async with cache.changing("key"):
-                block.end = 0 if limit == "deadline" else block.end
-                time.sleep(1.5 * TTL_S)  # noqa: ASYNC251
-                block.end = math.inf
-                for _ in range(200):
-                    assert await client.range("cache/.cache/changing/", prefix=True)
+async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, caplog) -> None:
+    """Three clients sit through one block. Only the last is inside the deadline when it makes its claim."""
+    limits = {
+        "timeout": {"timeout": 1e-6, "retry": None},
+        "interceptors": {"interceptors": [Passing()]},
+        "deadline": {},
+    }
+    clients, block = {}, deadline(3600, interrupt=True)
+    async with contextlib.AsyncExitStack() as stack:
+        for limit, settings in limits.items():
+            root = AsyncClient(endpoints, namespace=f"{PREFIX}{uuid.uuid4()}/", **settings)
+            clients[limit] = (await stack.enter_async_context(root)).with_options(timeout=30, retry=Retry())
+            if limit == "deadline":
+                stack.enter_context(block)
+            cache = Cache(clients[limit], "cache", asyncio.sleep, writer_ttl=TTL_S)
+            await stack.enter_async_context(cache.changing("key"))
+        block.end = 0
+        time.sleep(1.5 * TTL_S)  # noqa: ASYNC251
+        block.end = math.inf
+        for _ in range(200):
+            for limit, client in clients.items():
+                assert await client.range("cache/.cache/changing/", prefix=True), limit
     errors = [record for record in caplog.records if record.levelname == "ERROR"]
     assert [each.getMessage() for each in errors if not is_about_an_earlier_channel(each)] == []
 
