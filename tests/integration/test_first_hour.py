@@ -97,9 +97,13 @@ class Counter:
     def errors(self) -> list[str]:
         return [line for line in self.lines() if not line.startswith("counted to ")]
 
-    def prints(self, start: str) -> str:
-        """Wait for such a line from a call that begins after now."""
-        seen = len(self.lines()) + 1
+    def next_call(self) -> int:
+        """The number of the first line whose call surely begins after now."""
+        return len(self.lines()) + 1
+
+    def prints(self, start: str, since: int = 0) -> str:
+        """Wait for such a line from a call that begins after now, or after `next_call` has returned `since`."""
+        seen = since or self.next_call()
 
         def found() -> list[str]:
             assert self.process.poll() is None, self.lines()
@@ -131,8 +135,9 @@ def kill_each_node_and_each_pair(user: User, counter: Counter, new_program: str)
     for kills in [*neighbors, *([pair] for pair in others)]:
         for victims in kills:
             printed = user.type(f"raftkv cluster kill {victims}")
+            since = counter.next_call()
             assert user.type(new_program).startswith("green ")
-            counter.prints("counted to")
+            counter.prints("counted to", since)
         dead = sorted(" ".join(kills).split())
         assert f"started {', '.join(dead)}\n" in user.type(way_back(printed))
         assert counter.errors() == errors
@@ -140,11 +145,12 @@ def kill_each_node_and_each_pair(user: User, counter: Counter, new_program: str)
 
 def lose_the_quorum(user: User, counter: Counter, new_program: str) -> None:
     user.type("raftkv cluster kill n1 n3 n5")
+    since = counter.next_call()
     new = user.start(new_program, stdout=subprocess.PIPE)
     advice = [user.type(f"raftkv cluster {command}") for command in ("status", "heal")]
     advice.append(user.type("raftkv doctor", fails=True))
     assert "quorum" in new.communicate(timeout=90)[0].splitlines()[-1]
-    assert "quorum" in counter.prints("NoLeaderInTime")
+    assert "quorum" in counter.prints("NoLeaderInTime", since)
     (command,) = set(map(way_back, advice))
     assert "started n1, n3, n5\n" in user.type(command)
     counter.prints("counted to")
