@@ -18,7 +18,7 @@ To change the page, edit it, format it with Prettier at width 120, and reload. `
 A view costs the nodes in proportion to the rows that it shows, apart from a quick filter on each write and these scans:
 
     any view    Each node's status every 2 s, its events, and ten consensus reports per second, however many pages are
-                open. Two reports suffice for the views below.
+                open. The views below need only two reports per second.
     Keys        The leader streams changed rows up to ten times per second, as it does for Locks and Leases. The first
                 20 keys stay current at any write rate. Under constant writes, the other rows are refreshed every 5 s,
                 or less often if that is costly, as on etcd, which counts all remaining keys for each read.

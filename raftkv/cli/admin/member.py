@@ -160,7 +160,10 @@ def member_promote(settings: Settings, target: str) -> None:
 @click.argument("target", metavar="MEMBER", callback=not_empty, shell_complete=completers.members)
 @client_command
 def member_replace(settings: Settings, target: str) -> None:
-    """Let MEMBER rejoin after its disk was lost or replaced."""
+    """Let MEMBER rejoin after its disk was lost or replaced.
+
+    MEMBER is the name or hexadecimal id of a member that is listed as `store not on record`.
+    """
     from raftkv._pb import cluster_pb2
     from raftkv.client.methods import MEMBER_REPLACE
 

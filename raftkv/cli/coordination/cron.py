@@ -107,12 +107,13 @@ def cron(
     'raftkv lock' sets. Its output passes through.
 
     SIGINT, SIGTERM and SIGHUP are forwarded to COMMAND's process group. Once COMMAND has ended, another process takes
-    over, and this one exits with 0. Subprocesses that outlive COMMAND by --grace are killed. Ctrl-Z is refused during a
-    run. If this process is killed, COMMAND gets SIGTERM on Linux, but its subprocesses do not.
+    over, and this one exits with 0. The run is recorded as interrupted, even if COMMAND exits with 0, and subprocesses
+    that outlive COMMAND by --grace are killed. With --drain, the signal is forwarded only after that time or at a
+    second signal, and a run that ends earlier keeps its own outcome.
 
-    A run that gets such a signal is recorded as interrupted, even if COMMAND exits with 0. So is a run whose leadership
-    is lost; this process then stands by again. A second signal ends --drain. If signal N from elsewhere kills COMMAND,
-    the run has failed with the code 128+N.
+    If leadership is lost, the run is interrupted too, and this process stands by again. If COMMAND is killed by a
+    signal N that this process did not send, the run has failed with the code 128+N. If this process is killed, COMMAND
+    gets SIGTERM on Linux, but its subprocesses do not. Ctrl-Z is refused during a run.
 
     The exit code is 1 if the cluster rejects the user, and 126 or 127 if COMMAND cannot be run at the start. Outages
     and alarms are waited out, and --timeout limits only the calls to the cluster.

@@ -85,7 +85,8 @@ def show(settings: Settings, name: str) -> None:
 def run(settings: Settings, name: str) -> None:
     """Ask a scheduled job's runner for one extra run, even if the job is paused.
 
-    This does not wait for the run; `raftkv jobs show` has its outcome. A run in progress ends first.
+    This does not wait for the run; `raftkv jobs show` has its outcome. If a run is in progress, the extra one starts
+    after it.
     """
     _print_change(settings, _call(settings, lambda jobs: jobs.run_now(argument_bytes(name))), "a run is requested")
 
@@ -110,7 +111,10 @@ def resume(settings: Settings, name: str) -> None:
 @click.argument("name")
 @client_command
 def remove(settings: Settings, name: str) -> None:
-    """Forget a retired job and its history. Stop its processes first."""
+    """Forget a job and its history.
+
+    Stop its processes first, unless the job is retired, which means that its scheduler no longer has it.
+    """
     _call(settings, lambda jobs: jobs.remove(argument_bytes(name)))
     text = _name(settings, argument_bytes(name))
     _print(settings, [f"{text}: removed"], {**_name_json(argument_bytes(name)), "removed": True}, ["REMOVED"], [[text]])

@@ -35,9 +35,11 @@ def ls(settings: Settings, folder: str, recursive: bool, size: bool) -> None:
     A folder is a prefix that ends with "/". Names are printed in full, in byte order, and as of one revision. If
     they may contain line breaks, use `-o json`, which prints one object per name.
 
-    With --size, the bytes are those that count toward the storage quota, including about 100 for each version of a
-    key, and deleted keys are listed while they have history. The node reads every version in the folder, so writes
-    during the scan may or may not count. `-o json` then has `keys`, `bytes` and `history_bytes`.
+    With --size, the bytes are those that count toward the storage quota, including about 100 bytes of overhead for each
+    version of a key. Deleted keys are listed while they have history. The node reads every version in the folder in the
+    background, so writes during the scan may or may not count. `-o json` then has `keys`, `bytes` and `history_bytes`.
+
+    Here, --timeout applies to each request, and defaults to 30 s.
     """
     from raftkv.cli.keys.pages import connect
     from raftkv.cli.keys.sizes import print_sizes

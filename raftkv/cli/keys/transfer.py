@@ -41,9 +41,11 @@ EXIT_PARTLY_WRITTEN = 3  # 1 would promise that nothing changed
 def export(settings: Settings, prefix: str, file: Path, rev: int, overwrite: bool, dry_run: bool) -> None:
     """Write the keys that begin with PREFIX to FILE or stdout, as JSON Lines.
 
-    All keys are read at one revision, and the export fails if that is compacted meanwhile. A PREFIX of '' exports
-    every key. FILE appears only once it is complete. In a pipe, a failed read adds a last line that `raftkv import`
-    rejects, but a signal does not.
+    All keys are read at one revision, and the export fails if that revision is compacted meanwhile. A PREFIX of ''
+    exports every key. FILE appears only once it is complete. In a pipe, a failed read adds a last line that
+    `raftkv import` rejects, but a signal does not, so check the exit code.
+
+    Here, --timeout applies to each request, and defaults to 30 s.
     """
     from raftkv.cli.printing.file_output import is_stream
     from raftkv.cli.signals import exit_on_signals
@@ -129,12 +131,15 @@ def import_(settings: Settings, file: Path | None, dry_run: bool, **options: Any
     Before it writes, it checks the whole input, including permissions and the cluster's size limits, and names the
     first bad line. You must be allowed to read and write the keys, and $TMPDIR needs room for a copy of the input.
 
-    A key with another value is overwritten as by `put`, one with the same value is left alone, and none is deleted.
-    Keys that had a lease are skipped, and Consul's flags are dropped, each with a warning. The input is rejected if it
-    has two different values for a key. So is etcd's output without any values, unless you pass `--format etcd`.
+    A key that exists with another value is overwritten and detached from its lease. One with the same value is left
+    alone, and no key is deleted. Keys that had a lease are skipped, and Consul's flags are dropped, each with a
+    warning. The input is rejected if it has two different values for a key. So is etcd's output without any values, as
+    from --keys-only, unless you pass `--format etcd`.
 
     An import is not atomic: it writes up to 128 keys per transaction, in key order. If it is stopped, it reports how
     many keys it has written, and is safe to repeat.
+
+    Here, --timeout applies to each request, and defaults to 30 s.
     """
     import sqlite3
 

@@ -99,7 +99,8 @@ def watch(
     ETCD_WATCH_REVISION is the store's revision at delivery, which several changes may share.
 
     The watch exits with code 1 if COMMAND fails or a value is too large for a variable (128 KiB on Linux), and with 126
-    or 127 if COMMAND cannot be run. Signal N is forwarded to COMMAND, and the watch exits with 128+N once it has ended.
+    or 127 if COMMAND cannot be run. Signal N is forwarded to COMMAND, and once COMMAND has ended, the watch exits with
+    128+N.
     """
     if len(set(filters)) == 2:
         raise click.UsageError("--filter noput and --filter nodelete together leave nothing to show; choose one")

@@ -62,14 +62,16 @@ def page_options(function: Callable[..., R]) -> Callable[..., R]:
 @click.option(
     "--allow-writes",
     is_flag=True,
-    help="Let the page change keys and revoke leases.  [default: only on a cluster of `raftkv cluster up`]",
+    help="Let the page change keys, control jobs and revoke leases.  "
+    "[default: only on a cluster of `raftkv cluster up`]",
 )
 @client_command
 def command(settings: Settings, listen: str, no_open: bool, directory: Path | None, allow_writes: bool) -> None:
     """Show the cluster live in a browser, until Ctrl-C.
 
-    The page shows the nodes and their messages, failover timelines, keys, locks and leases. For a cluster started by
-    `raftkv cluster up`, it also has buttons that kill nodes and cut the network.
+    The page shows the nodes and their messages, failover timelines, keys, jobs, locks and leases. For a cluster started
+    by `raftkv cluster up`, it also has buttons that kill nodes and cut the network, each with the fault's default
+    amounts.
     """
     with explain_missing_package("the dashboard"):
         import raftkv.dashboard.routes  # noqa: F401 - report a missing library before anything is started
