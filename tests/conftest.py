@@ -146,6 +146,17 @@ def pytest_deselected(items: list[pytest.Item]) -> None:
         item.config.stash[LEFT_OUT]["full" if item.get_closest_marker("full") else "gate"] += 1
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """With its usual threshold, the garbage collector takes a fifth of the time that finding the tests takes."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(100_000)
+    try:
+        return (yield)
+    finally:
+        gc.set_threshold(*thresholds)
+
+
 def pytest_collection_finish() -> None:
     gc.freeze()  # or each full collection would walk through all tests and modules, and stall a test meanwhile
 
