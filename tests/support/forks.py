@@ -46,6 +46,7 @@ _READ_AFTER_IMPORTS = re.compile(
 )
 _INHERITED = re.compile(r"^(?:Umask|Uid|Gid|Groups|SigBlk|SigIgn|Cpus_allowed):.*", re.MULTILINE)
 _PR_SET_CHILD_SUBREAPER = 36
+_TRUE = shutil.which("true") or "/bin/true"
 _RealPopen = subprocess.Popen
 
 
@@ -163,7 +164,7 @@ class Popen(_RealPopen):
         if (server := servers.choose(words, environment, cwd)) is None:
             return False
         # A start of `true` checks the options and makes the file objects. The fork then takes that process's place.
-        super().__init__(args, executable=shutil.which("true", path=os.defpath), **options)
+        super().__init__(args, executable=_TRUE, **options)
         self.wait()
         with contextlib.ExitStack() as ours:
             streams: list[int] = []
