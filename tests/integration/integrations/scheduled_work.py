@@ -61,13 +61,20 @@ def freeze_around_claims():
 def celery_app():
     from celery import Celery
     from celery.beat import BeatLazyFunc
-    from celery.signals import beat_init
+    from celery.signals import after_task_publish, beat_init
 
     app = Celery("shop", broker="filesystem://")
-    folders = {"data_folder_in": "queue", "data_folder_out": "queue", "control_folder": "control"}
+    (outbox := Path(f"outbox-{os.getpid()}")).mkdir(exist_ok=True)
+    folders = {"data_folder_in": "queue", "data_folder_out": str(outbox), "control_folder": "control"}
     app.conf.update(broker_transport_options=folders, raftkv_ttl=int(TTL), worker_enable_remote_control=False)
     app.task(name="note")(note)
     beat = {}
+
+    @after_task_publish.connect(weak=False)
+    def deliver(**_):
+        """kombu creates a message's file before it writes it, and a worker that reads it in between exits."""
+        for message in outbox.iterdir():
+            message.rename(Path("queue", message.name))
 
     @beat_init.connect(weak=False)
     def remember(sender, **_):
