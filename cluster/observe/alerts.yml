@@ -88,8 +88,8 @@ groups:
           summary: "{{ $labels.instance }} has not served for 5 minutes. Run raftkv status."
           runbook: docs/operate/troubleshooting.md#a-node-is-not-ready
 
-      # The remaining rules follow the table in raftkv/common/conditions.py. What concerns the whole cluster, or is reported by
-      # whichever node leads, is one alert per job.
+      # The remaining rules follow the table in raftkv/common/conditions.py. What concerns the whole cluster, or is
+      # reported by whichever node leads, is one alert per job.
       - alert: RaftkvNoSpace
         expr: max by (job) (raftkv_condition{job=~"raftkv.*", condition="nospace"}) == 1
         labels: {severity: critical}

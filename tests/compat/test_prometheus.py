@@ -19,12 +19,14 @@ import raftkv
 from raftkv.local.ports import reserve_free
 from tests.support import ROOT
 from tests.support.clusters import get_json, running_cluster
+from tests.support.nodes import http
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.failover]
 
 OBSERVE = ROOT / "cluster" / "observe"
 RULES = yaml.safe_load((OBSERVE / "alerts.yml").read_text())["groups"][0]["rules"]
+FORECAST = "raftkv_quota_full_timestamp_seconds"
 
 
 @dataclass(frozen=True)
@@ -88,8 +90,11 @@ def test_five_nodes_lose_their_leader_and_then_their_majority(tmp_path: Path) ->
         for query in dashboard_queries():
             observer.wait_for(query)
         # promtool's tests make up their series. Here the rules, without their thresholds, must find the real ones.
+        # The forecast has no series until the data has grown for hours, so only its name is checked.
+        assert f"# TYPE {FORECAST} gauge" in http(cluster.leader(), "/metrics")[1]
         for rule in RULES:
-            observer.wait_for(re.sub(r" (>|==) [\d.]+$", "", rule["expr"].partition("\nunless")[0].strip()))
+            expression = rule["expr"].partition("\nunless")[0].strip()
+            observer.wait_for(re.sub(r" (>|==) [\d.]+(?=(\n\))?$)", "", expression.replace(FORECAST, "up")))
         observer.wait_for(f"absent({no_leader})")
 
         cluster.kill(cluster.leader())
