@@ -67,8 +67,8 @@ def test_the_page_has_every_recipe_and_every_example() -> None:
     page = (ROOT / "docs" / "build" / "recipes.md").read_text()
     twins = {name for name in recipes.__all__ if getattr(blocking, name, None) not in (None, getattr(recipes, name))}
     table = page[page.index("| Task |") :].split("\n\n")[0]
-    assert twins - {"Registration"} <= set(re.findall(r"`@?(\w+)\(", table)) <= set(recipes.__all__)
-    assert {*ON_A_CLUSTER, *BY_ITSELF} - {"failover"} == set(re.findall(r"`examples/(\w+)\.py", page))
+    assert twins - {"Registration"} <= set(re.findall(r"`@?(\w+)`", table)) <= set(recipes.__all__)
+    assert {*ON_A_CLUSTER, *BY_ITSELF} - {"failover"} == set(re.findall(r"`(?:examples/)?(\w+)\.py", page))
 
 
 @pytest.mark.parametrize("name", ON_A_CLUSTER)
