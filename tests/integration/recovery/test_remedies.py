@@ -70,9 +70,8 @@ def test_the_last_two_replicas_disagree(tmp_path):
             assert read(nodes, "n2", "odd") == "1"
             nodes.stop("n2")
             forget_key(tmp_path / "n2", b"odd")
+            nodes.kill("n3")  # before the scrub finds the damage, or a sound majority would repair it
             nodes.start("n2")
-            assert read(nodes, "n2", "kept") == "1"
-            nodes.kill("n3")
             client.delete("odd")  # which has no effect on n2
         nodes.stop("n2")
         nodes.start("n2")  # a member that comes back is compared at once

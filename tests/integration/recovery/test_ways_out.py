@@ -62,12 +62,20 @@ def test_a_cluster_is_recovered_from_preserved_data(site: Site) -> None:
 
 def test_three_replicas_that_disagree_are_recovered_from_the_correct_one(site: Site) -> None:
     site.put("n1", "other", "old")
-    for name, key in (("n2", "k"), ("n3", "other")):
+    lost = {"n2": "k", "n3": "other"}
+    for name, key in lost.items():
         site.get(name, key)
-        site.down(name)
+    site.down(*lost)  # both at once, or a sound majority would repair the first
+    for name, key in lost.items():
         forget_key(site.directory / name, key.encode())
-        site.up(name)
-    site.run("n1", "move-leader", "n1", f"--endpoints={','.join(site.endpoints)}")
+    site.up(*lost)
+
+    def is_led_by_n1() -> bool:  # a damaged leader hands over
+        status = site.call("n1", "maintenance/status")
+        has_verdicts = all(site.events(name, "replica_differs") for name in lost)
+        return has_verdicts and "leader" in status and status["leader"] == status["header"]["member_id"]
+
+    until(is_led_by_n1)
     site.run("n1", "del", "k", "p")  # which has another effect on each node
     site.advice("n1", "replicas_disagree", "run `raftkv recover` on the correct one")
     site.follow_recover_advice("n1")
