@@ -172,6 +172,13 @@ def pytest_testnodedown(node: Any) -> None:
     node.config.stash[LEFT_OUT].update(getattr(node, "workeroutput", {}).get("left_out", {}))
 
 
+def pytest_report_teststatus(report: pytest.TestReport) -> tuple[str, str, str] | None:
+    """Name a failed test at once: the summary of a long run may be an hour away."""
+    if report.failed and report.when == "call":
+        return "failed", f"\nFAILED {report.nodeid}\n", "FAILED"
+    return None
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     if counts := [f"{count} tests {LEVELS[level]}" for level, count in config.stash[LEFT_OUT].items() if count]:
         terminalreporter.write_line(f"left out: {', and '.join(counts)}", yellow=True)
