@@ -284,7 +284,7 @@ def reports_past_what_is_queued(patch: pytest.MonkeyPatch) -> None:
     def respond(self: StreamBuffer, revision: int, **fields: Any) -> None:
         original(self, revision, **fields)
         if not fields.get("created"):
-            self._queue.rotate(1)
+            self.responses.rotate(1)
 
     patch.setattr(StreamBuffer, "respond", respond)
 
