@@ -13,6 +13,7 @@ from pathlib import Path
 from raftkv._pb.kv_pb2 import CompactionRequest, PutRequest, RangeRequest
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.machine import StateMachine
+from raftkv.storage.leveldb.table_mapping import use_up_mappings
 from raftkv.storage.state_store import StateStore
 
 COMMANDS = 100
@@ -49,6 +50,7 @@ def fill(machine: StateMachine, keys: int, value_bytes: int) -> None:
 
 def main(folder: str, keys: int, value_bytes: int) -> None:
     out: dict[str, float] = {"rss_before": memory_bytes("VmRSS")}
+    assert not use_up_mappings(Path(folder).parent)  # as a node does; mapped tables would count as resident
     store = StateStore.open(Path(folder), create=True)
     machine = StateMachine(store)
     started = time.perf_counter()
