@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import itertools
 import random
+import socket
 from collections.abc import Iterator
 
 from raftkv.local.errors import PortInUse
@@ -39,3 +40,8 @@ def free_row(count: int) -> int:
         except PortInUse:
             continue
         return first
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

@@ -12,7 +12,6 @@ import multiprocessing
 import os
 import shutil
 import signal
-import socket
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -29,7 +28,7 @@ from tests.compat.servers import running_server
 from tests.integration.integrations import forked_commands
 from tests.support.clusters import running_cluster
 from tests.support.commands import environment
-from tests.support.ports import own_port
+from tests.support.ports import is_listening, own_port
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration, pytest.mark.timeout(600)]
@@ -45,11 +44,6 @@ def post(port, order):
         response = connection.getresponse()
         return response.read() if response.status == 201 else None
     return None
-
-
-def is_listening(port):
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def steps(times, step_s):

@@ -12,13 +12,14 @@ import pytest
 
 from raftkv import Client
 from raftkv.recipes.blocking import Jobs
+from tests.compat.servers import running_server
 from tests.integration.integrations import scheduled_work
 from tests.integration.integrations.scheduled_work import notes
 from tests.support import ROOT
 from tests.support.clusters import running_cluster
 from tests.support.commands import environment
 from tests.support.kinds import ETCD_3_5
-from tests.support.ports import own_port
+from tests.support.ports import is_listening, own_port
 from tests.support.users import PASSWORD, QUICK_HASHES
 from tests.support.waiting import until
 
@@ -203,9 +204,17 @@ def example(page):
     return re.search(r"```python\n(.*?)```", (ROOT / "docs/build" / page).read_text(), re.DOTALL)[1]
 
 
+@pytest.mark.system
 def test_the_manuals_celery_application_with_beat_inside_a_worker(raftkv_cluster, tmp_path):
-    (tmp_path / "shop.py").write_text(example("celery.md"))
-    with Client(raftkv_cluster.endpoints, timeout=60) as client, Site("celery", tmp_path, client) as site:
+    port, program = own_port(), example("celery.md")
+    assert ":6379" in program
+    (tmp_path / "shop.py").write_text(program.replace(":6379", f":{port}"))
+    with (
+        running_server("valkey-server", tmp_path, "--bind", "127.0.0.1", "--port", str(port)),
+        Client(raftkv_cluster.endpoints, timeout=60) as client,
+        Site("celery", tmp_path, client) as site,
+    ):
+        until(lambda: is_listening(port))
         worker = site.run(sys.executable, "-m", "celery", "-A", "shop", *WORKER, "-B", "--scheduler=raftkv")
         until(lambda: "the report is done" in site.log())
         until(lambda: site.jobs.get("celery/shop/report").history)
