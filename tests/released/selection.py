@@ -33,6 +33,7 @@ OTHER_SUBJECTS = re.compile(r"tests[./](browser|released|sim|soak)[./]")
 # Where tests have imported public names from, and the module that exports those.
 HOMES = {"raftkv.client": "raftkv", "raftkv.recipes": "raftkv.recipes", "raftkv.local": "raftkv.local"}
 DOTTED = re.compile(r"\braftkv(?:\.\w+)+")
+FROM_RAFTKV = re.compile(r"\bfrom raftkv import (\w+(?:, \w+)*)")
 FIXED_ADDRESS = re.compile(r"\b23(79|80)\b|(\.\d+|localhost|\[::1?\]|\.[a-z]+):\d+\b")
 OTHER_FILES = re.compile(
     r'(ROOT|parents\[\d\]|parent\.parent) / (?!"bench" / "etcd_node|"\.venv-etcd)|ROOT\.r?glob|\(ROOT\)'
@@ -261,6 +262,8 @@ class Suite:
         paths = [dotted for _, dotted in _imports(part.nodes)]
         spelled = [dotted for text in part.strings for dotted in DOTTED.findall(text)]  # in the text of a program
         paths += spelled
+        for names in FROM_RAFTKV.findall("\n".join(part.strings)):
+            paths += [f"raftkv.{name}" for name in names.split(", ")]
         for each in part.attributes:
             owner = each.value.id if isinstance(each.value, ast.Name) else ""
             if owner in modules and not each.attr.startswith("__"):

@@ -47,6 +47,8 @@ def verdict(*arguments):
         ("raftkv_client", "raftkv_client._context", PRIVATE),
         ("", "raftkv.server", PRIVATE),
         ("", "exec('import raftkv.server.node')", PRIVATE),
+        ("", "exec('from raftkv import Client, common')", PRIVATE),
+        ("", "exec('from raftkv import Client, Put')", ""),
         ("", "raftkv.Client('127.0.0.1:1')", "names a fixed address"),
         ("", 'run("-m", "raftkv", "get", "k")', "runs a command without a cluster"),
         ("raftkv_cluster", "raftkv_cluster.kill('leader')", "kills or disturbs nodes"),
