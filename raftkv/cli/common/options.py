@@ -183,8 +183,13 @@ class Settings:
     tls_settings: TLSSettings | None = None  # the SDK's `TLS` object, and the equivalent environment variables
     credentials: Credentials | None = None
     is_output_default: bool = False  # whether neither a flag nor a variable chose `output`
-    is_endpoint_default: bool = False  # no endpoints were given, and no local cluster runs
+    are_endpoints_given: bool = True  # by a flag or a variable
     is_timeout_default: bool = False
+
+    @property
+    def is_endpoint_default(self) -> bool:
+        """Whether nothing has chosen the endpoints: not the user, a local cluster, or a command that replaced them."""
+        return not self.are_endpoints_given and self.endpoints == (DEFAULT_ENDPOINT,)
 
     @property
     def tls_and_login_arguments(self) -> dict[str, Any]:
@@ -353,7 +358,7 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
             tls_settings=tls_settings,
             credentials=passwords.credentials_from(options),
             is_output_default=not options["output"],
-            is_endpoint_default=endpoints == (DEFAULT_ENDPOINT,) and not _explicit_endpoints(options["endpoints"]),
+            are_endpoints_given=bool(_explicit_endpoints(options["endpoints"])),
             is_timeout_default=not options["timeout_s"],
         )
         return function(settings, *args, **kwargs)
