@@ -107,7 +107,7 @@ class ClusterMonitor:
     def on_not_serving(self, node: Endpoint) -> None:
         """Move the node's streams unless it recovers soon, but only once another node can take them."""
         self._pool.members.check_soon()
-        if node not in self._not_serving:
+        if node not in self._not_serving and not self._pool.closed:
             self._not_serving.add(node)
             self._pool.spawn(self._leave(node), f"leave {node.address}")
 
