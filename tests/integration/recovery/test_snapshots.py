@@ -14,6 +14,7 @@ import pytest
 
 import raftkv
 from raftkv.local import LocalCluster
+from raftkv.storage.data_dir import BALLAST_NAME
 from tests.support.nodes import OFTEN, Nodes, facts, votes
 from tests.support.waiting import until
 
@@ -54,10 +55,13 @@ def test_a_follower_that_has_most_of_the_state_gets_the_rest(
 
 
 def disk_bytes(directory: Path) -> int:
-    """The space of all files, while the node creates and deletes some."""
+    """The space of all files, while the node creates and deletes some.
+
+    The ballast does not count: it grows to the size of the state at any time after the transfer, if there is room.
+    """
     total = 0
     for folder, _, names in os.walk(directory):  # unlike `rglob`, it skips a folder that was just deleted
-        for name in names:
+        for name in set(names) - {BALLAST_NAME}:
             with contextlib.suppress(FileNotFoundError):
                 total += Path(folder, name).stat().st_blocks * 512
     return total
