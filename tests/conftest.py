@@ -9,16 +9,16 @@ One line of the summary says what a run has left out.
 from __future__ import annotations
 
 import contextlib
-import functools
 import gc
 import inspect
+import math
 import os
 import random
 import resource
 import shutil
 import signal
 import sys
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,7 @@ import pytest
 from raftkv.rpc import grpc_library
 from tests.support.forks import Forks
 from tests.support.patience import starting_nodes
+from tests.support.shared_clusters import IDLE_S, SharedClusters
 from tests.support.stalls import Stalls
 
 grpc_library.load()  # before a test module imports grpc with its fork handlers, which crash forked children
@@ -51,6 +52,10 @@ def system_tests_wanted() -> bool:
     return os.environ.get("RAFTKV_TEST_SYSTEM", "") not in {"", "0"}
 
 
+def _has_forks(config: pytest.Config) -> bool:
+    return sys.platform == "linux" and not config.getoption("real_starts")
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--stall", action="store_true", help="freeze the tests' processes at random for up to 1.5 s")
     parser.addoption("--stall-seed", type=int, metavar="N", help="like --stall, with the schedule of an earlier run")
@@ -62,7 +67,7 @@ def pytest_configure(config: pytest.Config) -> None:
     seed = getattr(config, "workerinput", {}).get("stall_seed", config.getoption("stall_seed"))
     if seed is not None or config.getoption("stall"):
         config.pluginmanager.register(Stalls(random.randrange(1_000_000) if seed is None else seed))
-    if sys.platform == "linux" and not config.getoption("real_starts"):
+    if _has_forks(config):
         config.pluginmanager.register(Forks())
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if 0 <= soft < 1024:  # macOS has 256, and a node inside a test cannot raise it as a node process does
@@ -100,18 +105,23 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 
 @pytest.fixture(scope="session")
-def _shared_cluster(pytestconfig: pytest.Config) -> Iterator[Callable[[bool], Any]]:
-    from raftkv.testing.plugin import _running_cluster
+def _shared_clusters(pytestconfig: pytest.Config) -> Iterator[SharedClusters]:
+    # Real starts cost more than idling, and `.ci/run --full` should also meet clusters with a long history.
+    with contextlib.closing(SharedClusters(IDLE_S if _has_forks(pytestconfig) else math.inf)) as clusters:
+        yield clusters
 
-    with contextlib.ExitStack() as stack:
-        size = pytestconfig.getoption("--raftkv-nodes")
-        yield functools.cache(lambda is_for_failover: stack.enter_context(_running_cluster(nodes=size)))
+
+@pytest.fixture(autouse=True)
+def _idle_clusters_stop(_shared_clusters: SharedClusters) -> Iterator[None]:
+    yield
+    _shared_clusters.end_test()
 
 
 @pytest.fixture
-def _raftkv_session_cluster(_shared_cluster: Callable[[bool], Any], request: pytest.FixtureRequest) -> Any:
+def _raftkv_session_cluster(_shared_clusters: SharedClusters, request: pytest.FixtureRequest) -> Any:
     """Stands behind `raftkv_cluster`. Tests of failover share a cluster of their own, with the product's timings."""
-    return _shared_cluster(bool(request.node.get_closest_marker("failover")))
+    is_for_failover = bool(request.node.get_closest_marker("failover"))
+    return _shared_clusters.get(is_for_failover, request.config.getoption("--raftkv-nodes"))
 
 
 @pytest.fixture
