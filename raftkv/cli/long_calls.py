@@ -22,6 +22,7 @@ from raftkv.cli.printing.progress import progress
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError
 from raftkv.client.methods import MEMBER_LIST, STATUS, Method, RequestT, ResponseT
+from raftkv.common import time_limits
 
 T = TypeVar("T")
 
@@ -64,7 +65,7 @@ def wait_for_sweep(settings: Settings, task: str) -> None:
 
     async def swept() -> None:
         try:
-            async with asyncio.timeout(_limit_s(settings)):
+            async with time_limits.timeout(_limit_s(settings)):
                 while not work.latest or any(each.sweep_revisions_left for each in work.latest.values()):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S / 5)
         except TimeoutError:
@@ -103,7 +104,7 @@ class _Work:
         first_poll_s: float = POLL_S,
     ) -> T:
         """Return the result of `call`. Without a timeout of the user's, raise `stalled` if no address advances."""
-        loop, limit = asyncio.get_running_loop(), asyncio.timeout(None)
+        loop, limit = asyncio.get_running_loop(), time_limits.timeout(None)
 
         def extend() -> None:
             if self._settings.is_timeout_default and not limit.expired():

@@ -20,6 +20,7 @@ from contextvars import ContextVar
 from typing import Any, Final, TypeVar, cast
 
 from raftkv.client.errors import RaftkvError
+from raftkv.common import time_limits
 
 AsyncFunctionT = TypeVar("AsyncFunctionT", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -82,7 +83,7 @@ async def enforce_deadline() -> AsyncIterator[None]:
     loop, scope = asyncio.get_running_loop(), current_scope.get()
     if _remaining_s(scope, loop) <= 0:
         raise deadline_error()
-    timeout = asyncio.timeout(None)
+    timeout = time_limits.timeout(None)
     timer: asyncio.TimerHandle | None = None
 
     def check_deadline() -> None:

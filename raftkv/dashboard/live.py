@@ -16,6 +16,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from raftkv.client import AsyncClient, ConfigError, RaftkvError
+from raftkv.common import time_limits
 from raftkv.dashboard import load, locality
 from raftkv.dashboard.cluster_view import ClusterView
 from raftkv.dashboard.local_faults import LocalFaults
@@ -166,5 +167,5 @@ class LiveCluster:
 async def wait_at_most(event: asyncio.Event, timeout_s: float | None) -> None:
     """Wait until the event is set or the time is up."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
+        async with time_limits.timeout(timeout_s):
             await event.wait()

@@ -15,6 +15,8 @@ from collections.abc import AsyncIterator, Callable
 from importlib.machinery import BuiltinImporter
 from typing import Final
 
+from raftkv.common import time_limits
+
 FROZEN_OFFSET_MIN_S: Final = 1e8  # a frozen monotonic clock counts from 1970, and a real one from the system's start
 
 # A private instance of the module has the original functions, even if it is created during a freeze.
@@ -42,7 +44,7 @@ async def timeout(seconds: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but it also works in the user's loop while that is frozen."""
     loop = asyncio.get_running_loop()
     if not is_frozen(loop):
-        async with asyncio.timeout(seconds):
+        async with time_limits.timeout(seconds):
             yield
         return
 
@@ -56,7 +58,7 @@ async def timeout(seconds: float) -> AsyncIterator[None]:
 
     timer, timer_is_cancelled = threading.Timer(seconds, wake_loop), False
     timer.daemon = True
-    async with asyncio.timeout(None) as scope:
+    async with time_limits.timeout(None) as scope:
         timer.start()
         try:
             yield

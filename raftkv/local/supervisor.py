@@ -33,6 +33,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from raftkv.common import time_limits
 from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.local import layout as layouts
 from raftkv.local import node_code, ports, supervisor_record
@@ -622,7 +623,7 @@ class AsyncLocalCluster:
         """Return whether the node accepts connections on its client port."""
         node = next(node for node in self.layout.nodes if node.name == name)
         try:
-            async with asyncio.timeout(1.0):
+            async with time_limits.timeout(1.0):
                 _, writer = await asyncio.open_connection(self._host, node.client_port)
         except (OSError, TimeoutError):
             return False

@@ -27,6 +27,7 @@ from typing import Final, NamedTuple, Self
 from raftkv.client import AsyncClient, ConfigError, Duration, LockLost, OutcomeUnknown, Overloaded, RaftkvError, Text
 from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
+from raftkv.common import time_limits
 from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork
 from raftkv.host_process.real_time import perf_counter
@@ -131,7 +132,7 @@ class Ids(Named):
                 # Shorten the reservation and release the number, even if the caller's deadline has passed. If that
                 # fails, the number is released when the lease expires.
                 with no_deadline(), contextlib.suppress(RaftkvError, TimeoutError):
-                    async with asyncio.timeout(REVOKE_TIMEOUT_S):
+                    async with time_limits.timeout(REVOKE_TIMEOUT_S):
                         await ownership.write(_encode_reservation(self._last_ms, ownership), release=True)
             finally:
                 ownership.release_in_background()

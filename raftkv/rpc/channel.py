@@ -26,6 +26,7 @@ from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
 from raftkv.common.shield import shield
 from raftkv.rpc.call import Call, CallStatus, Metadata
@@ -153,7 +154,7 @@ class Channel:
         if connection is not None and grace:
             connection.go_away()  # sends an HTTP/2 GOAWAY; the connection closes after its last call
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(grace):
+                async with time_limits.timeout(grace):
                     # Despite the event's name, `go_away` has not set it. It is set when the connection has closed.
                     await connection.closed_to_new_calls.wait()
         if connection is not None:

@@ -33,6 +33,7 @@ from h2.settings import SettingCodes
 from hyperframe.exceptions import HyperframeError
 from hyperframe.frame import GoAwayFrame
 
+from raftkv.common import time_limits
 from raftkv.common.host_port import join_host_port, split_host_port
 from raftkv.rpc.buffers import Buffers, ConnectionRoom
 from raftkv.rpc.call import FREE_HEADER_BYTES, OK, Call, CallStatus, Metadata, internal_error
@@ -862,7 +863,7 @@ async def dial(
     server_name = host if tls else None
     timeout_text = f"the host name was not resolved within {timeout_s:g} s"
     try:
-        async with asyncio.timeout(timeout_s):
+        async with time_limits.timeout(timeout_s):
             ips = await resolve_host(host)
             timeout_text = f"timed out after {timeout_s:g} s"
             while True:
@@ -870,7 +871,7 @@ async def dial(
                 attempt_timeout_s = (deadline - loop.time()) / len(ips)
                 ip = ips.pop(0)
                 try:
-                    async with asyncio.timeout(attempt_timeout_s):
+                    async with time_limits.timeout(attempt_timeout_s):
                         _, connection = await loop.create_connection(
                             lambda: Connection(limits), ip, int(port), ssl=tls, server_hostname=server_name
                         )

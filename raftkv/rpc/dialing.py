@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import aiohappyeyeballs
 
+from raftkv.common import time_limits
 from raftkv.common.host_port import split_host_port
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import Limits
@@ -62,7 +63,7 @@ async def connect(
     timeout_reason = "the host name was not resolved"  # what to report if the current step times out
     connection: Connection | None = None
     try:
-        async with asyncio.timeout(timeout_s) as timeout:
+        async with time_limits.timeout(timeout_s) as timeout:
 
             def next_step() -> None:
                 if not timeout.expired():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import dataclasses
 import functools
@@ -23,6 +22,7 @@ from raftkv.client.calls.one_node import prepare_stream
 from raftkv.client.errors import AuthError, DeadlineExceeded, RaftkvError
 from raftkv.client.methods import AUTH_STATUS, MEMBER_LIST, STATUS, Method
 from raftkv.client.status_errors import other_errors
+from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
 
 _FOLLOW = Method("/raftkv.v1.Activity/Follow", FollowRequest.SerializeToString, ActivityReport.FromString)
@@ -95,7 +95,7 @@ async def _members_without_login(node: NodeClient, settings: Settings) -> Member
 async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Answer:
     """Add the facts of the node's first activity report, which only root may read while authentication is enabled."""
     try:
-        async with asyncio.timeout(timeout_s):
+        async with time_limits.timeout(timeout_s):
             call = await prepare_stream(node._client._context, node.endpoint, timeout_s)
             asked_at = time.time()
             async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True))) as reports:

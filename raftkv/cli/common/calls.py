@@ -21,6 +21,7 @@ from raftkv.client.connections.addresses import resolve_endpoints
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError, RaftkvError, Unavailable
 from raftkv.client.methods import Method, RequestT, ResponseT
+from raftkv.common import time_limits
 from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
 
 if TYPE_CHECKING:
@@ -94,7 +95,7 @@ class NodeClient:
         (self.endpoint,) = self.pool.endpoints
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._timeout_s):
+                async with time_limits.timeout(self._timeout_s):
                     while (state := self.endpoint.connectivity()) not in (READY, TRANSIENT_FAILURE):
                         await self.endpoint.wait_for_state_change(state)
             if not self.endpoint.is_ready():

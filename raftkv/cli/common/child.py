@@ -27,6 +27,8 @@ from typing import Self
 
 import click
 
+from raftkv.common import time_limits
+
 POLL_S = 0.02  # how often `Child.terminate` checks whether the process group still exists
 # Conventional exit codes, as used by shells and timeout(1).
 NOT_FOUND = 127
@@ -149,7 +151,7 @@ class Child:
     async def kill_after(self, grace_s: float) -> None:
         """Wait for the child and its group to exit. Send SIGKILL to any process still running after `grace_s`."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(grace_s):
+            async with time_limits.timeout(grace_s):
                 await self._process.wait()
                 while self._group_exists():  # noqa: ASYNC110 - a process group can only be polled
                     await asyncio.sleep(POLL_S)

@@ -21,6 +21,7 @@ from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.stderr_relay import StderrRelay, write_in_background
 from raftkv.cli.signals import Signals
 from raftkv.client import AsyncClient, AuthError, Closed, ConfigError, RaftkvError
+from raftkv.common import time_limits
 from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed
 from raftkv.recipes.coordination.leader_task import BACKOFF
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
@@ -196,7 +197,7 @@ class _Runner:
         loop.add_signal_handler(signal.SIGTSTP, say, "Warning: not suspended, because the command is running")
         try:
             try:
-                async with asyncio.timeout(self._limits.runtime_s):
+                async with time_limits.timeout(self._limits.runtime_s):
                     exit_code = await child.wait()
             except TimeoutError:
                 await child.terminate(self._limits.grace_s)

@@ -23,6 +23,7 @@ from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.coordination.keepalive import RENEW_INTERVAL_FRACTION, RENEW_TIMEOUT_FRACTION, REOPEN_DELAY_S
 from raftkv.client.errors import ConditionFailed, InvalidRequest, RaftkvError, Unavailable
 from raftkv.client.methods import LEASE_KEEP_ALIVE
+from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
 
 # The timeout of a call to one node is at least the minimum. When all nodes time out, it doubles, up to the maximum.
@@ -89,7 +90,7 @@ async def _renew_at(
 ) -> lease_pb2.LeaseKeepAliveResponse:
     """Renew the lease once, at this endpoint."""
     try:
-        async with asyncio.timeout(timeout_s), NodeClient(settings, address) as node:
+        async with time_limits.timeout(timeout_s), NodeClient(settings, address) as node:
             response = await _send_renewal(node, lease_id, _tokens.get(address, ()))
     except TimeoutError:
         raise Unavailable(f"no answer within {timeout_s:g} s", endpoint=address, attempts=1) from None

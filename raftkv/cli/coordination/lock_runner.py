@@ -41,6 +41,7 @@ from raftkv.client import (
 )
 from raftkv.client.connections.routing import RoutingPurpose  # determines which node gets a request
 from raftkv.client.methods import RANGE
+from raftkv.common import time_limits
 from raftkv.common.lock_keys import oldest_key_request
 
 # Exit codes of `lock` with a child command, following timeout(1).
@@ -120,7 +121,7 @@ async def _release(lock: Lock) -> None:
     """Release the lock, or print a warning if the cluster is unreachable. Raise LockLost if it was already lost."""
     lease_remaining_s = lock.remaining()
     try:
-        async with asyncio.timeout(RELEASE_TIMEOUT_S):
+        async with time_limits.timeout(RELEASE_TIMEOUT_S):
             await lock.release()
     except (Unavailable, OutcomeUnknown, TimeoutError) as error:
         reason = f": {error}" if isinstance(error, RaftkvError) else ""

@@ -19,7 +19,6 @@ notice that a lock's key was deleted.
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import threading
 from collections.abc import Awaitable, Callable, Collection, Iterator
@@ -43,6 +42,7 @@ from raftkv.client.options import DEFAULT, Default, Duration, TimeoutArg, to_sec
 from raftkv.client.results import Event, KeyValue, WatchBatch
 from raftkv.client.slips import UngrantedId
 from raftkv.client.txn import Guard
+from raftkv.common import time_limits
 from raftkv.host_process import ctrl_c
 
 P = ParamSpec("P")
@@ -185,7 +185,7 @@ class BlockingWatch(Block):
 
     async def _get(self, timeout_s: float | None) -> Event | None:
         try:
-            async with asyncio.timeout(timeout_s):
+            async with time_limits.timeout(timeout_s):
                 return await anext(self._wrapped)
         except TimeIsUp:
             # The caller's `with deadline(...)` block has expired. TimeIsUp is a TimeoutError, but it must not reach the

@@ -20,6 +20,7 @@ from raftkv.client.calls.session import ServerSession
 from raftkv.client.calls.tracing import traceparent
 from raftkv.client.errors import DeadlineExceeded
 from raftkv.client.methods import RANGE, Method
+from raftkv.common import time_limits
 
 
 class PendingCall:
@@ -126,7 +127,7 @@ class CallLimiter:
         waiter = self._loop.create_future()
         self._slot_waiters.append(waiter)
         try:
-            async with asyncio.timeout_at(deadline):
+            async with time_limits.timeout_at(deadline):
                 await waiter
         except BaseException as error:
             if waiter.done() and not waiter.cancelled():

@@ -53,6 +53,7 @@ from raftkv.client.connections.routing import RoutingPurpose  # the kind of requ
 from raftkv.client.errors import Closed, DeadlineExceeded, RaftkvError
 from raftkv.client.methods import Method, RequestT, ResponseT, ResponseWithHeader
 from raftkv.client.options import Timeout
+from raftkv.common import time_limits
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
@@ -633,7 +634,7 @@ class Pipeline:
         if stream is None or request is None:
             return
         try:
-            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            async with time_limits.timeout(CLOSE_TIMEOUT_S):
                 await stream.send(session_pb2.SessionRequests(requests=[request]))
         except (TimeoutError, StreamBroken, EOFError):
             return

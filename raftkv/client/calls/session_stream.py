@@ -23,6 +23,7 @@ from raftkv.client.connections import health
 from raftkv.client.connections.endpoint import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, Endpoint
 from raftkv.client.connections.login import TokenMetadata  # the gRPC metadata that carries the auth token
 from raftkv.client.methods import SESSION_STREAM
+from raftkv.common import time_limits
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.channel import CONNECT_TIMEOUT_S
 from raftkv.rpc.connection import Connection
@@ -165,7 +166,7 @@ class DirectStream:
         call.send(health.encode_request(health.LIVENESS))  # asks only whether the server is running
         call.half_close()
         try:
-            async with asyncio.timeout(timeout_s):
+            async with time_limits.timeout(timeout_s):
                 return await call.read() is not None
         except TimeoutError:
             # The response may be stuck behind a large message, so any incoming data proves that the node is alive.

@@ -8,6 +8,7 @@ import math
 from collections.abc import AsyncIterator
 
 from raftkv.client.errors import DeadlineExceeded
+from raftkv.common import time_limits
 
 
 class Turns:
@@ -46,7 +47,7 @@ class Turns:
                 waiting.reschedule(loop.time())
 
         timer = loop.call_later(timeout_s, expire_unless_moved)
-        async with asyncio.timeout(None) as waiting:
+        async with time_limits.timeout(None) as waiting:
             try:
                 await self._mutex.acquire()
             finally:

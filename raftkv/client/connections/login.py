@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftkv.client.errors import DeadlineExceeded, NoLeaderInTime, RaftkvError, Unavailable
+from raftkv.common import time_limits
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
@@ -87,7 +88,7 @@ class Login:
         while self.is_required:
             self._pool.ensure_open()
             try:
-                async with asyncio.timeout_at(deadline):
+                async with time_limits.timeout_at(deadline):
                     await self._start().wait()
             except TimeoutError:
                 raise self.timeout_error() from self._last_login_error

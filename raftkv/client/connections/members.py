@@ -37,6 +37,7 @@ from raftkv.client.methods import (
     ResponseT,
 )
 from raftkv.client.options import Discovery
+from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
 from raftkv.rpc.grpc_library import rpc_errors
 
@@ -104,7 +105,7 @@ class MemberTracker:
         quiet_checks = 0
         while self._discover != "none":
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(BACKOFF.pause_s(quiet_checks)):
+                async with time_limits.timeout(BACKOFF.pause_s(quiet_checks)):
                     await self._requested.wait()
                 await asyncio.sleep(SETTLE_S)
             quiet_checks = 0 if self._requested.is_set() else quiet_checks + 1

@@ -20,6 +20,7 @@ from raftkv.client.connections.endpoint import KEEPALIVE_TIMEOUT_S, Endpoint
 from raftkv.client.connections.events import LeaderSeen
 from raftkv.client.connections.health import Health
 from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS
+from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
 from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
 from raftkv.rpc.grpc_library import grpc, rpc_errors
@@ -234,7 +235,7 @@ class ClusterMonitor:
             is_in_doubt = view.must_hold_writes() or view.none_serves()
             is_leader_known = (view.leader_id or view.is_leader_hidden) and not is_in_doubt
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if is_leader_known else DISCOVERY_BACKOFF.pause_s(failed_rounds)):
+                async with time_limits.timeout(None if is_leader_known else DISCOVERY_BACKOFF.pause_s(failed_rounds)):
                     await self._discovery_requested.wait()
             self._discovery_requested.clear()
             is_urgent = view.must_hold_writes() or view.lacks_quorum  # a frozen node must not hold up the round
@@ -280,7 +281,7 @@ class ClusterMonitor:
             await self._writes_held.wait()
             self.find_leader()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(HOLD_WRITES_S):
+                async with time_limits.timeout(HOLD_WRITES_S):
                     while view.must_hold_writes():
                         await asyncio.sleep(HANDOVER_S)
                         generation = view.generation

@@ -39,6 +39,7 @@ from raftkv.client.connections.tls import TLS
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.options import Discovery, Routing
+from raftkv.common import time_limits
 from raftkv.rpc.dialing import ClientTls
 from raftkv.rpc.grpc_library import grpc
 
@@ -368,7 +369,7 @@ class Pool:
         waiter = self.ensure_open().create_future()
         self._waiters.append(waiter)
         try:
-            async with asyncio.timeout_at(deadline):
+            async with time_limits.timeout_at(deadline):
                 await waiter
         except TimeoutError:
             return False

@@ -50,6 +50,7 @@ from raftkv.client.keys import Namespace, Text, prefix_end, to_bytes
 from raftkv.client.methods import LOCK, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
+from raftkv.common import time_limits
 from raftkv.common.lock_keys import IN_GRANT_BYTES_MAX, contender_key, is_contender, join_txn, oldest_key_request
 from raftkv.rpc.grpc_library import grpc
 
@@ -234,7 +235,7 @@ class Contender(Acquisition):
         # from the cluster shortly before the deadline.
         confirm_task = asyncio.ensure_future(self._check_key_at(deadline - CONFIRM_BEFORE_TIMEOUT_S))
         try:
-            async with asyncio.timeout_at(deadline):
+            async with time_limits.timeout_at(deadline):
                 await wait_for_lock
         except TimeoutError as error:
             if isinstance(error, RaftkvError):  # a request has timed out; DeadlineExceeded is also a TimeoutError

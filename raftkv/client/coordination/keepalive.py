@@ -34,6 +34,7 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import AuthError, Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
+from raftkv.common import time_limits
 from raftkv.common.shield import shield
 from raftkv.host_process import real_time
 from raftkv.rpc.grpc_library import grpc
@@ -367,7 +368,7 @@ async def _renew(call: _Stream, lease_id: int, timeout_s: float) -> None:
         EOFError: the call was abandoned.
     """
     try:
-        async with asyncio.timeout(timeout_s):
+        async with time_limits.timeout(timeout_s):
             await call.write(lease_pb2.LeaseKeepAliveRequest(ID=lease_id))
     except TimeoutError:
         raise _RenewalTimeout from None

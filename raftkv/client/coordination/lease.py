@@ -58,6 +58,7 @@ from raftkv.client.keys import LeaseArg, encoding_error, lease_id_of
 from raftkv.client.methods import LEASE_GRANT, LEASE_LEASES, LEASE_REVOKE, LEASE_TIME_TO_LIVE
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, check_seconds, timeout_from
 from raftkv.client.slips import IdBeforeGrant
+from raftkv.common import time_limits
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -332,7 +333,7 @@ class Lease:
         renewer.add(self)
         try:
             remaining_s = budget.remaining().total
-            async with asyncio.timeout(remaining_s):
+            async with time_limits.timeout(remaining_s):
                 await self._first_renewal
         except TimeoutError:
             self._drop_after_failed_first_renewal()

@@ -10,7 +10,6 @@ Compacted. A slow reader only fills its own queue and does not affect other watc
 
 from __future__ import annotations
 
-import asyncio
 import weakref
 from collections.abc import AsyncIterator, Collection
 from types import TracebackType
@@ -23,6 +22,7 @@ from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidReq
 from raftkv.client.keys import Text, encoding_error  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import Event, WatchBatch
+from raftkv.common import time_limits
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -157,7 +157,7 @@ class Watch:
         self._start()
         queue = self._queue
         try:
-            async with asyncio.timeout(self._create_timeout_s):
+            async with time_limits.timeout(self._create_timeout_s):
                 await queue.ready.wait()  # until a node has created the watch, or the watch has ended
         except TimeoutError:
             await self.aclose()

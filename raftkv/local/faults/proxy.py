@@ -16,6 +16,7 @@ import random
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any, Self
 
+from raftkv.common import time_limits
 from raftkv.common.host_port import join_host_port, split_host_port
 from raftkv.local import ports
 
@@ -80,7 +81,7 @@ class ProxiedLink:
     async def _wait_for_change(self, deadline: float) -> bool:
         """Wait until the conditions change or `deadline` passes. Return False on timeout."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(deadline):
+            async with time_limits.timeout_at(deadline):
                 return await self._changed.wait()
         return False
 

@@ -46,6 +46,7 @@ from raftkv.client.blocking.dropped import keep_open_during
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import to_bytes
 from raftkv.client.options import check_seconds
+from raftkv.common import time_limits
 from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.caches.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
@@ -124,7 +125,7 @@ class WriteBehind(Generic[V]):
     async def _flush_before_close(self) -> None:
         error: Exception | None
         try:
-            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            async with time_limits.timeout(CLOSE_TIMEOUT_S):
                 with no_deadline():
                     error = await self._write_all()
         except TimeoutError:

@@ -34,6 +34,7 @@ from raftkv.client import (
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.options import check_seconds
 from raftkv.client.txn import guards_of
+from raftkv.common import time_limits
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import pause_after_conflict
@@ -124,7 +125,7 @@ class Counter(Named):
     async def _hold_mutex(self, deadline: Deadline) -> AsyncIterator[None]:
         """Hold this instance's mutex during the block. Raise DeadlineExceeded if it is not free in time."""
         try:
-            async with asyncio.timeout(deadline.remaining()):
+            async with time_limits.timeout(deadline.remaining()):
                 await self._mutex.acquire()
         except TimeoutError:
             raise self._contention_error() from None

@@ -39,6 +39,7 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.keys import to_bytes
+from raftkv.common import time_limits
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.following import FollowedKeys, follow_in_place
 from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S, Recorder, until_answered, with_room
@@ -186,7 +187,7 @@ class JobGroup(Named):
 
     async def _caught_up(self) -> _Term | None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(WAIT_MAX_S):
+            async with time_limits.timeout(WAIT_MAX_S):
                 while (term := self._term) and term.revision < term.written_revision:
                     self._advanced.clear()
                     await self._advanced.wait()

@@ -74,6 +74,7 @@ from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import prefix_end
 from raftkv.client.options import check_seconds
+from raftkv.common import time_limits
 from raftkv.common.shield import shield
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
@@ -365,7 +366,7 @@ class Queue(Named):
             if not deadline.may_wait:
                 raise self._no_item_error()
             try:
-                async with asyncio.timeout(deadline.remaining()):
+                async with time_limits.timeout(deadline.remaining()):
                     if acquisition is not None:
                         # This wait raises LockLost if the claim's lease is lost.
                         await acquisition.wait_for_key_event(

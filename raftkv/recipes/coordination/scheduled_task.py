@@ -58,6 +58,7 @@ from raftkv.client import (
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.options import check_seconds
+from raftkv.common import time_limits
 from raftkv.host_process import ctrl_c
 from raftkv.recipes.coordination import job_records, owing, timetables
 from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, until_answered, with_room
@@ -369,7 +370,7 @@ class Shift:
         ops = [undo, *self._recorder.removal_of_running()]  # or the history would show the run twice
         # The write also defeats a claim that is still on its way.
         try:
-            async with asyncio.timeout(WAIT_MAX_S):
+            async with time_limits.timeout(WAIT_MAX_S):
                 await overwrite(self._client, [Key(undo.key)], ops, self._commit)
         except (RaftkvError, TimeoutError) as error:
             LOG.warning("raftkv schedule %r: a run that has not begun may be lost: %r", self._schedule.name, error)

@@ -20,6 +20,7 @@ from typing import Final
 from raftkv.client import Duration
 from raftkv.client.deadline_scope import DeadlineScope, TimeIsUp, current_scope, deadline_error
 from raftkv.client.options import check_seconds
+from raftkv.common import time_limits
 
 # A `DualContextManager` supports both `with` and `async with`. It calls `_begin` on entry and `_end` on exit.
 from raftkv.recipes.resilience.wrapping import DualContextManager, FunctionT, wrap_in_context
@@ -113,7 +114,7 @@ class DeadlineBlock(DualContextManager, DeadlineScope):
         # Tell the SDK's calls on this event loop that they need no timer of their own, because this block cancels them.
         self.cancelling_loop = asyncio.get_running_loop()
         timeout_s = remaining_s()
-        self._timer = asyncio.timeout(None if timeout_s == math.inf else timeout_s)
+        self._timer = time_limits.timeout(None if timeout_s == math.inf else timeout_s)
         await self._timer.__aenter__()
 
     async def __aexit__(

@@ -8,6 +8,8 @@ import contextvars
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
+from raftkv.common import time_limits
+
 T = TypeVar("T")
 
 
@@ -61,5 +63,5 @@ async def call_in_own_task(function: Callable[[], Awaitable[object]]) -> None:
 async def wait_until_set(event: asyncio.Event, timeout_s: float) -> None:
     """Return when `event` is set, or after `timeout_s` seconds. A timeout raises no error."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
+        async with time_limits.timeout(timeout_s):
             await event.wait()

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from raftkv.client import DEFAULT, Compacted, DeadlineExceeded, Event, RaftkvError, TimeoutArg, Watch
+from raftkv.common import time_limits
 
 
 @asynccontextmanager
@@ -21,7 +22,7 @@ async def raise_on_timeout(
     unchanged.
     """
     try:
-        async with asyncio.timeout(timeout_s):
+        async with time_limits.timeout(timeout_s):
             yield
     except TimeoutError as timeout:
         if timeout_s is None or isinstance(timeout, RaftkvError):

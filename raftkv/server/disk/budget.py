@@ -23,6 +23,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.common import time_limits
 from raftkv.server.disk.long_reads import LongReads
 from raftkv.server.errors import NoRoom
 
@@ -113,7 +114,7 @@ class DiskBudget:
                 f"but {free_bytes} are free; free {-((free_bytes - needed_bytes) >> 20)} MiB or enlarge the disk"
             )
         try:
-            async with asyncio.timeout(None) as interrupt:
+            async with time_limits.timeout(None) as interrupt:
                 self._claims.add(claim := _Claim(size_bytes, None if makes_room else interrupt, borrows or makes_room))
                 try:
                     yield

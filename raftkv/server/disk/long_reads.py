@@ -13,13 +13,13 @@ A read fails with RESOURCE_EXHAUSTED in three cases, the first two only once it 
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import weakref
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.common import time_limits
 from raftkv.server.errors import NoRoom
 
 MEMTABLES_MAX: Final = 8
@@ -73,7 +73,7 @@ class LongReads:
             interrupt.reschedule(0.0)  # a deadline in the past fires immediately
 
         try:
-            async with asyncio.timeout(None) as interrupt:
+            async with time_limits.timeout(None) as interrupt:
                 read = self.add(purpose, give_way)
                 try:
                     yield

@@ -30,6 +30,7 @@ from raftkv._pb.cluster_pb2 import (
     MemberListRequest,
     MemberListResponse,
 )
+from raftkv.common import time_limits
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial  # a function that takes (address, connect timeout) and opens a connection
 from raftkv.rpc.trailers import ERROR_TRAILER
@@ -316,7 +317,7 @@ async def call_node(dial: Dial, address: str, path: str, request: bytes) -> byte
     """
     connection = await dial(address, DIAL_TIMEOUT_S)
     try:
-        async with asyncio.timeout(CALL_TIMEOUT_S):
+        async with time_limits.timeout(CALL_TIMEOUT_S):
             call = connection.open(path, ())  # no metadata
             call.send(request)
             call.half_close()

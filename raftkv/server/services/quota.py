@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 
 from raftkv._pb.maintenance_pb2 import NOSPACE
+from raftkv.common import time_limits
 from raftkv.server.errors import Corrupt, NoSpace, RequestTimeout
 from raftkv.server.load.limits import Inflight, stored_results_max
 from raftkv.server.node_api import NodeApi
@@ -70,7 +71,7 @@ class StorageQuota:
         self._waiting_writes += 1
         self._waiting_bytes += size
         try:
-            async with asyncio.timeout(self._node.config.request_timeout_s), self._queue_lock:
+            async with time_limits.timeout(self._node.config.request_timeout_s), self._queue_lock:
                 self._check_alarms()
                 await self._node.space.alarm.check()
                 await self._node.space.make_room(self._limit_bytes - needed_bytes)  # compacts down to this size

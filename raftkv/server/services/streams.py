@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
 
+from raftkv.common import time_limits
 from raftkv.rpc.buffers import Payload
 from raftkv.rpc.methods import Context  # like `grpc.aio.ServicerContext`
 from raftkv.server.errors import NoLeader, OutOfService, RequestError, Stopping
@@ -52,7 +53,7 @@ class Interrupt:
         if self.error is not None:
             raise self.error
         try:
-            async with asyncio.timeout(None) as self._timeout:
+            async with time_limits.timeout(None) as self._timeout:
                 yield
         except TimeoutError:
             if self.error is None:

@@ -32,6 +32,7 @@ from typing import Final
 import grpc
 
 from raftkv._pb import raft_pb2
+from raftkv.common import time_limits
 from raftkv.raft.types import Term
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.server.peers import codec
@@ -137,7 +138,7 @@ class OutgoingTransfer:
         self._call.send(message)
         self.sent_bytes += len(message)
         try:
-            async with asyncio.timeout(SILENCE_S):
+            async with time_limits.timeout(SILENCE_S):
                 await self._call.drain()
         except TimeoutError:
             raise SnapshotFailed(f"the receiver accepted no data for {SILENCE_S:g} s") from None
@@ -147,7 +148,7 @@ class OutgoingTransfer:
         timeout_s = SILENCE_S + extra_s
         while True:
             try:
-                async with asyncio.timeout(timeout_s):
+                async with time_limits.timeout(timeout_s):
                     message = await self._call.read()
             except TimeoutError:
                 raise SnapshotFailed(f"the receiver did not respond for {timeout_s:g} s") from None
