@@ -1,6 +1,7 @@
 """How scripts/demo and scripts/test choose an interpreter, and what they say if wheels are missing."""
 
 import os
+import re
 import runpy
 import shutil
 import subprocess
@@ -10,6 +11,17 @@ import venv
 import pytest
 
 from tests.support import ROOT
+
+# Answers what scripts/environment asks: the version, the rank, the stamp, the base interpreter, and for an environment.
+FAKE_PYTHON = """#!/bin/sh
+case $1 in
+-V) echo {name} ;;
+-S) echo 0 {name} ;;
+-) echo {name} "$(cat pyproject.toml)" ;;
+-c) echo "{path}" ;;
+-m) mkdir -p "$3/bin" && ln -s "{path}" "$3/bin/python" ;;
+esac
+"""
 
 
 def chosen_among(folder, **versions):
@@ -37,6 +49,29 @@ def chosen_among(folder, **versions):
 )
 def test_an_interpreter_for_which_wheels_suffice_comes_first(tmp_path, versions, expected):
     assert chosen_among(tmp_path, **versions) == expected
+
+
+def test_an_environment_keeps_only_an_interpreter_that_was_named(tmp_path):
+    """The gate names one. If scripts/test went back to that on PATH, each would make .venv anew after the other."""
+
+    def made_with(on_path, named=""):
+        command = ["bash", "-c", '. "$0"; make_environment .venv ""', ROOT / "scripts/environment"]
+        variables = {"PATH": f"{tmp_path / on_path}:{os.defpath}", "PYTHON": named and f"{tmp_path}/{named}/python3"}
+        done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=True)
+        return re.findall(r"making .venv with (\w+)", done.stderr)
+
+    for name in ("a", "b"):
+        path = tmp_path / name / "python3"
+        path.parent.mkdir()
+        path.write_text(FAKE_PYTHON.format(name=name, path=path))
+        path.chmod(0o755)
+    (tmp_path / "pyproject.toml").write_text("old")
+    assert [made_with("a"), made_with("a"), made_with("b")] == [["a"], [], ["b"]]
+    assert [made_with("b", named="a"), made_with("b")] == [["a"], []]
+    (tmp_path / "pyproject.toml").write_text("new")
+    assert [made_with("b"), made_with("b"), made_with("a", named="b")] == [["a"], [], ["b"]]
+    (tmp_path / "b/python3").unlink()
+    assert made_with("a") == ["a"]
 
 
 def test_only_the_tools_without_a_wheel_are_left_out(monkeypatch):
