@@ -774,7 +774,7 @@ class Connection(asyncio.Protocol):
             # Only shut down our sending side, and let the peer close the connection. If we closed the socket while it
             # had unread data, the kernel would send a TCP reset. The peer could then lose our last frames.
             if not self._transport.can_write_eof():  # TLS transports do not support half-close
-                self._transport.close()
+                self._close_transport()
                 return
             try:
                 self._transport.write_eof()
@@ -788,8 +788,13 @@ class Connection(asyncio.Protocol):
             self._send_goaway(code, debug_data or reason.encode())
             self._end_all_calls(reason)
             if self._transport is not None:
-                self._transport.close()
+                self._close_transport()
                 self._abort_timer = self._loop.call_later(CLOSE_TIMEOUT_S, self._transport.abort)
+
+    def _close_transport(self) -> None:
+        # After a second `close`, asyncio's TLS transport can no longer be aborted.
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.close()
 
     def _send_goaway(self, code: ErrorCodes, debug_data: bytes) -> None:
         self.flush()  # send queued frames first, because some peers stop reading at a GOAWAY

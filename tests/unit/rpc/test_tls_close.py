@@ -1,0 +1,35 @@
+"""A second `close()` detaches asyncio's TLS transport, whose `abort()` then does nothing or, on 3.11.2, raises."""
+
+import asyncio
+import socket
+import ssl
+
+import pytest
+from h2.errors import ErrorCodes
+
+from raftkv.local.certificates import cluster_certificates
+from raftkv.rpc.connection import Connection, Limits
+from tests.support.waiting import eventually
+
+
+def fail(connection):
+    connection._close_with_error(ErrorCodes.PROTOCOL_ERROR, "a bad frame")
+
+
+@pytest.mark.parametrize("steps", [(fail, Connection.go_away), (Connection.go_away, fail)])
+async def test_a_connection_that_closes_for_two_reasons_can_be_aborted(tmp_path, steps):
+    files, _ = cluster_certificates(tmp_path, "127.0.0.1")
+    serving, calling = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    serving.load_cert_chain(files.cert, files.key)
+    calling.load_verify_locations(files.ca)
+    loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
+    connection = Connection(Limits(), on_call=lambda call: None)
+    _, silent_peer = await asyncio.gather(
+        loop.connect_accepted_socket(lambda: connection, ours, ssl=serving, ssl_shutdown_timeout=3600),
+        asyncio.to_thread(calling.wrap_socket, theirs, server_hostname="127.0.0.1"),
+    )
+    with silent_peer:
+        for step in steps:
+            step(connection)
+        connection.abort("the server stops")
+        await eventually(lambda: ours.fileno() == -1)
