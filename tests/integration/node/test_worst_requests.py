@@ -359,6 +359,7 @@ def filled_site() -> Iterator[Site]:
 @pytest.mark.integration
 @pytest.mark.timeout(600)
 @pytest.mark.full
+@pytest.mark.alone
 def test_the_worst_requests_stop_no_node_and_cost_nobody_a_lock() -> None:
     with (
         filled_site() as site,
