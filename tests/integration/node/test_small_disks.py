@@ -13,6 +13,7 @@ import pytest
 
 import raftkv
 from raftkv.server.disk.node_storage import EXIT_FATAL
+from raftkv.storage import ballast
 from tests.support.clusters import Etcdctl
 from tests.support.commands import NODE, ask_raftkv
 from tests.support.nodes import OFTEN, Nodes, facts, votes, wait_voters
@@ -46,6 +47,17 @@ class Disk:
 
     def free_other_files(self):
         (self.path / "other").unlink()
+
+    def holds_only(self, state_mib):
+        """Whether all the used space belongs to a state of this size, its ballast and the Raft log."""
+        try:
+            log_bytes = sum(path.stat().st_size for path in (self.path / "log").iterdir())
+        except FileNotFoundError:  # LevelDB is still deleting files
+            return False
+        ballast_bytes = ballast.wanted_bytes(state_mib * MIB, DISK_MIB * MIB)
+        if ballast.size_bytes(self.path) != ballast_bytes:
+            return False
+        return shutil.disk_usage(self.path).used < (state_mib + 2) * MIB + ballast_bytes + log_bytes
 
     def copies(self):
         patterns = ("snapshots/*", "incoming/*", "*.tmp", "comparing")
@@ -93,7 +105,8 @@ def load(client, disk, mib):
     for number in range(100):
         client.put("tick", str(number))
     client.maintenance.defragment()  # leaves LevelDB nothing to merge
-    until(lambda: (disk.path / "ballast").stat().st_size > min(mib, 63) * MIB, "the ballast has grown")
+    # The scrub and `FilePins` keep replaced tables for a while. Their space must not return in the middle of a test.
+    until(lambda: disk.holds_only(mib), "the replaced tables are gone, and the ballast has its size")
 
 
 def check_data(endpoint, numbers):
