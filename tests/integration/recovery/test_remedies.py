@@ -48,6 +48,7 @@ def test_the_data_of_the_majority_is_lost(tmp_path, finding):
         start_all(nodes)
         nodes.kill("n5")
         with raftkv.Client(nodes.endpoints[:4], timeout=60) as client:
+            client.cluster.move_leader("n1")  # as the leader, n4 would bring n5 up to date before it steps down
             client.put("later", "2")
         assert read(nodes, "n4", "later") == "2"
         for name in ("n1", "n2", "n3"):
