@@ -96,6 +96,13 @@ def facts(cluster, name, event=None):
     return [each for each in found if event in (None, each["event"])]
 
 
+def wait_replaceable(nodes: Nodes, name: str) -> None:
+    """Wait until the others have met the new store of `name`. Until the leader has, it refuses `member replace`."""
+    for other in nodes.processes.keys() - {name}:
+        with raftkv.Client(nodes.client[other], timeout=30, discover="none") as client:
+            until(lambda: any(each.name == name and each.standing for each in client.cluster.members()))
+
+
 def wait_voters(client, count):
     """Wait until the cluster has `count` members, which all vote."""
     until(lambda: [bool(each.is_learner or each.standing) for each in client.cluster.members()] == [False] * count)

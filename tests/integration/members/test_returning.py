@@ -13,7 +13,7 @@ import pytest
 import raftkv
 from raftkv.local.certificates import Authority
 from tests.support.commands import ask_raftkv
-from tests.support.nodes import Nodes, facts, wait_voters
+from tests.support.nodes import Nodes, facts, wait_replaceable, wait_voters
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -96,6 +96,7 @@ def test_emptied_first_members_that_know_of_their_cluster_form_no_other(nodes: N
     empty(nodes, "n2")
     nodes.start("n2", EXISTING)
     nodes.wait_logged("n2", "store_not_on_record")
+    wait_replaceable(nodes, "n2")
     run(nodes, advice(nodes.log("n2").rpartition('"store_not_on_record"')[2]))
     wait_healthy(nodes, "n2")
 

@@ -16,7 +16,7 @@ import pytest
 import raftkv
 from raftkv.common.conditions import CONDITIONS
 from tests.support.commands import RAFTKV, environment, run_raftkv
-from tests.support.nodes import Nodes, http, wait_voters
+from tests.support.nodes import Nodes, http, wait_replaceable, wait_voters
 from tests.support.remedies import Operator
 from tests.support.waiting import until
 
@@ -144,6 +144,7 @@ def test_the_manuals_procedures_for_lost_disks(operator, tmp_path):
     shutil.rmtree(tmp_path / "n3")
     nodes.start("n3")
     operator.find("store_not_on_record")
+    wait_replaceable(nodes, "n3")
     operator.run("member replace")
     operator.sees_it_clear()
 

@@ -10,7 +10,7 @@ import pytest
 
 import raftkv
 from raftkv.storage.set_aside import mark
-from tests.support.nodes import Nodes
+from tests.support.nodes import Nodes, wait_replaceable
 from tests.support.operated import Site, lose_a_write, roll_back_volume, snapshot_volume
 from tests.support.released import Release
 from tests.support.waiting import until
@@ -161,6 +161,7 @@ def test_a_running_node_tells_a_rolled_back_one(site: Site) -> None:
     advice = site.advice("n2", "store_not_on_record", "member replace")
     assert site.events("n2", "store_lost")
     assert not site.events("n2", "store_copied")
+    wait_replaceable(site, "n2")
     site.run("n1", *shlex.split(advice.split("`")[1])[1:])
     site.wait_healthy(*site.names)
 

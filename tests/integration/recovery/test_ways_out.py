@@ -12,6 +12,7 @@ import pytest
 from raftkv.state.commands import JUMP_SIZE
 from tests.support.backups import BUMP
 from tests.support.commands import RAFTKV
+from tests.support.nodes import wait_replaceable
 from tests.support.operated import Site, forget_key, lose_a_write
 from tests.support.waiting import until
 
@@ -23,6 +24,7 @@ def test_a_directory_moves_to_another_disk(site: Site) -> None:
     shutil.copytree(shutil.move(site.directory / "n2", site.directory / "old disk"), site.directory / "n2")
     site.up("n2")
     advice = site.advice("n2", "store_not_on_record", "member replace")
+    wait_replaceable(site, "n2")
     site.run("n1", *shlex.split(advice.split("`")[1])[1:])
     site.wait_healthy(*site.names)
     site.down("n1")
