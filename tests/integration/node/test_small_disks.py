@@ -107,6 +107,7 @@ def load(client, disk, mib):
     client.maintenance.defragment()  # leaves LevelDB nothing to merge
     # The scrub and `FilePins` keep replaced tables for a while. Their space must not return in the middle of a test.
     until(lambda: disk.holds_only(mib), "the replaced tables are gone, and the ballast has its size")
+    assert (disk.path / "ballast").stat().st_size > min(mib, 63) * MIB
 
 
 def check_data(endpoint, numbers):
