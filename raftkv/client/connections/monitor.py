@@ -193,13 +193,14 @@ class ClusterMonitor:
                 await asyncio.sleep(SUSPECT_PROBE_PAUSE_S)
 
     async def _leave(self, endpoint: Endpoint) -> None:
+        """Keep streams off the node until it serves again. They may come back to it while no other node serves."""
         self.probe_unproven()
         await asyncio.sleep(ABANDON_AFTER_S)
         while endpoint.health is Health.NOT_SERVING and endpoint in self._tasks:
             if self._pool.view.has_other_proven_node(endpoint):
                 endpoint.cancel_streams()
-                break
-            self.probe_unproven()
+            else:
+                self.probe_unproven()
             await asyncio.sleep(ABANDON_AFTER_S)
         self._not_serving.discard(endpoint)
 

@@ -226,6 +226,26 @@ async def test_the_stream_moves_from_a_leader_that_is_cut_off_to_its_successor(
     assert (asked_for(heir, b"meanwhile"), asked_for(third, b"meanwhile")) == (1, 0)
 
 
+async def test_the_stream_leaves_a_leader_that_is_cut_off_again_after_a_slow_election(
+    cluster: FakeCluster, table: Table, make_client: MakeClient
+) -> None:
+    client = make_client()
+    old, *others = nodes_of(cluster)
+    await write_through(old, client)
+    old.rule = lambda request: "mute"
+    old.set_serving(False)
+    await eventually(lambda: not old.streams)
+    for node in others:
+        node.set_serving(False)
+    await eventually(client._context.pool.view.none_serves)
+    waiting = asyncio.create_task(client.put("meanwhile", "1"))
+    await eventually(lambda: asked_for(old, b"meanwhile"))
+    for node in others:  # the client's last round of discovery has just missed the new leader
+        node.set_serving(True)
+    await waiting
+    assert table.executed.count(b"meanwhile") == 1
+
+
 async def test_a_node_that_is_only_slow_keeps_the_stream(
     cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
