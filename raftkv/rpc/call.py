@@ -76,13 +76,14 @@ class CallTransport(Protocol):
     """The interface through which a call uses its HTTP/2 connection."""
 
     message_bytes_max: int  # the longest message that a call accepts
-    socket_read_count: int  # how often the connection has read from its socket
     peer_address: str  # `host:port` of the other side
     common_name: str  # from the peer's verified certificate; empty if there is no such certificate
     buffers: Buffers | None  # counts what the calls of a server hold; None if nothing is counted
     room: ConnectionRoom
     response_cost: int  # how many bytes of memory it takes to send one byte of a response
 
+    @property
+    def received_data_bytes(self) -> int: ...
     def send_pending(self, call: Call) -> None: ...  # sends as much of `call.unsent` as possible
     def send_message(self, call: Call, message: bytes) -> bool: ...
     def send_response(self, call: Call, response: bytes) -> bool: ...
@@ -299,9 +300,9 @@ class Call:
                 raise self.final_status
 
     @property
-    def socket_read_count(self) -> int:
-        """The number of socket reads on this call's connection, including reads that completed no message."""
-        return self._connection.socket_read_count
+    def received_data_bytes(self) -> int:
+        """How many bytes of messages, complete or not, have arrived for all calls on this call's connection."""
+        return self._connection.received_data_bytes
 
     @property
     def peer_address(self) -> str:

@@ -165,6 +165,7 @@ class Connection(asyncio.Protocol):
         self._reader = FrameReader(self._calls, limits.frame_bytes, preface_bytes)
         self._reader.fast_path = self._handle_without_h2  # the reader offers frames to this method before h2 gets them
         self._window = Window(stream_id=0, size=limits.window_bytes)  # the connection-level receive window
+        self._data_bytes = 0  # bytes received in all calls
         self._unacked_bytes = 0  # bytes received in all calls and not yet returned to the receive window
         self._blocked_response_count = 0  # finished calls whose messages and trailers are not fully sent yet
         self._is_reading = True  # whether the transport reads from the socket
@@ -268,6 +269,11 @@ class Connection(asyncio.Protocol):
     def is_paused(self) -> bool:
         """Whether sending is paused because the write buffer is full or the connection is not open."""
         return self._sender.is_paused
+
+    @property
+    def received_data_bytes(self) -> int:
+        """How many bytes of messages have arrived, complete or not. Pings and other control frames do not count."""
+        return self._data_bytes + self._reader.partial_data_bytes
 
     @property
     def ssl_object(self) -> ssl.SSLObject | None:
@@ -614,6 +620,7 @@ class Connection(asyncio.Protocol):
 
     def _on_call_data(self, call: Call, data: bytes, window_bytes: int) -> None:
         """Pass received data to its call. `window_bytes` is the size that counts for flow control, with any padding."""
+        self._data_bytes += window_bytes
         self._unacked_bytes += window_bytes
         if self._unacked_bytes > self._limits.window_bytes:
             raise FlowControlError("received data exceeds the connection's flow-control window")

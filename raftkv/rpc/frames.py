@@ -101,6 +101,15 @@ class FrameReader:
         self._settings_work, self._settings_at = 0.0, 0.0  # the tokens in use after the latest SETTINGS frame
         self._needed_bytes = _HEADER_BYTES  # parsing resumes when `_partial_frame` reaches this length
 
+    @property
+    def partial_data_bytes(self) -> int:
+        """How much of the payload of an incomplete DATA frame has arrived."""
+        size = len(self._partial_frame) - _HEADER_BYTES
+        if size <= 0:
+            return 0
+        _, _, frame_type, _, _ = _HEADER.unpack_from(self._partial_frame)
+        return size if frame_type == DATA else 0
+
     def read(self, data: bytes) -> Iterable[tuple[Call | None, bytes]]:
         """Like `split`, but twice as fast if `data` is exactly one plain DATA frame, as it usually is on a stream."""
         size = len(data) - _HEADER_BYTES

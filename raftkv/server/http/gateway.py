@@ -248,9 +248,9 @@ class _HttpCallTransport:
         "common_name",
         "message_bytes_max",
         "peer_address",
+        "received_data_bytes",
         "response_cost",
         "room",
-        "socket_read_count",
     )
 
     def __init__(
@@ -258,7 +258,7 @@ class _HttpCallTransport:
     ) -> None:
         self.message_bytes_max = gateway.message_bytes_max
         self.buffers, self.room, self.response_cost = gateway.buffers, ConnectionRoom(), RESPONSE_COST
-        self.socket_read_count = 0  # a counter that `CallTransport` requires; unused here
+        self.received_data_bytes = 0  # a counter that `CallTransport` requires; unused here
         # `common_name` comes from the client's TLS certificate, if there is one.
         self.peer_address, self.common_name = connection.peer_address, connection.common_name
         self.call = Call(self, stream_id=0, headers=metadata, window_bytes=0)  # the connection does flow control

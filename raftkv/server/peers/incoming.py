@@ -43,7 +43,7 @@ class IncomingStreams:
         self._message_counts: dict[NodeId, int] = {}  # the number of messages received from each peer
         self.received_bytes: dict[NodeId, int] = {}  # the total size of those messages
         self._last_check: tuple[NodeId, int, int] = (0, 0, 0)
-        """(peer, message count, socket read count) as of the previous call to `is_receiving_message`."""
+        """(peer, message count, bytes of data) as of the previous call to `is_receiving_message`."""
 
     def opened(self, caller: PeerCaller, stream: Call) -> None:
         """Register an admitted stream."""
@@ -72,15 +72,16 @@ class IncomingStreams:
         """Return whether a large message from `peer` is still arriving.
 
         That is the case if data has arrived since the previous call of this method, but no message was completed.
+        Pings are not data: a leader that has stepped down still sends them, and must not hold up the election.
         Return False if the previous call named a different peer.
         """
         stream = self._streams.get(peer)
         if stream is None:
             return False
-        last_peer, last_message_count, last_socket_reads = self._last_check
-        message_count, socket_reads = self._message_counts.get(peer, 0), stream.socket_read_count
-        self._last_check = (peer, message_count, socket_reads)
-        return peer == last_peer and message_count == last_message_count and socket_reads > last_socket_reads
+        last_peer, last_message_count, last_data_bytes = self._last_check
+        message_count, data_bytes = self._message_counts.get(peer, 0), stream.received_data_bytes
+        self._last_check = (peer, message_count, data_bytes)
+        return peer == last_peer and message_count == last_message_count and data_bytes > last_data_bytes
 
 
 class PeerService:

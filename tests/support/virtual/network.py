@@ -303,7 +303,7 @@ class Call(End):
     peer_host = peer_address = "127.0.0.1:1"
     common_name = ""
     response_cost = 1
-    socket_read_count = unsent = 0
+    received_data_bytes = unsent = 0
     on_end: Callable[[], object] | None = None
 
     def __init__(self, network: Network) -> None:

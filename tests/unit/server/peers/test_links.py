@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any, cast
 
 import grpc
 import pytest
+from h2.connection import H2Connection
 from structlog.testing import capture_logs
 
 from raftkv._pb.raft_pb2 import PeerBatch
@@ -35,14 +37,44 @@ def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
     streams.opened(caller, stream)
     assert not streams.is_receiving_message(2), "nothing is known of what came before"
     assert not streams.is_receiving_message(2)
-    stream.socket_read_count += 1
+    stream.received_data_bytes += 1
     assert streams.is_receiving_message(2)
-    stream.socket_read_count += 1
+    stream.received_data_bytes += 1
     streams.received(2, 10)
     assert not streams.is_receiving_message(2), "that was heard anyway"
-    stream.socket_read_count += 1
+    stream.received_data_bytes += 1
     streams.closed(caller)
     assert not streams.is_receiving_message(2)
+
+
+async def test_each_part_of_a_message_is_a_sign_of_life_but_a_ping_is_not() -> None:
+    """A leader that has stepped down goes on pinging. Its followers must time out all the same."""
+    streams, calls = IncomingStreams(), []
+    client = H2Connection()
+    client.initiate_connection()
+    headers = {":method": "POST", ":scheme": "http", ":path": "/a/b", ":authority": "raftkv"}
+    for stream_id in (1, 3):  # for Raft and for a snapshot
+        client.send_headers(stream_id, [*headers.items(), ("content-type", "application/grpc")])
+    ours, theirs = socket.socketpair()
+    transport, connection = await asyncio.get_running_loop().connect_accepted_socket(
+        lambda: Connection(on_call=calls.append), ours
+    )
+
+    def counts(data: bytes) -> bool:
+        connection.data_received(data)
+        return streams.is_receiving_message(2)
+
+    with theirs, contextlib.closing(transport):
+        connection.data_received(client.data_to_send())
+        streams.opened(PeerCaller(2, Greeting()), calls[0])
+        assert not streams.is_receiving_message(2)
+        for stream_id in (1, 3):
+            client.send_data(stream_id, (10_000).to_bytes(5) + bytes(1000))
+            frame = client.data_to_send()
+            assert [counts(frame[:100]), counts(frame[100:-1]), counts(frame[-1:])] == [True] * 3
+            client.ping(bytes(8))
+            ping = client.data_to_send()
+            assert [counts(ping), counts(ping[:-1]), counts(ping[-1:])] == [False] * 3
 
 
 def test_a_stream_that_arrives_late_does_not_hide_the_one_in_use() -> None:
@@ -63,7 +95,7 @@ class FakeCall:
         self.sent: list[bytes] = []
         self.blocked = False
         self.cancelled = False
-        self.socket_read_count = 0
+        self.received_data_bytes = 0
 
     def send(self, message: bytes) -> None:
         self.sent.append(message)
