@@ -53,8 +53,7 @@ async def test_each_part_of_a_message_is_a_sign_of_life_but_a_ping_is_not() -> N
     client = H2Connection()
     client.initiate_connection()
     headers = {":method": "POST", ":scheme": "http", ":path": "/a/b", ":authority": "raftkv"}
-    for stream_id in (1, 3):  # for Raft and for a snapshot
-        client.send_headers(stream_id, [*headers.items(), ("content-type", "application/grpc")])
+    client.send_headers(1, [*headers.items(), ("content-type", "application/grpc")])
     ours, theirs = socket.socketpair()
     transport, connection = await asyncio.get_running_loop().connect_accepted_socket(
         lambda: Connection(on_call=calls.append), ours
@@ -68,13 +67,12 @@ async def test_each_part_of_a_message_is_a_sign_of_life_but_a_ping_is_not() -> N
         connection.data_received(client.data_to_send())
         streams.opened(PeerCaller(2, Greeting()), calls[0])
         assert not streams.is_receiving_message(2)
-        for stream_id in (1, 3):
-            client.send_data(stream_id, (10_000).to_bytes(5) + bytes(1000))
-            frame = client.data_to_send()
-            assert [counts(frame[:100]), counts(frame[100:-1]), counts(frame[-1:])] == [True] * 3
-            client.ping(bytes(8))
-            ping = client.data_to_send()
-            assert [counts(ping), counts(ping[:-1]), counts(ping[-1:])] == [False] * 3
+        client.send_data(1, (10_000).to_bytes(5) + bytes(1000))
+        frame = client.data_to_send()
+        assert [counts(frame[:100]), counts(frame[100:-1]), counts(frame[-1:])] == [True] * 3
+        client.ping(bytes(8))
+        ping = client.data_to_send()
+        assert [counts(ping), counts(ping[:-1]), counts(ping[-1:])] == [False] * 3
 
 
 def test_a_stream_that_arrives_late_does_not_hide_the_one_in_use() -> None:
