@@ -22,6 +22,7 @@ from raftkv.rpc.tls import tls_error_text
 NEXT_ADDRESS_DELAY_S: Final = 0.25
 """If an IP address has not responded within this time, also try the next address (Happy Eyeballs, RFC 8305)."""
 PROXY_RESPONSE_BYTES_MAX: Final = 16_384
+_ABANDONED: Final = "the connection attempt was abandoned"
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,10 +79,10 @@ async def connect(
                 if proxy is not None:
                     await _open_tunnel(sock, address, proxy)
                     next_step()
-                connection = await _create_connection(sock, host, limits, tls)
             except BaseException:
                 sock.close()
                 raise
+            connection = await _create_connection(sock, host, limits, tls)
             connection.authority = address if tls is None or tls.server_name is None else tls.server_name
             if tls is not None:
                 connection.scheme = "https"
@@ -96,7 +97,7 @@ async def connect(
         raise TimeoutError(f"{timeout_reason} within {timeout_s:g} s") from None
     except BaseException:
         if connection is not None:
-            connection.abort("the connection attempt was abandoned")
+            connection.abort(_ABANDONED)
         raise
 
 
@@ -145,9 +146,24 @@ async def _connect_first(ips: Sequence[str], port: int) -> socket.socket:
 
 
 async def _create_connection(sock: socket.socket, host: str, limits: Limits, tls: ClientTls | None) -> Connection:
+    """Hand `sock` over to a transport. The caller must not close it, whatever the outcome."""
     loop = asyncio.get_running_loop()
-    tls_arguments: dict[str, Any] = {}
-    if tls is not None:
-        tls_arguments = {"ssl": tls.renewed_context() or tls.context, "server_hostname": tls.server_name or host}
-    _, connection = await loop.create_connection(lambda: Connection(limits), sock=sock, **tls_arguments)
+    try:
+        connection = Connection(limits)
+        tls_arguments: dict[str, Any] = {}
+        if tls is not None:
+            tls_arguments = {"ssl": tls.renewed_context() or tls.context, "server_hostname": tls.server_name or host}
+        await loop.create_connection(lambda: connection, sock=sock, **tls_arguments)
+    except asyncio.CancelledError:
+        # A transport owns the socket. If we closed it, the loop would still watch the descriptor when it is reused.
+        with contextlib.suppress(AttributeError):  # from a TLS transport of Python 3.11.2 that was closed twice
+            connection.abort(_ABANDONED)  # do not wait for the server to confirm the TLS shutdown
+        raise
+    except Exception:
+        sock.close()  # either no transport was created, or it has released the socket
+        raise
+    finally:
+        if type(loop).__module__.startswith("uvloop"):
+            # A transport that ends early closes the descriptor without telling `sock`, whose finalizer would repeat it.
+            sock.detach()
     return connection

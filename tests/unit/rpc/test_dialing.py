@@ -1,0 +1,193 @@
+"""However a connection attempt ends, its socket is closed once, and the event loop can still connect."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import itertools
+import socket
+import ssl
+
+import psutil
+import pytest
+import uvloop
+
+from raftkv.local.certificates import cluster_certificates
+from raftkv.rpc.dialing import ClientTls, HttpProxy, connect
+from raftkv.rpc.limits import Limits
+from raftkv.rpc.opening import ServerTls
+from raftkv.rpc.server import Server
+
+PATIENT = Limits(keepalive_s=3600, ping_timeout_s=3600)
+
+
+@pytest.fixture(scope="module")
+def contexts(tmp_path_factory):
+    files, _ = cluster_certificates(tmp_path_factory.mktemp("tls"), "127.0.0.1")
+    serving, calling = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    serving.load_cert_chain(files.cert, files.key)
+    calling.load_verify_locations(files.ca)
+    return serving, calling
+
+
+@pytest.fixture(params=[asyncio.SelectorEventLoop, uvloop.Loop], ids=["asyncio", "uvloop"])
+def run(request):
+    """Runs a coroutine. An error in a callback fails the test, as does a socket that is left to its finalizer."""
+
+    async def getaddrinfo(*address, **options):  # uvloop would use a thread, which makes the number of steps vary
+        return socket.getaddrinfo(*address, **options)
+
+    errors = []
+    with asyncio.Runner(loop_factory=request.param) as runner:
+        runner.get_loop().set_exception_handler(lambda _, context: errors.append(context))
+        runner.get_loop().getaddrinfo = getaddrinfo
+        yield runner.run
+    gc.collect()
+    assert not errors
+
+
+class Tunnel(asyncio.Protocol):
+    """An HTTP proxy that hands the socket itself to the server."""
+
+    def __init__(self, server):
+        self.server = server
+
+    def connection_made(self, transport):
+        self.transport = transport
+
+    def data_received(self, data):
+        assert data.startswith(b"CONNECT 127.0.0.1:")
+        self.server._on_accepted(self.transport.get_extra_info("socket").dup())
+        self.transport.write(b"HTTP/1.1 200 OK\r\n\r\n")
+        self.transport.close()
+
+
+class Route:
+    """A server, and the way to it that the words in `kind` describe."""
+
+    def __init__(self, kind, contexts):
+        self.kind = kind
+        self.server = Server({}, PATIENT)
+        self.tls = None
+        if "tls" in kind:
+            self.server.tls, self.tls = ServerTls(lambda: contexts[0]), ClientTls(contexts[1])
+
+    async def __aenter__(self):
+        self.address = f"127.0.0.1:{await self.server.bind('127.0.0.1:0')}"
+        await self.server.start()
+        self.tunnels = await asyncio.get_running_loop().create_server(lambda: Tunnel(self.server), "127.0.0.1", 0)
+        self.proxy = HttpProxy(f"127.0.0.1:{self.tunnels.sockets[0].getsockname()[1]}")
+        gc.collect()  # what earlier tests have left must not hide a leak
+        self.descriptors = psutil.Process().num_fds()
+        return self
+
+    async def __aexit__(self, *_):
+        self.tunnels.close()
+        await self.server.stop(0)
+
+    async def dial(self):
+        return await connect(self.address, 3600, PATIENT, self.tls, self.proxy if "proxy" in self.kind else None)
+
+    async def assert_sound(self):
+        """Connect with the descriptor that has just been freed, which a second close would hit. Then find no leak."""
+        async with asyncio.timeout(20):  # less than the 30 s after which asyncio gives up a TLS shutdown
+            connection = await self.dial()
+            await connection.wait_for_settings()
+            connection.abort("the test has ended")
+            while self.server._connections or psutil.Process().num_fds() > self.descriptors:  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+
+
+async def take_steps(count):
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+KINDS = ["client", "client tls", "client proxy", "client proxy tls"]
+
+
+@pytest.mark.parametrize("by_timer", [False, True], ids=["before io", "after io"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_dialing_is_cancelled_at_every_step(run, contexts, kind, by_timer):
+    async def attempt(route, steps):
+        task = asyncio.current_task()
+        canceller = asyncio.create_task(cancel(task, steps))
+        try:
+            (await route.dial()).abort("the test has ended")
+        except asyncio.CancelledError:
+            task.uncancel()
+            await route.assert_sound()  # at once, before the loop has had time to clean up
+            return False
+        canceller.cancel()
+        assert not task.cancelling(), "the cancellation was lost"
+        return True
+
+    async def cancel(task, steps):
+        await take_steps(steps)
+        if by_timer:  # like a timeout, which asyncio runs after the I/O callbacks of its iteration
+            asyncio.get_running_loop().call_later(0, task.cancel)
+        else:
+            task.cancel()
+
+    async def main():
+        async with Route(kind, contexts) as route:
+            for steps in itertools.count():
+                if await asyncio.create_task(attempt(route, steps)):
+                    break
+            await route.assert_sound()
+
+    run(main())
+
+
+@pytest.mark.parametrize("kind", ["client", "client tls"])
+def test_accepting_is_cancelled_at_every_step(run, contexts, kind):
+    async def attempt(route):
+        with contextlib.suppress(OSError):
+            connection = await route.dial()
+            await connection.wait_for_settings()
+            connection.abort("the test has ended")
+
+    async def main():
+        async with Route(kind, contexts) as route:
+            for steps in itertools.count():
+                task = asyncio.create_task(attempt(route))
+                await take_steps(steps)
+                if task.done():
+                    break
+                for accepted in list(route.server._connections):
+                    accepted.abort("the server drops it")
+                await task
+                await route.assert_sound()
+            await route.assert_sound()
+
+    run(main())
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_closing_is_cut_short_at_every_step(run, contexts, kind):
+    async def main():
+        async with Route(kind, contexts) as route:
+            for closer, aborter in itertools.product((0, 1), repeat=2):
+                for steps in range(8):  # a TLS shutdown takes fewer
+                    connection = await route.dial()
+                    await connection.wait_for_settings()
+                    ends = connection, list(route.server._connections)[-1]
+                    ends[closer].go_away()
+                    await take_steps(steps)
+                    ends[aborter].abort("closing takes too long")
+                await route.assert_sound()
+
+    run(main())
+
+
+@pytest.mark.parametrize("name", [".", "127.0.0.2"], ids=["before the handshake", "in the handshake"])
+def test_a_tls_failure_closes_the_socket(run, contexts, name):
+    async def main():
+        async with Route("client tls", contexts) as route:
+            asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # uvloop also logs the invalid name
+            with pytest.raises(ValueError, match=r"empty|mismatch"):
+                await connect(route.address, 3600, PATIENT, ClientTls(contexts[1], name))
+            await route.assert_sound()
+
+    run(main())
