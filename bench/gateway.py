@@ -17,7 +17,8 @@ from bench.kit.options import Option, Options, nodes
 from bench.kit.report import Report, quotient
 from raftkv import AsyncClient
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest
-from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.connection import Connection
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.limits import Limits
 
 BODY = b'{"create_request":{"key":"YQ=="}}'

@@ -37,7 +37,7 @@ from raftkv import AsyncClient, Lease
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.session_pb2 import SESSION_METHOD_PUT, SessionRequests, SessionResponses
 from raftkv.rpc.call import Call
-from raftkv.rpc.connection import dial
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.limits import Limits
 
 CALLERS_PER_CONNECTION = 100

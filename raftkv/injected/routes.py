@@ -12,7 +12,7 @@ import uvloop
 
 
 class Routes:
-    """Patches the event loop's `create_connection` to replace peer ports with proxy ports.
+    """Patches the event loop's `create_connection` and `sock_connect` to replace peer ports with proxy ports.
 
     The host is not changed, so TLS host name verification still passes.
     """
@@ -21,11 +21,19 @@ class Routes:
         self._proxy_ports: dict[int, int] = {}  # peer port -> proxy port
         loop_type: Any = uvloop.Loop
         original_connect = loop_type.create_connection
+        original_sock_connect = loop_type.sock_connect
 
         async def create_connection(loop: Any, factory: Any, host: Any = None, port: Any = None, **kwargs: Any) -> Any:
             return await original_connect(loop, factory, host, self._proxy_ports.get(port, port), **kwargs)
 
+        async def sock_connect(loop: Any, sock: socket.socket, address: Any) -> None:
+            if sock.family != socket.AF_UNIX:
+                host, port, *rest = address
+                address = (host, self._proxy_ports.get(port, port), *rest)
+            await original_sock_connect(loop, sock, address)
+
         loop_type.create_connection = create_connection
+        loop_type.sock_connect = sock_connect
 
     def set(self, proxy_ports: dict[int, int]) -> None:
         """Set the mapping from peer port to proxy port, and shut down direct connections to those peers.

@@ -14,7 +14,7 @@ and clients shared a machine (docs/internals/architecture.md).
 The modules are:
 
     channel       a client channel with the interface of grpc.aio; reconnects automatically
-    dialing       opens a client connection: DNS, TCP, TLS and the HTTP/2 handshake
+    dialing       opens the connections of clients and peers: DNS, TCP, TLS and the HTTP/2 handshake
     call          one gRPC call, on either side
     plain_call    an HTTP/2 request that is not gRPC, on the server
     connection    one HTTP/2 connection and its calls

@@ -21,7 +21,7 @@ import contextlib
 import functools
 import logging
 import ssl
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeVar, cast
 from urllib.parse import unquote
@@ -33,8 +33,7 @@ from h2.settings import SettingCodes
 from hyperframe.exceptions import HyperframeError
 from hyperframe.frame import GoAwayFrame
 
-from raftkv.common import time_limits
-from raftkv.common.host_port import join_host_port, split_host_port
+from raftkv.common.host_port import join_host_port
 from raftkv.rpc.buffers import Buffers, ConnectionRoom
 from raftkv.rpc.call import FREE_HEADER_BYTES, OK, Call, CallStatus, Metadata, internal_error
 from raftkv.rpc.frames import (
@@ -68,7 +67,6 @@ from raftkv.rpc.http2 import Http2
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.pings import Pings
 from raftkv.rpc.plain_call import PlainCall
-from raftkv.rpc.resolving import resolve_host
 from raftkv.rpc.sending import Sender
 from raftkv.rpc.tls import TLS_HANDSHAKE_BYTE, common_name_of, tls_error_text
 from raftkv.rpc.trailers import EXECUTED_TRAILER
@@ -851,50 +849,3 @@ def address_text(address: object) -> str:
     if isinstance(address, tuple) and len(address) >= 2:
         return join_host_port(address[0], address[1])
     return str(address)
-
-
-Dial = Callable[[str, float], Awaitable[Connection]]
-"""A function like `dial`, which takes a `host:port` and a timeout in seconds and returns a connection."""
-
-
-async def dial(
-    address: str, timeout_s: float, limits: Limits = NODE_TO_NODE_LIMITS, tls: ssl.SSLContext | None = None
-) -> Connection:
-    """Connect to a node.
-
-    Args:
-        address: `host:port`.
-        limits: the size limits and keepalive settings of the connection.
-        tls: None for plain text.
-    Raises:
-        OSError: the node cannot be reached. This is a TimeoutError if `timeout_s` has expired.
-    """
-    host, port = split_host_port(address)
-    loop = asyncio.get_running_loop()
-    deadline = loop.time() + timeout_s
-    server_name = host if tls else None
-    timeout_text = f"the host name was not resolved within {timeout_s:g} s"
-    try:
-        async with time_limits.timeout(timeout_s):
-            ips = await resolve_host(host)
-            timeout_text = f"timed out after {timeout_s:g} s"
-            while True:
-                # Divide the remaining time among the IP addresses, so that an unresponsive address cannot use it all.
-                attempt_timeout_s = (deadline - loop.time()) / len(ips)
-                ip = ips.pop(0)
-                try:
-                    async with time_limits.timeout(attempt_timeout_s):
-                        _, connection = await loop.create_connection(
-                            lambda: Connection(limits), ip, int(port), ssl=tls, server_hostname=server_name
-                        )
-                except OSError as error:  # includes TimeoutError
-                    if not ips or isinstance(error, ssl.SSLError):
-                        raise
-                else:
-                    connection.authority = address
-                    connection.scheme = "https" if tls else "http"
-                    return connection
-    except TimeoutError as error:
-        if error.errno:  # raised by the kernel, not by our timeout
-            raise
-        raise TimeoutError(timeout_text) from None

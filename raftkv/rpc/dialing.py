@@ -1,4 +1,4 @@
-"""Opens a client connection: resolves the host, connects over TCP or TLS, and waits for the HTTP/2 handshake."""
+"""Opens the outgoing connections of clients and nodes: name lookup, TCP, a proxy's tunnel, TLS and HTTP/2."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -15,7 +15,7 @@ import aiohappyeyeballs
 from raftkv.common import time_limits
 from raftkv.common.host_port import split_host_port
 from raftkv.rpc.connection import Connection
-from raftkv.rpc.limits import Limits
+from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.resolving import resolve_host
 from raftkv.rpc.tls import tls_error_text
 
@@ -59,46 +59,79 @@ async def connect(
     Raises:
         OSError: the server cannot be reached, or TLS failed. The error message gives the reason.
     """
-    host, _ = split_host_port(address)
-    first_host, port = split_host_port(address if proxy is None else proxy.address)
-    timeout_reason = "the host name was not resolved"  # what to report if the current step times out
-    connection: Connection | None = None
-    try:
-        async with time_limits.timeout(timeout_s) as timeout:
-
-            def next_step() -> None:
-                if not timeout.expired():
-                    timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
-
-            ips = await resolve_host(first_host)
-            timeout_reason = "no answer"
-            next_step()
-            sock = await _connect_first(ips, int(port))
-            try:
-                next_step()
-                if proxy is not None:
-                    await _open_tunnel(sock, address, proxy)
-                    next_step()
-            except BaseException:
-                sock.close()
-                raise
-            connection = await _create_connection(sock, host, limits, tls)
-            connection.authority = address if tls is None or tls.server_name is None else tls.server_name
-            if tls is not None:
-                connection.scheme = "https"
+    async with _attempt(timeout_s, is_per_step=True) as next_step:
+        connection = await _open(address, timeout_s, limits, tls, proxy, next_step=next_step)
+        try:
             next_step()
             await connection.wait_for_settings()
-            return connection
+        except BaseException:
+            connection.abort(_ABANDONED)
+            raise
+        return connection
+
+
+Dial = Callable[[str, float], Awaitable[Connection]]
+"""A function like `dial`, which takes a `host:port` and a timeout in seconds and returns a connection."""
+
+
+async def dial(
+    address: str, timeout_s: float, limits: Limits = NODE_TO_NODE_LIMITS, tls: ssl.SSLContext | None = None
+) -> Connection:
+    """Like `connect`, but for one node calling another: `timeout_s` covers all steps together.
+
+    It saves a round trip by not waiting for the SETTINGS frame. Between nodes, pings soon detect a frozen process.
+    """
+    async with _attempt(timeout_s, is_per_step=False) as next_step:
+        return await _open(address, timeout_s, limits, ClientTls(tls) if tls else None, None, next_step=next_step)
+
+
+@contextlib.asynccontextmanager
+async def _attempt(timeout_s: float, *, is_per_step: bool) -> AsyncIterator[Callable[[], None]]:
+    """Limit the time of an attempt. Yields a function to call after each step, of which the name lookup is first."""
+    reason = "the host name was not resolved"
+
+    def next_step() -> None:
+        nonlocal reason
+        reason = "no answer"
+        if is_per_step and not timeout.expired():
+            timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
+
+    try:
+        async with time_limits.timeout(timeout_s) as timeout:
+            yield next_step
     except TimeoutError as error:
-        if connection is not None:
-            connection.abort(timeout_reason)
         if error.errno:  # the kernel's timeout has an errno; that of `asyncio.timeout` has none
             raise
-        raise TimeoutError(f"{timeout_reason} within {timeout_s:g} s") from None
+        raise TimeoutError(f"{reason} within {timeout_s:g} s") from None
+
+
+async def _open(
+    address: str,
+    timeout_s: float,
+    limits: Limits,
+    tls: ClientTls | None,
+    proxy: HttpProxy | None,
+    *,
+    next_step: Callable[[], None],
+) -> Connection:
+    host, _ = split_host_port(address)
+    first_host, port = split_host_port(address if proxy is None else proxy.address)
+    ips = await resolve_host(first_host)
+    next_step()
+    sock = await _connect_first(ips, int(port))
+    try:
+        next_step()
+        if proxy is not None:
+            await _open_tunnel(sock, address, proxy)
+            next_step()
     except BaseException:
-        if connection is not None:
-            connection.abort(_ABANDONED)
+        sock.close()
         raise
+    connection = await _create_connection(sock, host, timeout_s, limits, tls)
+    connection.authority = address if tls is None or tls.server_name is None else tls.server_name
+    if tls is not None:
+        connection.scheme = "https"
+    return connection
 
 
 def connect_error_text(error: OSError | ValueError, *, uses_tls: bool) -> str:
@@ -136,16 +169,25 @@ async def _connect_first(ips: Sequence[str], port: int) -> socket.socket:
     """Return a socket that is connected to whichever address responds first."""
     address_infos: list[Any] = []
     for ip in ips:
-        address_infos += socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        for *kind, target in socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST):
+            address_infos.append((*kind, (ip, *target[1:])))  # uvloop reads an IPv6 zone only from the text
+    task = asyncio.current_task()
+    assert task is not None
+    cancellations = task.cancelling()
     sock = await aiohappyeyeballs.start_connection(
         address_infos, happy_eyeballs_delay=NEXT_ADDRESS_DELAY_S, interleave=1
     )
+    if task.cancelling() > cancellations:  # aiohappyeyeballs swallows one that arrives while it stops the losers
+        sock.close()
+        raise asyncio.CancelledError
     with contextlib.suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return sock
 
 
-async def _create_connection(sock: socket.socket, host: str, limits: Limits, tls: ClientTls | None) -> Connection:
+async def _create_connection(
+    sock: socket.socket, host: str, timeout_s: float, limits: Limits, tls: ClientTls | None
+) -> Connection:
     """Hand `sock` over to a transport. The caller must not close it, whatever the outcome."""
     loop = asyncio.get_running_loop()
     try:
@@ -153,6 +195,7 @@ async def _create_connection(sock: socket.socket, host: str, limits: Limits, tls
         tls_arguments: dict[str, Any] = {}
         if tls is not None:
             tls_arguments = {"ssl": tls.renewed_context() or tls.context, "server_hostname": tls.server_name or host}
+            tls_arguments["ssl_handshake_timeout"] = timeout_s + 1  # the default of 60 s could expire before ours
         await loop.create_connection(lambda: connection, sock=sock, **tls_arguments)
     except asyncio.CancelledError:
         # A transport owns the socket. If we closed it, the loop would still watch the descriptor when it is reused.

@@ -15,7 +15,7 @@ from random import Random, SystemRandom
 
 import bcrypt
 
-from raftkv.rpc.connection import Dial
+from raftkv.rpc.dialing import Dial
 from raftkv.server.disk.log_writer import RaftLogWriter
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.snapshots.receiver import SnapshotReceiver

@@ -32,7 +32,7 @@ from raftkv._pb.cluster_pb2 import (
 )
 from raftkv.common import time_limits
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.connection import Dial  # a function that takes (address, connect timeout) and opens a connection
+from raftkv.rpc.dialing import Dial  # a function that takes (address, connect timeout) and opens a connection
 from raftkv.rpc.trailers import ERROR_TRAILER
 from raftkv.server.disk.node_storage import JoinInfo
 from raftkv.server.environment import Environment

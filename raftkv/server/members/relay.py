@@ -17,7 +17,7 @@ from raftkv._pb.cluster_pb2 import MemberListResponse
 from raftkv.common import time_limits
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.connection import Dial
+from raftkv.rpc.dialing import Dial
 from raftkv.rpc.limits import peer_limits
 from raftkv.server.grpc_errors import ErrorStatus, RelayedError, status_for_error
 from raftkv.server.members.changes import MemberChanges

@@ -25,7 +25,7 @@ from raftkv.common.backoff import Backoff
 from raftkv.raft.types import NodeId
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.connection import Dial, dial
+from raftkv.rpc.dialing import Dial, dial
 from raftkv.server.observe.measures import LinkMeasures
 from raftkv.server.peers import codec  # converts messages to and from protobuf
 from raftkv.server.peers.codec import PeerMessage

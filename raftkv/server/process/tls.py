@@ -22,7 +22,8 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.connection import Connection
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.limits import peer_limits
 from raftkv.rpc.opening import ServerTls
 from raftkv.rpc.tls import CERTIFICATE, NOT_TLS, PRIVATE_KEY, load_certificate, read_pem

@@ -14,7 +14,8 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, Event
 
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.connection import Connection
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.server import OverloadCheck, Server
 

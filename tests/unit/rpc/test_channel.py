@@ -14,7 +14,8 @@ import pytest
 from raftkv.rpc import channel as module
 from raftkv.rpc import dialing
 from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, Channel, ChannelState
-from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.connection import Connection
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.http2 import CLEANUP_THRESHOLD_MIN
 from raftkv.rpc.limits import Limits
 from tests.support.loopback import SECOND_FAMILY, SECOND_IP

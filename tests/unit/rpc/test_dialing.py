@@ -14,7 +14,8 @@ import pytest
 import uvloop
 
 from raftkv.local.certificates import cluster_certificates
-from raftkv.rpc.dialing import ClientTls, HttpProxy, connect
+from raftkv.rpc import dialing
+from raftkv.rpc.dialing import ClientTls, HttpProxy, connect, dial
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.opening import ServerTls
 from raftkv.rpc.server import Server
@@ -87,6 +88,8 @@ class Route:
         await self.server.stop(0)
 
     async def dial(self):
+        if "peer" in self.kind:
+            return await dial(self.address, 3600, PATIENT, self.tls and self.tls.context)
         return await connect(self.address, 3600, PATIENT, self.tls, self.proxy if "proxy" in self.kind else None)
 
     async def assert_sound(self):
@@ -104,7 +107,7 @@ async def take_steps(count):
         await asyncio.sleep(0)
 
 
-KINDS = ["client", "client tls", "client proxy", "client proxy tls"]
+KINDS = ["client", "client tls", "client proxy", "client proxy tls", "peer", "peer tls"]
 
 
 @pytest.mark.parametrize("by_timer", [False, True], ids=["before io", "after io"])
@@ -191,3 +194,42 @@ def test_a_tls_failure_closes_the_socket(run, contexts, name):
             await route.assert_sound()
 
     run(main())
+
+
+@pytest.mark.parametrize("dialer", [connect, dial])
+@pytest.mark.parametrize("ips", [["127.0.0.1"], ["127.0.0.1", "127.0.0.1"]])
+def test_a_refusal_is_reported_as_such(run, monkeypatch, dialer, ips):
+    monkeypatch.setattr(dialing, "resolve_host", lambda _: asyncio.sleep(0, ips))
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))
+        with pytest.raises(ConnectionRefusedError):
+            run(dialer(f"localhost:{bound.getsockname()[1]}", 3600, PATIENT))
+
+
+@pytest.mark.parametrize("dialer", [connect, dial])
+async def test_a_tls_handshake_gets_the_whole_timeout(contexts, monkeypatch, dialer):
+    monkeypatch.setattr(asyncio.constants, "SSL_HANDSHAKE_TIMEOUT", 0.001)
+    tls = contexts[1] if dialer is dial else ClientTls(contexts[1])
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(TimeoutError, match="no answer within"):
+        await dialer(f"127.0.0.1:{silent.getsockname()[1]}", 0.05, PATIENT, tls)
+
+
+async def test_a_cancellation_counts_while_the_slower_address_is_given_up(monkeypatch):
+    loop = asyncio.get_running_loop()
+    sock_connect = loop.sock_connect
+
+    async def connect_unless_silent(sock, target):
+        if target[0] == "127.0.0.2":
+            try:
+                await loop.create_future()
+            finally:
+                attempt.cancel()
+        await sock_connect(sock, target)
+
+    monkeypatch.setattr(dialing, "resolve_host", lambda _: asyncio.sleep(0, ["127.0.0.2", "127.0.0.1"]))
+    monkeypatch.setattr(dialing, "NEXT_ADDRESS_DELAY_S", 0.001)
+    monkeypatch.setattr(loop, "sock_connect", connect_unless_silent)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        attempt = asyncio.create_task(dial(f"localhost:{server.getsockname()[1]}", 3600))
+        with pytest.raises(asyncio.CancelledError):
+            await attempt

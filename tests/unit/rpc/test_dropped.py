@@ -8,7 +8,7 @@ import logging
 import pytest
 from hyperframe.frame import GoAwayFrame
 
-from raftkv.rpc.connection import dial
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.dropped import LINES_MAX, PERIOD_S, DroppedConnectionLog
 from raftkv.rpc.server import Server
 from tests.support.waiting import eventually

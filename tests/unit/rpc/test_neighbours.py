@@ -27,7 +27,8 @@ from h2.settings import SettingCodes
 from hyperframe.frame import DataFrame, GoAwayFrame, HeadersFrame, RstStreamFrame, WindowUpdateFrame
 
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.connection import Connection
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.server import Server
 from raftkv.rpc.trailers import EXECUTED_TRAILER

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.rpc import connection, resolving
-from raftkv.rpc.connection import dial
+from raftkv.rpc import dialing, resolving
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.resolving import resolve_host
 
 
@@ -59,22 +59,23 @@ async def test_nodes_with_the_same_host_name_are_dialled_at_the_same_time() -> N
 async def test_an_ip_address_that_is_silent_leaves_time_for_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, the host also has an IPv6 address, and a firewall drops all that is sent there."""
     loop = asyncio.get_running_loop()
-    create_connection = loop.create_connection
+    sock_connect = loop.sock_connect
+    silent = "127.0.0.2"
 
     async def look_up(host: str) -> list[str]:
-        return ["silent", "127.0.0.1"] if host == "half" else ["silent", "silent"]
+        return [silent, "127.0.0.1"] if host == "localhost" else [silent, silent]
 
-    async def connect(protocol: Any, host: str, port: int, **_: object) -> Any:
-        if host == "silent":
+    async def connect(sock: socket.socket, target: tuple[str, int]) -> Any:
+        if target[0] == silent:
             await asyncio.sleep(60)
-        return await create_connection(protocol, host, port)
+        return await sock_connect(sock, target)
 
-    monkeypatch.setattr(connection, "resolve_host", look_up)
-    monkeypatch.setattr(loop, "create_connection", connect)
+    monkeypatch.setattr(dialing, "resolve_host", look_up)
+    monkeypatch.setattr(loop, "sock_connect", connect)
     with socket.create_server(("127.0.0.1", 0)) as server:
-        (await dial(f"half:{server.getsockname()[1]}", 2.0)).abort("the test has ended")
-    with pytest.raises(TimeoutError, match=r"timed out after 0\.1 s"):
-        await dial("silent:1", 0.1)
+        (await dial(f"localhost:{server.getsockname()[1]}", 2.0)).abort("the test has ended")
+    with pytest.raises(TimeoutError, match=r"no answer within 0\.1 s"):
+        await dial(f"{silent}:1", 0.1)
 
 
 async def test_a_thread_that_cannot_start_leaves_no_lookup_that_never_ends(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from raftkv.replica.admission.gate import PeerCaller
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
-from raftkv.rpc.connection import dial as rpc_dial
+from raftkv.rpc.dialing import dial as rpc_dial
 from raftkv.rpc.server import Handler, Server
 from raftkv.server.peers import codec, link_log, links
 from raftkv.server.peers.incoming import IncomingStreams

@@ -14,7 +14,7 @@ from raftkv._pb import session_pb2
 from raftkv._pb.kv_pb2 import PutRequest, RangeRequest, TxnRequest
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.call import CallStatus
-from raftkv.rpc.connection import dial
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.limits import Limits
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import TooManyRequests

@@ -17,7 +17,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.rpc.call import Call
-from raftkv.rpc.connection import dial
+from raftkv.rpc.dialing import dial
 from raftkv.rpc.server import Server
 from raftkv.server.disk.budget import RESERVE_BYTES, RETRY_S, DiskBudget
 from raftkv.server.peers.links import SNAPSHOT_PATH
