@@ -6,6 +6,7 @@ timestamps of logs; a lint rule checks that. So a test can run the whole node in
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,9 +15,12 @@ from functools import partial
 from random import Random, SystemRandom
 
 import bcrypt
+import structlog
 
+from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import Dial
 from raftkv.server.disk.log_writer import RaftLogWriter
+from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.snapshots.receiver import SnapshotReceiver
 from raftkv.server.snapshots.sender import SnapshotSender
@@ -61,11 +65,27 @@ class Environment:
             thread_clock=time.thread_time,
             random=SystemRandom(),
             executor=ThreadPoolExecutor,
-            dial_peer=tls.dial_peer,
-            dial_client_port=tls.dial_client_port,
+            dial_peer=_guarded(tls.dial_peer),
+            dial_client_port=_guarded(tls.dial_client_port),
             hash_password=lambda password, cost: bcrypt.hashpw(password, bcrypt.gensalt(cost)),
             check_password=bcrypt.checkpw,
             log_writer=RaftLogWriter,
             snapshot_sender=SnapshotSender,
             snapshot_receiver=SnapshotReceiver,
         )
+
+
+def _guarded(dial: Dial) -> Dial:
+    """Log unexpected errors, and raise them as OSError. A failed attempt changes no state, so the node can go on."""
+    log = RateLimitedLog(structlog.get_logger(), "internal_error", distinct_by=("error",), level=logging.ERROR)
+
+    async def guarded_dial(address: str, timeout_s: float) -> Connection:
+        try:
+            return await dial(address, timeout_s)
+        except OSError:
+            raise
+        except Exception as error:
+            log.add(address=address, error=type(error).__name__, exc_info=error)
+            raise OSError(f"unexpected {type(error).__name__}") from error
+
+    return guarded_dial

@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from structlog.testing import capture_logs
 
 from raftkv.rpc.server import Server
+from raftkv.server.environment import Environment
 from raftkv.server.errors import ConfigError
 from raftkv.server.http import probes
 from raftkv.server.http.router import HttpRouter
@@ -192,6 +193,18 @@ async def test_a_node_dials_with_its_own_settings(ports):
     ports.revoke(ports.own)
     with pytest.raises(OSError, match="is revoked"):
         await ports.node_tls(ports.user, peer_crl_file=ports.crl).dial_peer(address, 30)
+
+
+async def test_an_unexpected_error_is_logged_and_costs_one_attempt(ports, monkeypatch):
+    await ports.serve("peer")
+    address, environment = f"127.0.0.1:{ports.number}", Environment.real(ports.node_tls(ports.user))
+    with monkeypatch.context() as patched, capture_logs() as lines:
+        patched.setattr(asyncio.get_running_loop(), "create_connection", None)
+        for _ in range(2):
+            with pytest.raises(OSError, match="unexpected TypeError"):  # as for any peer that is unreachable
+                await environment.dial_peer(address, 30)
+    assert [(line["event"], type(line["exc_info"])) for line in lines] == [("internal_error", TypeError)]
+    (await environment.dial_peer(address, 30)).abort("done")
 
 
 @both_sides
