@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.released import RELEASED, Release, unpack_once
+from tests.support.released import RELEASED, Release, as_params, unpack_once
 
 
-@pytest.fixture(scope="session", params=RELEASED)
+@pytest.fixture(scope="session", params=as_params(RELEASED))
 def version(request: pytest.FixtureRequest) -> str:
     """Each released version in turn."""
     return str(request.param)

@@ -1,4 +1,4 @@
-"""A backup without history restores like any other, today and with the last release."""
+"""A backup without history restores like any other, today and with 0.5.0, which predates such backups."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.support import places
 from tests.support.commands import environment
 from tests.support.nodes import Nodes
-from tests.support.released import LAST, TODAY, unpack_once
+from tests.support.released import TODAY, unpack_once
 
 pytestmark = pytest.mark.integration
 
@@ -38,7 +38,7 @@ def saved(tmp_path_factory):
     return backup, items, lease.id
 
 
-@pytest.mark.parametrize("version", [LAST, pytest.param(None, id="today", marks=pytest.mark.full)])
+@pytest.mark.parametrize("version", ["0.5.0", pytest.param(None, id="today", marks=pytest.mark.full)])
 def test_a_compact_backup_is_small_and_restores(saved, version, tmp_path, tmp_path_factory):
     backup, items, lease = saved
     assert backup.stat().st_size < 20_000

@@ -1,4 +1,4 @@
-"""Nodes of every release agree that a change to the empty password leaves no valid one."""
+"""Nodes of every affected release agree that a change to the empty password leaves no valid one."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 from raftkv import Client, InvalidRequest
 from tests.support.commands import NODE
 from tests.support.nodes import Nodes, http
-from tests.support.released import RELEASED, unpack_once
+from tests.support.released import unpack_once
 from tests.support.users import QUICK_HASHES
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
-WITH_USERS = RELEASED[RELEASED.index("0.2.0") :]
+AFFECTED = ("0.2.0", "0.3.0", "0.4.0", "0.5.0")
 
 
 def test_no_node_of_a_mixed_cluster_accepts_it(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -29,7 +29,7 @@ def test_no_node_of_a_mixed_cluster_accepts_it(tmp_path: Path, tmp_path_factory:
             return False
         return True
 
-    commands = [NODE, *(unpack_once(version, tmp_path_factory).command for version in WITH_USERS)]
+    commands = [NODE, *(unpack_once(version, tmp_path_factory).command for version in AFFECTED)]
     with Nodes(tmp_path, len(commands)) as nodes:
         for name, command in zip(nodes.names, commands, strict=True):
             nodes.command = command

@@ -1,4 +1,4 @@
-"""A lease that is granted as never renewed, in a cluster that also has members of the last release."""
+"""A lease that is granted as never renewed, in a cluster that also has members of 0.5.0, which predates such leases."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 import raftkv
 from tests.support.commands import NODE
 from tests.support.nodes import Nodes, wait_voters
-from tests.support.released import LAST, unpack_once
+from tests.support.released import unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.full]
@@ -21,7 +21,7 @@ def test_it_never_ends_early_whoever_leads(leaders, tmp_path, tmp_path_factory):
     """n1 runs today's version. One lease is renewed after all, under the second leader."""
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
-            nodes.command = NODE if name == "n1" else unpack_once(LAST, tmp_path_factory).command
+            nodes.command = NODE if name == "n1" else unpack_once("0.5.0", tmp_path_factory).command
             nodes.start(name)
         with raftkv.Client(nodes.client["n1"], timeout=60) as client, raftkv.Client(nodes.endpoints) as admin:
             wait_voters(client, 3)

@@ -21,7 +21,7 @@ from tests.compat.installed import installed
 from tests.released import program, program_with_adapters, program_with_torch
 from tests.support.commands import NODE, call_raftkv
 from tests.support.nodes import Nodes, facts, http
-from tests.support.released import TODAY, VERSIONS, WITH_ADAPTERS, Release, unpack_once
+from tests.support.released import TODAY, VERSIONS, WITH_ADAPTERS, Release, as_params, unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -188,7 +188,7 @@ def test_what_a_release_has_stored_opens_whole(version: str, release: Release, t
             check_use(client, nodes.endpoints, version)
 
 
-@pytest.fixture(scope="module", params=WITH_ADAPTERS)
+@pytest.fixture(scope="module", params=as_params(WITH_ADAPTERS))
 def release_with_adapters(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
     return unpack_once(request.param, tmp_path_factory)
 

@@ -12,7 +12,7 @@ from raftkv import AsyncClient, Client, InvalidRequest, RaftkvError
 from raftkv.local import AsyncLocalCluster, LocalCluster, LocalClusterError, UpgradeFailed, UpgradeStep
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.support.callers import Callers
-from tests.support.released import RELEASED, Release, unpack_once
+from tests.support.released import RELEASED, Release, as_params, unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.failover]
@@ -33,7 +33,7 @@ async def leader_last(cluster: AsyncLocalCluster) -> list[str]:
     return [*(name for name in cluster.names if name != leader), leader]
 
 
-@pytest.fixture(params=RELEASED)
+@pytest.fixture(params=as_params(RELEASED))
 def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
     return unpack_once(request.param, tmp_path_factory)
 

@@ -17,7 +17,7 @@ from raftkv.storage import ballast
 from tests.support.clusters import Etcdctl
 from tests.support.commands import NODE, ask_raftkv
 from tests.support.nodes import OFTEN, Nodes, facts, votes, wait_voters
-from tests.support.released import LAST, unpack_once
+from tests.support.released import unpack_once
 from tests.support.remedies import Operator
 from tests.support.waiting import until
 
@@ -281,11 +281,11 @@ def test_a_snapshot_waits_for_room_and_doctor_has_warned(nodes, client, disk, di
 @pytest.mark.full
 @pytest.mark.parametrize(("leader", "old"), [("n3", ""), ("n1", "n2"), ("n1", "n1")])
 def test_one_full_disk_of_three(tmp_path, tmp_path_factory, disks, leader, old):
-    """The disk is that of n3. The member `old` runs the last release."""
+    """The disk is that of n3. The member `old` runs 0.5.0, which predates the handling of full disks."""
     disk = disks("n3")
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
-            nodes.command = unpack_once(LAST, tmp_path_factory).command if name == old else NODE
+            nodes.command = unpack_once("0.5.0", tmp_path_factory).command if name == old else NODE
             nodes.start(name, "--election-ms=2000", *SHORT_LOG)
         with raftkv.Client(nodes.endpoints, timeout=60) as client:
             wait_voters(client, 3)
