@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300
 
 BESIDE_ETCD = {"etcd"}
 NEED_PROGRAMS = {"kubernetes", *BESIDE_ETCD}
-APART = {"peers", "work"}  # these have tests of their own
+APART = {"fleet", "peers", "work"}  # these have tests of their own
 NO_FIGURES = {"benchmark", "settings", "machine", "goals", "took_s"}
 
 
@@ -67,6 +67,21 @@ def test_age_finds_its_history_whole_in_a_later_run(tmp_path: Path) -> None:
         results = json.loads(file.read_text())
         assert not results["history"]["is_compacted"]
         assert results["100 keys"]["live_keys"]["old"] == results["100 keys"]["live_keys"]["new"]
+
+
+def test_fleet_takes_both_clients_through_every_step(tmp_path: Path) -> None:
+    file = tmp_path / "results.json"
+    result = bench("fleet", "--quick", "--no-etcd", f"--json={file}")
+    assert result.returncode == 0, result.stdout + result.stderr
+    results = json.loads(file.read_text())
+    assert results["sdk:raftkv start"]["dials_per_client"] >= 1
+    for run in ("sdk:raftkv", "plain:raftkv"):
+        assert results[f"{run} start"]["locks_held"] == results[f"{run} herd"]["locks_held"] == 4
+        assert results[f"{run} idle"]["puts"] == 0
+        busy = [results[f"{run} {step}"] for step in ("busy", "kill", "back", "rolling")]
+        assert any(step["puts"] > step["failed_puts"] for step in busy)
+        assert any(step["elections"] for step in busy)
+    assert re.search(r"^\| busy \| connections_per_client \| \S+ \(\S+\) \| \S+ \|$", result.stdout, re.MULTILINE)
 
 
 @pytest.mark.system
