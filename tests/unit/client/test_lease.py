@@ -47,6 +47,33 @@ async def test_a_lease_without_keepalive_is_never_renewed(client: AsyncClient, n
     assert node.cluster.leases == {}
 
 
+async def test_a_lease_counts_from_the_request_for_its_grant(
+    client: AsyncClient, node: LeasingNode, tools: type[Tools]
+) -> None:
+    """The cluster's countdown may have begun long before its response arrives."""
+    respond = asyncio.Event()
+    node.script = tools.holding(respond, "LeaseGrant")
+    asyncio.get_running_loop().call_later(0.8, respond.set)
+    lease = await client.lease(3, keep_alive=False)
+    assert 0 < lease.remaining() <= 3 - 0.8
+
+
+@pytest.mark.parametrize("delay_s", [1.5, 3], ids=["in time", "after its timeout"])
+async def test_a_lease_counts_from_the_request_for_its_renewal(
+    delay_s: float, client: AsyncClient, node: LeasingNode
+) -> None:
+    node.renewing.clear()
+    lease = await client.lease(12)
+    await eventually(lambda: node.count("KeepAlive") == 1)
+    respond, node.renewing = node.renewing, asyncio.Event()  # no later renewal is confirmed
+    asyncio.get_running_loop().call_later(delay_s, respond.set)
+    await asyncio.sleep(10)
+    assert lease.remaining() > 0, "the grant has run out, but the renewal has not"
+    await asyncio.sleep(2)
+    assert lease.state is LeaseState.LOST
+    assert lease.lost.is_set()
+
+
 async def test_a_removed_callback_is_not_called(client: AsyncClient) -> None:
     told: list[int] = []
     lease = await client.lease(9)
