@@ -390,6 +390,18 @@ def test_a_heartbeat_commits_nothing_that_its_leader_has_not_verified(was_candid
     assert (node.raft.leader, node.raft.commit) == (2, 0)
 
 
+@pytest.mark.parametrize("was_candidate", [False, True])
+def test_a_heartbeat_commits_nothing_that_only_an_earlier_leader_has_verified(was_candidate: bool) -> None:
+    """The new leader may have committed another entry at that index."""
+    raft = Cluster(5, config=replace(FAST, pre_vote=False))[1].raft
+    raft.step(2, Append(term=1, prev_index=0, prev_term=0, entries=(entry(1, 1),), commit=0))
+    assert raft.log.last == 1
+    if was_candidate:
+        raft.campaign()
+    raft.step(3, Heartbeat(2, 1, 1))
+    assert (raft.leader, raft.commit) == (3, 0)
+
+
 def test_the_limit_on_uncommitted_bytes_counts_the_overhead_of_each_entry() -> None:
     raft = Cluster(3, config=replace(FAST, uncommitted_bytes_max=3 * (ENTRY_OVERHEAD_BYTES + 1))).elect(1).raft
     raft.propose([b"a"])
