@@ -1,7 +1,9 @@
-"""Mutation testing: would the tests notice a slip in one line of the core?
+"""Mutation testing: would the tests notice a slip in one line of the core or the SDK?
 
 A seed picks one mutant in `raft`, `replica`, the state machine's guards, leases and sessions, or a function of
-`storage` that syncs. One of the quick tests that run its line must fail, or explained.toml must say why none can.
+`storage` that syncs. From 500 on, it may also pick one in `client` or `rpc`.
+
+One of the quick tests that run its line must fail, or explained.toml must say why none can.
 A survivor is a gap in the tests, not a fault in raftkv. Those of the seeds 0 to 499 have been dealt with.
 """
 

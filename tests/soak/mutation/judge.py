@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from tests.soak.mutation.mutants import Mutant, files
+from tests.soak.mutation.mutants import SDK, Mutant, files
 from tests.support import ROOT
 
 # These use no clock, thread or disk, so that a busy machine cannot make them fail.
@@ -26,10 +26,14 @@ UNIT_TESTS = (
     *(f"tests/unit/server/{folder}/test_*.py" for folder in ("disk", "recovery", "runtime", "services")),
     "tests/unit/common/test_file_sync.py",
 )
+SDK_TESTS = ("tests/unit/client/test_*.py", "tests/unit/rpc/test_*.py")
 SIMULATIONS = ("tests/soak/mutation/seeds.py", "tests/sim/test_replica_property.py", "tests/sim/test_transcripts.py")
 UNIT_SECONDS = 2.0
+SDK_SECONDS = 5.0
 SIMULATION_SECONDS = 3.0
 """CPU time for one mutant. One that only a longer run would kill counts as a survivor."""
+SDK_TIMEOUT_S = 60.0
+"""Real time for one trial. A hanging client keeps polling, so it neither looks stuck nor uses up its CPU time."""
 CACHE = ROOT / ".pytest_cache" / "mutation"
 
 
@@ -43,7 +47,15 @@ class Measured:
     """The first lines of the statements that it runs, by file."""
 
 
-def _trial(**orders: object) -> list[dict[str, Any]]:
+class TrialAborted(RuntimeError):
+    """The process has died or timed out, in `test` or before the first one."""
+
+    def __init__(self, test: str | None, details: str) -> None:
+        super().__init__(f"the tests ended at {test}: {details}")
+        self.test = test
+
+
+def _trial(timeout_s: float | None = None, **orders: object) -> list[dict[str, Any]]:
     with tempfile.TemporaryDirectory(prefix="raftkv-mutation-") as folder:
         report, file = Path(folder, "report"), Path(folder, "orders")
         file.write_text(
@@ -51,14 +63,16 @@ def _trial(**orders: object) -> list[dict[str, Any]]:
         )
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "RAFTKV_"))}
         command = [sys.executable, "-m", "tests.soak.mutation.trial", str(file)]
-        done = subprocess.run(
-            command, cwd=ROOT, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True
-        )
+        try:
+            done = subprocess.run(
+                command, cwd=ROOT, env=environment, input="", capture_output=True, text=True, timeout=timeout_s
+            )
+            details = f"status {done.returncode}\n{done.stdout}{done.stderr}"
+        except subprocess.TimeoutExpired as error:
+            details = str(error)
         lines = [json.loads(line) for line in report.read_text().splitlines()] if report.exists() else []
     if not lines or lines[-1].keys() == {"test"}:
-        raise RuntimeError(
-            f"the tests ended with status {done.returncode} at {lines[-1:]}:\n{done.stdout}{done.stderr}"
-        )
+        raise TrialAborted(lines[-1]["test"] if lines else None, details)
     return lines
 
 
@@ -91,8 +105,9 @@ def measure(globs: tuple[str, ...]) -> list[Measured]:
     wanted = [file.relative_to(ROOT).as_posix() for glob in globs for file in sorted(ROOT.glob(glob))]
     if missing := [file for file in wanted if not _cached(file).exists()]:
         lines: list[dict[str, Any]] = []
+        probed = [path for path in files() if path.startswith(SDK) == (globs == SDK_TESTS)]
         while not lines or "finished" not in lines[-1]:  # a test that takes too long ends the process
-            lines += _trial(files=missing, tried=[line["test"] for line in lines], probed=list(files()))
+            lines += _trial(files=missing, tried=[line["test"] for line in lines], probed=probed)
         for file in missing:
             _store(file, lines)
     return [
@@ -133,7 +148,14 @@ def candidates(mutant: Mutant, globs: tuple[str, ...], seconds: float) -> list[M
 
 def first_failure(tests: Sequence[Measured], mutant: Mutant | None) -> str | None:
     mutated = {mutant.path: mutant.source} if mutant else {}
-    last = _trial(tests=[(each.test, each.seconds) for each in tests], mutated=mutated)[-1]
+    is_sdk = mutant is not None and mutant.path.startswith(SDK)
+    costs = [(each.test, each.seconds) for each in tests]
+    try:
+        last = _trial(SDK_TIMEOUT_S if is_sdk else None, tests=costs, mutated=mutated)[-1]
+    except TrialAborted as error:
+        if not is_sdk:
+            raise
+        return error.test or tests[0].test  # conftest.py imports the SDK, so a mutant can keep pytest from starting
     return last["test"] if "failure" in last else None
 
 
@@ -149,5 +171,7 @@ def killer_among(tests: list[Measured], mutant: Mutant) -> str | None:
 
 
 def killer_of(mutant: Mutant) -> str | None:
+    if mutant.path.startswith(SDK):
+        return killer_among(candidates(mutant, SDK_TESTS, SDK_SECONDS), mutant)
     unit_test = killer_among(candidates(mutant, UNIT_TESTS, UNIT_SECONDS), mutant)
     return unit_test or killer_among(candidates(mutant, SIMULATIONS, SIMULATION_SECONDS), mutant)

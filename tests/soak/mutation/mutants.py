@@ -31,7 +31,12 @@ SCOPE = {
     "raftkv/state/*.py": "guard",
     "raftkv/storage/**/*.py": "sync",
     "raftkv/common/file_sync.py": "sync",
+    "raftkv/client/**/*.py": "",
+    "raftkv/rpc/*.py": "",
 }
+SDK = ("raftkv/client/", "raftkv/rpc/")
+CORE_SEEDS = range(500)
+"""These pick no mutant of the SDK, so that they stay a sample of the core without unexplained survivors."""
 ONLY_FORMATTING = {"raftkv/raft/describe.py", "raftkv/raft/status.py"}
 
 
@@ -118,7 +123,7 @@ class Mutant:
         lines = [
             node.lineno
             for function in ast.walk(ast.parse(source_of(self.path)))
-            if isinstance(function, ast.FunctionDef)
+            if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
             for part in function.body
             for node in ast.walk(part)
             if isinstance(node, ast.stmt) and node.lineno <= self.line <= (node.end_lineno or 0)
@@ -194,6 +199,7 @@ def pick(seed: int) -> Mutant:
 
     The place with the lowest hash wins, so that a seed keeps its mutant while other code changes.
     """
-    places = {name: mutants for path in files() for name, mutants in places_in(path).items()}
+    paths = [path for path in files() if seed not in CORE_SEEDS or not path.startswith(SDK)]
+    places = {name: mutants for path in paths for name, mutants in places_in(path).items()}
     name = min(places, key=lambda name: hashlib.blake2s(f"{seed} {name}".encode()).digest())
     return random.Random(seed).choice(places[name])

@@ -16,6 +16,7 @@ from tests.soak.mutation.mutants import Mutant
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
+LEASE = "raftkv/client/coordination/lease.py"
 READS = "raftkv/replica/reads.py"
 RETRY = "if self.in_round and tick - self._round_tick > self._retry_ticks:"
 
@@ -54,6 +55,21 @@ def test_a_mutant_that_loops_forever_is_killed(early_retry: Mutant) -> None:
     assert judge.killer_among(judge.candidates(early_retry, judge.UNIT_TESTS, 1), endless)
 
 
+def test_a_mutant_in_a_coroutine_of_the_sdk_is_killed(monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr(judge, "SDK_TESTS", ("tests/unit/client/test_lease.py",))
+    monkeypatch.setattr(judge, "CACHE", tmp_path)
+    mutant = next(mutants_of(LEASE, "Lease.revoke", "await self._revoke(timeout)"))
+    assert mutant.statement == mutant.line
+    assert judge.killer_of(mutant)
+
+
+@pytest.mark.parametrize("source", ["import os; os._exit(1)", "import time\nwhile True: time.sleep(0.01)"])
+def test_a_mutant_of_the_sdk_that_ends_or_hangs_the_process_fails(source, monkeypatch) -> None:
+    monkeypatch.setattr(judge, "SDK_TIMEOUT_S", 3)
+    test = Measured("tests/unit/client/test_lease.py::test_a_removed_callback_is_not_called", 0, {})
+    assert judge.first_failure([test], SimpleNamespace(path=LEASE, source=source)) == test.test
+
+
 @pytest.mark.parametrize(("failures", "is_kill"), [("x-x", True), ("xx", False), ("x--", False)])
 def test_a_test_with_a_disk_kills_only_if_the_mutant_decides_its_outcome(failures, is_kill, monkeypatch) -> None:
     """It runs with the mutant, without it, and with it again."""
@@ -66,7 +82,9 @@ def test_a_test_with_a_disk_kills_only_if_the_mutant_decides_its_outcome(failure
 def test_seeds_pick_mutants_that_compile_and_differ() -> None:
     picked = {mutants.pick(seed) for seed in range(8)}
     assert len(picked) == 8
-    assert all(any(mutants.ROOT.glob(glob)) for glob in (*mutants.SCOPE, *judge.UNIT_TESTS, *judge.SIMULATIONS))
+    assert not any(mutant.path.startswith(mutants.SDK) for mutant in picked)
+    globs = (*mutants.SCOPE, *judge.UNIT_TESTS, *judge.SDK_TESTS, *judge.SIMULATIONS)
+    assert all(any(mutants.ROOT.glob(glob)) for glob in globs)
     for mutant in picked:
         assert ast.dump(ast.parse(mutant.source)) != ast.dump(ast.parse(mutants.source_of(mutant.path))), mutant
 

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import ast
 import builtins
+import errno
 import json
 import os
+import re
 import resource
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable, Generator
@@ -24,6 +27,8 @@ import pytest
 MEMORY_BYTES = 3 << 30
 STUCK_SECONDS = 30
 MEASURED_SECONDS_MAX = 4
+LOCAL_HOST = re.compile(r"localhost|127(\.\d+){3}|0\.0\.0\.0|::1?")
+FREE_PORTS_FROM = 10_000
 
 
 class Probes(ast.NodeTransformer):
@@ -55,6 +60,16 @@ def load_instead(sources: dict[str, Callable[[], str | ast.Module]]) -> None:
         return get_code(loader, name)
 
     SourceFileLoader.get_code = get_changed_code  # type: ignore[method-assign,assignment]
+
+
+def stay_local(event: str, arguments: tuple[Any, ...]) -> None:
+    """An audit hook. A mutated client must reach neither another host nor a real cluster on the default port."""
+    if event == "socket.getaddrinfo" and arguments[0] and not LOCAL_HOST.fullmatch(os.fsdecode(arguments[0])):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+    if event == "socket.connect" and isinstance(arguments[1], tuple):
+        host, port = arguments[1][:2]
+        if not LOCAL_HOST.fullmatch(host) or port < FREE_PORTS_FROM:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
 
 
 class Trial:
@@ -151,13 +166,15 @@ class Trial:
 def main() -> None:
     orders = json.loads(Path(sys.argv[1]).read_text())
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
+    sys.addaudithook(stay_local)
     load_instead(
         {path: lambda path=path: Probes(path).visit(ast.parse(Path(path).read_bytes())) for path in orders["probed"]}
         | {path: lambda source=source: source for path, source in orders["mutated"].items()}
     )
     plugins = ["-p", "pytest_asyncio.plugin", "-p", "pytest_timeout", "-p", "no:cacheprovider"]
     options = ["--disable-plugin-autoload", "--tb=no", "--assert=plain", "-q", f"--basetemp={orders['scratch']}"]
-    pytest.main([*plugins, *options, "-m", "not slow", "-k", "not mutant"], plugins=[Trial(orders)])
+    marks = "not slow and not real_time"  # those may use grpcio's channels, which `stay_local` does not see
+    pytest.main([*plugins, *options, "-m", marks, "-k", "not mutant"], plugins=[Trial(orders)])
 
 
 if __name__ == "__main__":
