@@ -17,6 +17,8 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 
+RETRY_GROWTH_MAX = 8
+
 
 @dataclass(slots=True)
 class PendingRead:
@@ -34,9 +36,10 @@ class PendingReads:
     def __init__(self, retry_ticks: int) -> None:
         """
         Args:
-            retry_ticks: the timeout after which an unanswered round is retried.
+            retry_ticks: the timeout after which an unanswered round is retried. It doubles with each retry, because a
+                late answer is ignored, and so no read would complete on a slow link.
         """
-        self._retry_ticks = retry_ticks
+        self._retry_ticks = self._first_retry_ticks = retry_ticks
         self.waiting: list[PendingRead] = []  # reads that join the next round
         # Maps a round's id (its *context*) to its reads. At most one round is in flight.
         self.in_round: dict[int, list[PendingRead]] = {}
@@ -67,6 +70,7 @@ class PendingReads:
             read_index: asks Raft for a read index. It is called with the round's id (the context).
         """
         if self.in_round and tick - self._round_tick > self._retry_ticks:
+            self._retry_ticks = min(2 * self._retry_ticks, RETRY_GROWTH_MAX * self._first_retry_ticks)
             self.cancel_round()
         if self.waiting and not self.in_round:
             context = self.next_context
@@ -94,6 +98,7 @@ class PendingReads:
         if reads is not None:
             self._confirmed.append((index, reads))
             self.last_confirmed = context
+            self._retry_ticks = max(self._retry_ticks - 1, self._first_retry_ticks)
 
     def can_serve(self, applied: int) -> bool:
         """Return whether there are reads whose read index is at most `applied`, the last applied index."""

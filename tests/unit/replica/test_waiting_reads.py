@@ -106,3 +106,10 @@ def test_abandoned_reads_are_neither_served_nor_kept(rounds: Rounds) -> None:
     assert len(rounds.reads) == 5
     reads[1].abandoned = True
     assert rounds.served(9) == ["d", "f"]
+
+
+def test_a_round_that_always_takes_longer_than_the_timeout_is_given_more_time(rounds: Rounds) -> None:
+    rounds.reads.add("a")
+    assert [tick for tick in range(130) if rounds.begin(tick)] == [0, 6, 17, 38, 79, 120]
+    rounds.reads.confirmed(rounds.contexts[-1], 4)
+    assert rounds.served(4) == ["a"]
