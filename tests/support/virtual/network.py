@@ -11,7 +11,8 @@ import contextvars
 import errno
 import socket
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from math import inf
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,6 +24,8 @@ from raftkv.rpc.call import OK, CallStatus
 from raftkv.rpc.server import Server
 from tests.support.virtual.loop import Loop, Scheduler, running
 
+RETRANSMIT_S = 0.204  # Linux's least timeout
+SEGMENT_BYTES = 4096
 LOST = CallStatus(StatusCode.UNAVAILABLE, "connection lost")
 served_call: contextvars.ContextVar[Call | None] = contextvars.ContextVar("served_call", default=None)
 
@@ -34,12 +37,25 @@ class Network:
         self.names: dict[str, str] = {}  # of the processes that listen, by host
         self.ends: dict[End, None] = {}  # those that are open
         self.firewalled: set[str] = set()  # the addresses that refuse new connections, while open ones go on
+        self.dropped: set[tuple[str, str]] = set()  # the links that lose every packet, as (source, target)
+        self.packet_bytes_max: dict[tuple[str, str], int] = {}  # for the links that lose larger packets
+        self.bytes_per_s: dict[tuple[str, str], float] = {}  # for each connection on a slow link
+        self.balancers: dict[str, Callable[[], str]] = {}  # by address; each chooses where a new connection goes
         self._servers: dict[str, tuple[Loop, Server]] = {}  # by address
         self._connecting: dict[socket.socket, str] = {}
         self._cut_until: dict[tuple[str, str], float] = {}
 
     def is_cut(self, source: str, target: str) -> bool:
-        return self._cut_until.get((source, target), 0) > self.scheduler.now
+        return self._cut_until.get((source, target), 0) > self.scheduler.now or (source, target) in self.dropped
+
+    def drop(self, these: Collection[str], those: Collection[str]) -> None:
+        """Lose all packets between two groups of processes. Unlike `cut`, this breaks no connection by itself."""
+        self.dropped |= {link for one in these for other in those for link in ((one, other), (other, one))}
+
+    def forget(self, name: str) -> None:
+        """Lose all packets of a process's open connections, like a NAT that has forgotten them. New ones work."""
+        for end in self.ends:
+            end.is_lost_for_good |= name in (end.loop.name, end.other.loop.name)
 
     def cut(self, source: str, target: str, seconds: float) -> None:
         """Hold back what `source` sends to `target`. The connections between them may time out meanwhile."""
@@ -113,7 +129,8 @@ class Network:
     # The methods of an event loop. A real socket only stands for its address, and never connects.
 
     async def sock_connect(self, sock: socket.socket, address: tuple[str, int]) -> None:
-        await self._reach(target := f"{address[0]}:{address[1]}")
+        target = f"{address[0]}:{address[1]}"
+        await self._reach(target := self.balancers[target]() if target in self.balancers else target)
         self._connecting[sock] = target
 
     async def create_connection(
@@ -176,19 +193,33 @@ class End:
     """One end of a connection."""
 
     other: Any
+    is_lost_for_good = False
     final_status: CallStatus | None = None
 
     def __init__(self, network: Network) -> None:
         self.loop = running()
         self._network = network
         self._arrives_at = 0.0
+        self._unsent: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
         network.ends[self] = None
 
     def transmit(self, on_arrival: Callable[..., object], *args: Any) -> None:
         if self.final_status is None and not self.loop.is_dead:
-            network, other = self._network, self.other
-            self._arrives_at = max(self._arrives_at, network.arrival(self.loop.name, other.loop.name))
-            network.scheduler.at(self._arrives_at, other.loop.post, other._arrive, on_arrival, args)
+            self._unsent.append((on_arrival, args))
+            if len(self._unsent) == 1:
+                self._send(RETRANSMIT_S)
+
+    def _send(self, timeout_s: float) -> None:
+        """As in TCP, a lost packet holds up the later ones, and is sent again after ever longer pauses."""
+        network, other, scheduler = self._network, self.other, self._network.scheduler
+        link = (self.loop.name, other.loop.name)
+        while self._unsent and not self.is_lost_for_good:
+            size = sum(len(each) for each in self._unsent[0][1] if isinstance(each, bytes))
+            if link in network.dropped or size > network.packet_bytes_max.get(link, size):
+                scheduler.at(scheduler.now + timeout_s, self._send, min(120, 2 * timeout_s))
+                return
+            self._arrives_at = max(self._arrives_at, network.arrival(*link)) + size / network.bytes_per_s.get(link, inf)
+            scheduler.at(self._arrives_at, other.loop.post, other._arrive, *self._unsent.popleft())
 
     def _arrive(self, on_arrival: Callable[..., object], args: tuple[Any, ...]) -> None:
         if self.final_status is None:
@@ -221,7 +252,9 @@ class Pipe(End):
     def write(self, data: bytes) -> None:
         if data and self.final_status is None:
             self._unread_bytes += len(data)
-            self.transmit(self.other._receive, bytes(data))
+            step = SEGMENT_BYTES if self._network.bytes_per_s else len(data)
+            for start in range(0, len(data), step):
+                self.transmit(self.other._receive, bytes(data[start : start + step]))
             if not self._is_writer_paused and self.get_write_buffer_size() > self._high_water:
                 self._is_writer_paused = True
                 self._protocol.pause_writing()
