@@ -17,6 +17,8 @@ from typing import Final
 ACCEPTS_PER_ITERATION: Final = 8
 """The maximum number of connections to accept per event-loop iteration. The rest stay in the kernel's backlog.
 Setting up a connection and reading its first requests can take 2 ms, so a larger number would delay Raft heartbeats."""
+TLS_ACCEPTS_PER_ITERATION: Final = 1
+"""A handshake takes several times as long, and each hop of a write waits for those of one iteration."""
 PAUSE_S: Final = 0.2
 """How long to stop accepting after running out of file descriptors or memory. Without this pause, the event loop would
 retry in every iteration."""
@@ -28,16 +30,25 @@ _log = logging.getLogger("raftkv")
 class SocketAcceptor:
     """Owns one listening socket."""
 
-    def __init__(self, listening: socket.socket, backlog: int, on_accepted: Callable[[socket.socket], None]) -> None:
+    def __init__(
+        self,
+        listening: socket.socket,
+        backlog: int,
+        on_accepted: Callable[[socket.socket], None],
+        *,
+        has_tls: bool = False,
+    ) -> None:
         """Start listening.
 
         Args:
             listening: a socket that is bound but not listening yet.
             backlog: how many connections may wait in the kernel.
             on_accepted: called on the event loop with the socket of each new connection.
+            has_tls: whether the connections begin with a TLS handshake.
         """
         self._socket = listening
         self._on_accepted = on_accepted
+        self._accepts_per_iteration = TLS_ACCEPTS_PER_ITERATION if has_tls else ACCEPTS_PER_ITERATION
         self._loop = asyncio.get_running_loop()
         self._resume_timer: asyncio.TimerHandle | None = None
         self._was_out_of_resources = False  # this flag suppresses repeated warnings
@@ -53,7 +64,7 @@ class SocketAcceptor:
             self._socket.close()
 
     def _accept(self) -> None:
-        for _ in range(ACCEPTS_PER_ITERATION):
+        for _ in range(self._accepts_per_iteration):
             try:
                 accepted, _ = self._socket.accept()
             except (BlockingIOError, InterruptedError):

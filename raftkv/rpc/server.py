@@ -185,7 +185,8 @@ class Server:
             on_accepted = partial(
                 self._on_accepted, is_plaintext=sock in self._plaintext_sockets, is_http_only=sock in self._http_sockets
             )
-            self._acceptors.append(SocketAcceptor(sock, BACKLOG, on_accepted))
+            has_tls = self.tls is not None and sock not in self._plaintext_sockets
+            self._acceptors.append(SocketAcceptor(sock, BACKLOG, on_accepted, has_tls=has_tls))
 
     def close(self) -> None:
         """Stop listening and drop all connections, which ends their calls."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import socket
 from collections.abc import AsyncIterator
@@ -102,3 +103,17 @@ async def test_without_a_file_for_it_a_connection_waits(monkeypatch: pytest.Monk
             (await taken).close()
     acceptor.close()
     assert Full.left == 0
+
+
+@pytest.mark.parametrize(("has_tls", "expected"), [(False, 3), (True, 1)])
+async def test_few_tls_handshakes_begin_in_one_iteration(has_tls: bool, expected: int) -> None:
+    with contextlib.ExitStack() as stack:
+        listening, taken = socket.socket(), []
+        listening.bind(("127.0.0.1", 0))
+        listening.setblocking(False)
+        acceptor = SocketAcceptor(listening, 8, lambda each: taken.append(stack.enter_context(each)), has_tls=has_tls)
+        stack.callback(acceptor.close)
+        for _ in range(3):
+            stack.enter_context(socket.create_connection(listening.getsockname()))
+        acceptor._accept()
+        assert len(taken) == expected
