@@ -75,6 +75,8 @@ SHUTDOWN_GRACE_S = 5.0
 """The grace period for in-flight requests at shutdown."""
 SHUTDOWN_DELAY_S = 0.3
 """How long a stopping node keeps serving after it reports NOT_SERVING, so that clients can switch to another node."""
+SHUTDOWN_DELAY_PER_CLIENT_S, SHUTDOWN_DELAY_MAX_S = 0.015, 4.0
+"""Many clients get longer, because each may need a TLS handshake with a node that has just been restarted."""
 OUTDATED = "the cluster no longer has this member id"
 OUTDATED_CHECK_S = 0.5
 """How often a founder with an empty log asks the other initial members whether it still is a member."""
@@ -396,17 +398,29 @@ class Node:
     async def stop(self) -> None:
         """Report NOT_SERVING, transfer leadership, end the open calls, and cancel all tasks."""
         await self.services.watch_service.before_stop()
+        client_count, term = self.health_service.watcher_count, self.raft.term  # the report below ends their streams
         self.tasks.stopping = True
         self.health.update()
         await self._hand_over_leadership()
-        # Give clients that watch the health service time to switch nodes. Requests are still served meanwhile.
-        await asyncio.sleep(SHUTDOWN_DELAY_S)
+        await self._let_clients_leave(client_count, term)
         self.services.end_streams()
         await self.client_server.stop(SHUTDOWN_GRACE_S)
         await self.http.stop()
         await self.peer_server.stop(0)  # no grace period
         self.runtime.stop()
         self.tasks.cancel()
+
+    async def _let_clients_leave(self, count: int, term: int) -> None:
+        """Give the clients that watch the health service time to switch nodes. Requests are still served meanwhile."""
+        clock, delay_s = self.api.clock, count * SHUTDOWN_DELAY_PER_CLIENT_S
+        ends_at = clock() + min(delay_s, SHUTDOWN_DELAY_MAX_S)
+        await asyncio.sleep(SHUTDOWN_DELAY_S)
+        # Without another voter or a leader, they have nowhere to go.
+        while clock() < ends_at and len(self.raft.conf.voters) > 1 and self.api.leaderless_s < 1:
+            if self.raft.role is Role.LEADER and self.raft.term > term:
+                return  # other nodes are stopping too, and would pass the leadership back
+            await self._hand_over_leadership()  # again, if the successor was too busy
+            await asyncio.sleep(SHUTDOWN_DELAY_S)
 
     async def _hand_over_leadership(self) -> None:
         """Transfer leadership to the most up-to-date voter."""

@@ -63,6 +63,11 @@ class HealthService:
         """The reasons why this node is not serving. Empty if it is serving."""
         return self._reasons
 
+    @property
+    def watcher_count(self) -> int:
+        """How many clients are told of each change."""
+        return self._watchers.total
+
     def register(self, server: MethodServer) -> None:
         """Add this service to `server`, which must not have started yet."""
         # The generated code is not used, because its set of methods depends on the version of its package.
