@@ -15,5 +15,10 @@ import asyncio
 
 def being_cancelled() -> bool:
     """Return whether the current task has a pending cancellation request."""
+    return cancellation_count() > 0
+
+
+def cancellation_count() -> int:
+    """Return the number of such requests. A user's task that cleans up after one may still make calls."""
     task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
+    return 0 if task is None else task.cancelling()

@@ -16,7 +16,7 @@ from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, NodeFacts
 from raftkv._pb.cluster_pb2 import MemberListRequest
 from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.client import AsyncClient, PermissionDenied, RaftkvError, Unauthenticated
-from raftkv.client.connections.monitor import status_from_members
+from raftkv.client.connections.leader_search import status_from_members
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import MEMBER_LIST, STATUS, Method
 from raftkv.common.host_port import split_host_port

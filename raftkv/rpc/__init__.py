@@ -15,6 +15,7 @@ The modules are:
 
     channel       a client channel with the interface of grpc.aio; reconnects automatically
     dialing       opens the connections of clients and peers: DNS, TCP, TLS and the HTTP/2 handshake
+    redialing     repeats the attempts to connect, with backoff
     call          one gRPC call, on either side
     plain_call    an HTTP/2 request that is not gRPC, on the server
     connection    one HTTP/2 connection and its calls

@@ -118,6 +118,7 @@ class Call:
         "is_half_close_pending",
         "is_queued",
         "is_stream",
+        "is_urgent",
         "on_end",
         "on_unblocked",
         "pending_trailers",
@@ -147,6 +148,8 @@ class Call:
         self.remote_closed = False
         """Whether the peer has closed its side of the stream and will send no more messages."""
 
+        self.is_urgent = False
+        """Whether small messages are written at once, even if the connection batches its writes."""
         self.is_stream = False
         """Server only: whether the call can have many responses."""
         self.awaits_request = False
@@ -356,6 +359,11 @@ class Call:
             self._connection.reset(self)
 
     # Receiving.
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether a message has begun to arrive, and is not complete yet."""
+        return bool(self._receive_buffer)
 
     async def read(self) -> bytes | None:
         """Wait for the next message and return it. Return None at the end of the stream.

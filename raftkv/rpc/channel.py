@@ -1,11 +1,11 @@
-"""`Channel`: a gRPC client channel to one server, which reconnects automatically.
+"""`Channel`: a gRPC client channel to one server, which reconnects whenever it is needed.
 
     state                event                                             next state
-    IDLE                 the channel is first used                         CONNECTING
+    IDLE                 a call starts, or `try_to_connect`                CONNECTING
     CONNECTING           the server answers                                READY
     CONNECTING           the attempt fails                                 TRANSIENT_FAILURE
-    TRANSIENT_FAILURE    the backoff delay ends                            CONNECTING
-    READY                the connection breaks, or the server closes it    CONNECTING
+    TRANSIENT_FAILURE    the backoff delay ends                            IDLE
+    READY                the connection breaks, or the server closes it    IDLE
     any                  `close` is called, or the event loop shuts down   SHUTDOWN
 
 The channel implements the subset of `grpc.aio.Channel` that the client SDK uses, so the SDK works with either class.
@@ -23,24 +23,22 @@ import contextlib
 import enum
 import weakref
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from raftkv.common import time_limits
-from raftkv.common.backoff import Backoff
 from raftkv.common.shield import shield
 from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.connection import Connection
-from raftkv.rpc.dialing import ClientTls, HttpProxy, connect, connect_error_text
+from raftkv.rpc.dialing import ClientTls, HttpProxy
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.limits import Limits
+from raftkv.rpc.redialing import Redialer
 from raftkv.rpc.trailers import EXECUTED_TRAILER
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 
-CONNECT_TIMEOUT_S: Final = 5.0  # for each step of an attempt to connect
-RECONNECT_BACKOFF: Final = Backoff(0.12, 0.96, jitter=1 / 3, factor=1.6)  # gRPC's factor and spread
 REFUSALS_MAX: Final = 5
 """How many times to retry a call that the server refused without processing it."""
 REFUSAL_PAUSE_S: Final = 0.01  # the delay before each such retry
@@ -71,19 +69,24 @@ class Channel:
     """
 
     def __init__(
-        self, address: str, limits: Limits, tls: ClientTls | None = None, proxy: HttpProxy | None = None
+        self,
+        address: str,
+        limits: Limits,
+        tls: ClientTls | None = None,
+        proxy: HttpProxy | None = None,
+        before_dial: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """
         Args:
             address: `host:port`.
             limits: the size limits and keepalive settings of the connection.
             tls: the TLS settings, or None for plaintext.
+            before_dial: awaited before each attempt to connect.
         """
         self.connect_error = ""
         self._address: Final = address
-        self._limits: Final = limits
-        self._tls: Final = tls
-        self._proxy: Final = proxy
+        self._before_dial: Final = before_dial
+        self._redialer: Final = Redialer(address, limits, tls, proxy, self._wait_until_needed, self._on_connect_failed)
         self._state = IDLE
         self._connection: Connection | None = None  # not None in the state READY
         self._old_connections: weakref.WeakSet[Connection] = weakref.WeakSet()  # their calls may still be running
@@ -199,27 +202,16 @@ class Channel:
     # The connection.
 
     def _start(self) -> None:
-        if self._task is None:
+        if self._state is IDLE:
             self._set_state(CONNECTING)
+        if self._task is None:
             self._task = asyncio.get_running_loop().create_task(self._stay_connected(), name=f"channel {self._address}")
 
     async def _stay_connected(self) -> None:
-        failures = 0
         try:
             while True:
-                self._set_state(CONNECTING)
-                try:
-                    connection = await connect(self._address, CONNECT_TIMEOUT_S, self._limits, self._tls, self._proxy)
-                except (OSError, ValueError) as error:  # ssl raises ValueError for an invalid host name
-                    self.connect_error = connect_error_text(error, uses_tls=self._tls is not None)
-                    self._set_state(TRANSIENT_FAILURE)
-                    while self._waiting_calls:
-                        self._waiting_calls.popleft().fail(self._not_connected_status())
-                    await asyncio.sleep(RECONNECT_BACKOFF.pause_s(failures))
-                    failures += 1
-                    continue
-                failures, self.connect_error = 0, ""
-                self._connection = connection
+                connection = self._connection = await self._redialer.connect()
+                self.connect_error = ""
                 self._set_state(READY)
                 self._start_waiting_calls()
                 try:
@@ -230,14 +222,27 @@ class Channel:
                 self._connection = None
                 connection.go_away()  # closes the connection after its last call has finished
                 self._old_connections.add(connection)
+                self._set_state(CONNECTING if self._waiting_calls else IDLE)
         finally:
             for connection in list(self._old_connections):
                 connection.abort("the channel was closed")
             self._connection = None
-            if self._state is not SHUTDOWN:  # `close` was not called, so the event loop is shutting down
-                self._set_state(SHUTDOWN)
+            self._set_state(SHUTDOWN)  # unless `close` was called, the event loop is shutting down
             while self._waiting_calls:
                 self._waiting_calls.popleft().fail(CallStatus("CANCELLED", "the channel was closed"))
+
+    async def _wait_until_needed(self) -> None:
+        if self._state is TRANSIENT_FAILURE:
+            self._set_state(IDLE)
+        await self.wait_for_state_change(IDLE)
+        if self._before_dial is not None:
+            await self._before_dial()
+
+    def _on_connect_failed(self, reason: str) -> None:
+        self.connect_error = reason
+        self._set_state(TRANSIENT_FAILURE)
+        while self._waiting_calls:
+            self._waiting_calls.popleft().fail(self._not_connected_status())
 
     def _start_waiting_calls(self) -> None:
         while self._waiting_calls and self._connection is not None and self._connection.has_free_stream:
@@ -249,7 +254,7 @@ class Channel:
         return CallStatus(grpc.StatusCode.UNAVAILABLE, f"cannot connect to {self._address}: {self.connect_error}")
 
     def _set_state(self, state: ChannelState) -> None:
-        if state is not self._state:
+        if self._state not in (state, SHUTDOWN):
             self._state = state
             waiters, self._state_waiters = self._state_waiters, []
             for waiter in waiters:
@@ -425,6 +430,19 @@ class StreamCall(Generic[RequestT, ResponseT]):
         message = await self._read_message()
         return grpc.aio.EOF if message is None else self._parse(message)
 
+    async def read_urgently(self, on_response: Callable[[ResponseT], None]) -> None:
+        """Make the call urgent, and pass each response to `on_response` as it arrives, until the stream ends."""
+        call, parse = await self._wait_started(), self._parse
+        call.is_urgent = True
+        call.set_message_handler(lambda message: on_response(parse(message)))
+        if (status := await call.wait_end()).code_name != "OK":
+            raise self._exception_for(status)
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether a response has begun to arrive, and is not complete yet."""
+        return self._call is not None and self._call.is_receiving
+
     async def _read_message(self) -> bytes | None:
         call = await self._wait_started()
         try:
@@ -441,7 +459,7 @@ class StreamCall(Generic[RequestT, ResponseT]):
         Raises:
             asyncio.InvalidStateError: the call has already ended.
         """
-        call = await self._wait_started()
+        call = self._call or await self._wait_started()
         if self._status is not None or call.final_status is not None:
             if self._is_cancelled:
                 raise asyncio.CancelledError

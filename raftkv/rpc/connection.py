@@ -89,6 +89,7 @@ CLOSE_TIMEOUT_S: Final = 1.0
 UPLOAD_LINGER_S: Final = 1.0
 """After an early response to a `PlainCall`, the rest of its request is discarded for this long before the stream is
 reset. curl drops a response that arrives together with the reset."""
+BULK_FRAME_BYTES: Final = 16_000  # just below the default frame size, into which proxies cut large messages
 GOAWAY_TEXT_BYTES_MAX: Final = 500
 INITIAL_WINDOW_BYTES: Final = 65_535  # fixed by HTTP/2
 
@@ -137,10 +138,14 @@ class Connection(asyncio.Protocol):
         """Runs after each chunk of frames is handled, before the replies are written to the socket."""
         self.on_plain_call: Callable[[PlainCall], None] | None = None
         """Called with each request that is not gRPC. Without it, such a request gets the status 415."""
+        self.carries_bulk = False
+        """Set when a call that is not urgent receives a large frame, behind which an urgent call would have to wait."""
         self.traffic = Traffic()
         self.on_round_trip: Callable[[float], None] | None = None
         """Called with the round-trip time of each ping, in seconds."""
         self._pinged_at = 0.0
+        self._pong: asyncio.Future[bool] | None = None
+        self._data_bytes_at_pong = 0
         self.authority = "raftkv"
         """The `:authority` header of outgoing calls."""
         self.scheme = "http"
@@ -331,6 +336,17 @@ class Connection(asyncio.Protocol):
         self._request_flush()
         return call
 
+    def try_ping(self) -> asyncio.Future[bool] | None:
+        """Send a ping, and return a future for its acknowledgement. Return None if the peer might object.
+
+        gRPC servers tolerate only two early pings until they send data again.
+        """
+        if self._data_bytes == self._data_bytes_at_pong or self._close_status is not None:
+            return None
+        self._pong = self._loop.create_future()
+        self._ping()
+        return self._pong
+
     def go_away(self) -> None:
         """Send a GOAWAY and refuse new calls. Close the connection once the calls in flight have finished."""
         if not self._going_away and self._transport is not None:
@@ -366,7 +382,10 @@ class Connection(asyncio.Protocol):
             return False
         if not self._sender.send_message(call.stream_id, message):
             return False
-        self._request_flush()
+        if call.is_urgent:
+            self.flush()
+        else:
+            self._request_flush()
         return True
 
     def send_response(self, call: Call, response: bytes) -> bool:
@@ -564,6 +583,9 @@ class Connection(asyncio.Protocol):
         elif stream_id or len(payload) != len(_PING_PAYLOAD):
             return False  # a malformed ping
         elif flags & ACK:
+            if self._pong is not None and not self._pong.done():
+                self._data_bytes_at_pong = self._data_bytes
+                self._pong.set_result(True)
             if self.on_round_trip is not None:
                 self.on_round_trip(self._loop.time() - self._pinged_at)
         else:
@@ -605,6 +627,8 @@ class Connection(asyncio.Protocol):
             self._request_flush()
         elif isinstance(event, events.PingReceived):
             self._count_ping()
+        elif isinstance(event, events.PingAckReceived):
+            self._handle_without_h2(PING, ACK, 0, _PING_PAYLOAD)
         elif isinstance(event, events.ConnectionTerminated):
             self._on_goaway(event)
 
@@ -620,6 +644,8 @@ class Connection(asyncio.Protocol):
         """Pass received data to its call. `window_bytes` is the size that counts for flow control, with any padding."""
         self._data_bytes += window_bytes
         self._unacked_bytes += window_bytes
+        if window_bytes >= BULK_FRAME_BYTES and not call.is_urgent:
+            self.carries_bulk = True
         if self._unacked_bytes > self._limits.window_bytes:
             raise FlowControlError("received data exceeds the connection's flow-control window")
         if call.final_status is not None:  # the call has finished, but its last responses are still being sent

@@ -21,6 +21,7 @@ from raftkv.rpc.tls import tls_error_text
 
 NEXT_ADDRESS_DELAY_S: Final = 0.25
 """If an IP address has not responded within this time, also try the next address (Happy Eyeballs, RFC 8305)."""
+SLOW_STEP_MAX_S: Final = 30.0  # a node gives a handshake as long
 PROXY_RESPONSE_BYTES_MAX: Final = 16_384
 _ABANDONED: Final = "the connection attempt was abandoned"
 
@@ -45,7 +46,13 @@ class HttpProxy:
 
 
 async def connect(
-    address: str, timeout_s: float, limits: Limits, tls: ClientTls | None = None, proxy: HttpProxy | None = None
+    address: str,
+    timeout_s: float,
+    limits: Limits,
+    tls: ClientTls | None = None,
+    proxy: HttpProxy | None = None,
+    *,
+    on_slow: Callable[[TimeoutError], None] | None = None,
 ) -> Connection:
     """Connect to a gRPC server, and wait for its HTTP/2 SETTINGS frame.
 
@@ -56,11 +63,12 @@ async def connect(
         timeout_s: for each step, so that a slow link is not taken for a dead one: name lookup, TCP, TLS and HTTP/2.
         limits: what this client accepts from the server, such as the largest message size.
         tls: the TLS settings, or None for a connection without TLS.
+        on_slow: gets the error when a step times out. The step then goes on, for up to `SLOW_STEP_MAX_S`.
     Raises:
         OSError: the server cannot be reached, or TLS failed. The error message gives the reason.
     """
-    async with _attempt(timeout_s, is_per_step=True) as next_step:
-        connection = await _open(address, timeout_s, limits, tls, proxy, next_step=next_step)
+    async with _attempt(timeout_s, is_per_step=True, on_slow=on_slow) as next_step:
+        connection = await _open(address, max(timeout_s, SLOW_STEP_MAX_S), limits, tls, proxy, next_step=next_step)
         try:
             next_step()
             await connection.wait_for_settings()
@@ -86,23 +94,36 @@ async def dial(
 
 
 @contextlib.asynccontextmanager
-async def _attempt(timeout_s: float, *, is_per_step: bool) -> AsyncIterator[Callable[[], None]]:
+async def _attempt(
+    timeout_s: float, *, is_per_step: bool, on_slow: Callable[[TimeoutError], None] | None = None
+) -> AsyncIterator[Callable[[], None]]:
     """Limit the time of an attempt. Yields a function to call after each step, of which the name lookup is first."""
-    reason = "the host name was not resolved"
+    loop, reason = asyncio.get_running_loop(), "the host name was not resolved"
+    limit_s = timeout_s if on_slow is None else SLOW_STEP_MAX_S
+
+    def report_slow() -> None:
+        if on_slow is not None:
+            on_slow(TimeoutError(f"{reason} within {timeout_s:g} s"))
+
+    slow_timer = loop.call_later(timeout_s, report_slow)
 
     def next_step() -> None:
-        nonlocal reason
+        nonlocal reason, slow_timer
         reason = "no answer"
         if is_per_step and not timeout.expired():
-            timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
+            timeout.reschedule(loop.time() + limit_s)
+            slow_timer.cancel()
+            slow_timer = loop.call_later(timeout_s, report_slow)
 
     try:
-        async with time_limits.timeout(timeout_s) as timeout:
+        async with time_limits.timeout(limit_s) as timeout:
             yield next_step
     except TimeoutError as error:
         if error.errno:  # the kernel's timeout has an errno; that of `asyncio.timeout` has none
             raise
-        raise TimeoutError(f"{reason} within {timeout_s:g} s") from None
+        raise TimeoutError(f"{reason} within {limit_s:g} s") from None
+    finally:
+        slow_timer.cancel()
 
 
 async def _open(

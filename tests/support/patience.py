@@ -16,11 +16,9 @@ import pytest
 
 _FOLDER = str(Path(__file__).with_name("patient"))
 _SDK_LIMITS = (
-    "calls.pipeline.PROBE_TIMEOUT_S",
     "calls.pipeline.CLOSE_TIMEOUT_S",
-    "connections.monitor.PROBE_TIMEOUT_S",
-    "connections.monitor.SUSPECT_PROBE_TIMEOUT_S",
-    "connections.monitor.DISCOVERY_TIMEOUT_S",
+    "connections.watchdog.PROBE_MIN_S",
+    "connections.watchdog.SILENCE_S",
     "coordination.lease.REVOKE_TIMEOUT_S",
 )
 

@@ -100,7 +100,9 @@ def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
     """
     from raftkv.cli.coordination.lease_renewal import renewals
 
-    for response in renewals(settings, lease_id):  # renews the lease periodically, and yields each response
+    responses = renewals(settings, lease_id)
+    click.get_current_context().call_on_close(responses.close)
+    for response in responses:
         is_alive = response.TTL > 0 or response.ttl_ms > 0  # `TTL` is 0 for a sub-second lease
         if not is_alive and once:
             raise click.ClickException("etcdserver: requested lease not found")

@@ -6,21 +6,19 @@ from dataclasses import replace
 from typing import Final, Self
 
 from raftkv._pb.common_pb2 import ResponseHeader
-from raftkv.client.calls.faults import Fault, FaultKind
+from raftkv.client.calls.faults import STREAM_ENDED, Fault, FaultKind
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
+from raftkv.client.connections.pacing import PATIENCE_MAX_S
 from raftkv.client.connections.pool import Pool
 from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError, Unavailable
-
-# With this header, an etcd node that has no leader refuses a write or a stream. Without it, a write hangs for 7 s.
-REQUIRE_LEADER: Final = (("hasleader", "true"),)
 
 
 class Attempt:
     """Tells the view, the breaker, the login, the hooks and the counters how it went. Use it in a `with` block."""
 
-    __slots__ = ("_epoch", "_holds_trial", "_pool", "endpoint", "metadata")
+    __slots__ = ("_channel", "_epoch", "_holds_trial", "_pool", "endpoint", "metadata")
 
     def __init__(self, pool: Pool, endpoint: Endpoint, metadata: TokenMetadata | None = None) -> None:
         """
@@ -30,6 +28,7 @@ class Attempt:
         self.endpoint: Final = endpoint
         self.metadata: Final = pool.login.metadata if metadata is None else metadata
         self._pool: Final = pool
+        self._channel: Final = endpoint.channel
         self._epoch: Final = endpoint.breaker.connection_epoch
         self._holds_trial = endpoint.breaker.admit()
 
@@ -43,14 +42,20 @@ class Attempt:
     def answered(self, header: ResponseHeader | None = None) -> None:
         """Record a response, which may be an error. A stream may have many."""
         self._holds_trial = False
-        view = self._pool.view
-        view.on_response(self.endpoint, self._epoch)
+        view, endpoint = self._pool.view, self.endpoint
+        if self._channel is not endpoint.channel:  # the connection was replaced, and may have led to another node
+            view.on_revision(0 if header is None else header.revision)
+            return
+        endpoint.probe_at = endpoint.clock() + PATIENCE_MAX_S / 2  # a busy stream that stops is suspicious sooner
+        view.on_response(endpoint, self._epoch)
         if header is not None:
-            view.on_header(self.endpoint, header)
+            view.on_header(endpoint, header)
 
     def failed(self, fault: Fault) -> bool:
         """Record a fault. Return whether the node has rejected the token, and the client will log in again."""
         view, endpoint, kind = self._pool.view, self.endpoint, fault.kind
+        if fault is STREAM_ENDED or (self._channel is not endpoint.channel and not kind.is_final):
+            return False  # it says nothing about the current connection
         if kind.blames_endpoint:
             self._holds_trial = False
             view.on_no_response(endpoint, self._epoch, timed_out=kind is FaultKind.NO_RESPONSE)

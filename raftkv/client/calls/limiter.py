@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.client.calls.faults import Fault
-from raftkv.client.calls.retry import Retry
+from raftkv.client.calls.retry import Retries, Retry
 from raftkv.client.calls.session import ServerSession
 from raftkv.client.calls.tracing import traceparent
 from raftkv.client.errors import DeadlineExceeded
@@ -27,8 +27,8 @@ class PendingCall:
     """One write (*mutation*) or read whose caller is waiting for the response. Each send of it is an *attempt*."""
 
     __slots__ = (
-        "attempts", "backoff_count", "deadline", "fault", "future", "id", "is_in_flight", "is_read", "method",
-        "payload", "perhaps_done", "retry", "seq", "session", "traceparent", "unanswered_attempts",
+        "attempts", "deadline", "fault", "future", "id", "is_in_flight", "is_read", "method",
+        "payload", "perhaps_done", "retries", "retry", "seq", "session", "traceparent",
     )  # fmt: skip
 
     def __init__(
@@ -55,8 +55,7 @@ class PendingCall:
         self.is_in_flight = False  # whether an attempt on the current stream awaits its response
         self.perhaps_done = False  # an earlier attempt of this mutation may have been applied
         self.attempts = 0
-        self.unanswered_attempts = 0  # the number of attempts whose stream closed before the response
-        self.backoff_count = 0  # how often the call has backed off before a retry; the delay grows with this count
+        self.retries: Retries | None = None  # from the first rejection on
         self.fault: Fault | None = None  # why the last attempt failed
 
     @property

@@ -8,14 +8,18 @@ from collections.abc import AsyncGenerator
 from raftkv.client.calls.attempt import Attempt, count_failure
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_rpc_error
-from raftkv.client.calls.retry import Action, Decision, decide_login_retry, decide_retry
+from raftkv.client.calls.retry import Action, Decision, Retries
+from raftkv.client.cancelling import cancellation_count
 from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.pacing import PATIENCE_MAX_S
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, next_within_deadline
 from raftkv.client.errors import RaftkvError
-from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
+from raftkv.client.methods import HASH_KV, MEMBER_LIST, STATUS, Method, RequestT, ResponseT
 from raftkv.client.options import TimeoutArg, timeout_from
 from raftkv.rpc.grpc_library import grpc
+
+_READS = (STATUS.path, MEMBER_LIST.path, HASH_KV.path)
 
 
 class NodeCall:
@@ -25,7 +29,8 @@ class NodeCall:
         self._context = context
         self.endpoint = endpoint
         self._deadline = deadline  # a `loop.time()` value
-        self._failure_count = 0
+        self._retries = Retries(context.pool, context.retry)
+        self._failure_count = 0  # including rejected tokens
 
     def remaining_s(self) -> float | None:
         """Return the timeout for an attempt that starts now, or None if there is no deadline."""
@@ -44,18 +49,9 @@ class NodeCall:
             will_log_in = pool.login.request_relogin(attempt.metadata)
         decision = Decision(Action.RAISE)
         if may_retry and will_log_in:
-            decision = decide_login_retry(earlier_failures, self.remaining_s(), pool.random.random)
+            decision = self._retries.decide_login(self.remaining_s())
         elif may_retry and fault.kind is FaultKind.OVERLOADED:
-            decision = decide_retry(
-                fault,
-                is_mutation=False,
-                attempts=self._failure_count,
-                backoff_count=earlier_failures,
-                can_fail_over=False,
-                remaining_s=self.remaining_s(),
-                policy=self._context.retry,
-                random_fraction=pool.random.random,
-            )
+            decision = self._retries.decide(fault, None, is_mutation=False, remaining_s=self.remaining_s())
         attempt.report(
             method, fault, self._failure_count, decision.delay_s if decision.action is Action.RETRY else None
         )
@@ -127,15 +123,25 @@ async def call_endpoint(
             await pool.login.ensure_logged_in(deadline)
         while True:
             with Attempt(pool, endpoint) as attempt:
+                # gRPC's `wait_for_ready` is left off, so the call fails as soon as connecting has failed.
+                sent = endpoint.unary(method)(request, timeout=call.remaining_s(), metadata=attempt.metadata)
+                cancellations = cancellation_count()
+                if method.path in _READS and context.retry is not None:
+                    endpoint.pinned_reads[sent] = True
+                probe = asyncio.get_running_loop().call_later(PATIENCE_MAX_S / 4, pool.monitor.probe, endpoint)
                 try:
-                    # gRPC's `wait_for_ready` is left off, so the call fails as soon as connecting has failed.
-                    start = endpoint.unary(method)
-                    response = await start(request, timeout=call.remaining_s(), metadata=attempt.metadata)
+                    response = await sent
                 except grpc.aio.AioRpcError as error:
                     await call.after_failure(attempt, method.name, error)
+                except asyncio.CancelledError:
+                    if cancellation_count() > cancellations or not endpoint.has_cancelled(sent):
+                        raise
                 else:
                     attempt.answered(response.header)
                     return response
+                finally:
+                    probe.cancel()
+                    endpoint.pinned_reads.pop(sent, None)
     except RaftkvError as error:
         count_failure(pool, error, limit_s=None)
         raise

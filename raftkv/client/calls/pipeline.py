@@ -23,6 +23,7 @@ A server without sessions, such as etcd, rejects the stream with UNIMPLEMENTED. 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import re
 from collections import deque
@@ -44,11 +45,13 @@ from raftkv.client.calls.faults import (
     outcome_unknown_error,
 )
 from raftkv.client.calls.limiter import CallLimiter, PendingCall
-from raftkv.client.calls.retry import Retry, backoff_s, is_permanent
+from raftkv.client.calls.retry import Retries, Retry, is_permanent
 from raftkv.client.calls.session import STREAM_METHODS, ClientSessions
-from raftkv.client.calls.session_stream import SessionStream, StreamBroken, open_session_stream
+from raftkv.client.calls.session_route import SessionRoute
+from raftkv.client.calls.session_stream import SessionStream
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.node import ServerKind
+from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S, Lateness
 from raftkv.client.connections.routing import RoutingPurpose  # the kind of request; it determines routing and retries
 from raftkv.client.errors import Closed, DeadlineExceeded, RaftkvError
 from raftkv.client.methods import Method, RequestT, ResponseT, ResponseWithHeader
@@ -67,17 +70,8 @@ A node accepts messages of up to 512 KiB more than its limit for one request. A 
 fits no matter how low that limit is set.
 """
 CLOSE_TIMEOUT_S: Final = 0.25  # the timeout for sending the request that closes our sessions
-SILENCE_S: Final = 0.075  # probe (health-check) a node that has not responded for this long plus one round trip
-CHECK_EVERY_S: Final = 0.025  # how often to check whether responses have arrived
-LEADER_SEARCH_S: Final = 0.5  # how long to look for a newly elected leader after a node goes silent
-PROBE_TIMEOUT_S: Final = 0.1  # a node that does not respond to a probe within this time is considered dead
-TIMEOUT_FACTOR_MAX: Final = 128
-"""The maximum multiplier for `SILENCE_S` and `PROBE_TIMEOUT_S`. At this factor, the two add up to 22 s.
-
-The multiplier grows when a call gets no response on several consecutive streams, because the node may be alive and just
-need more time. For example, on a slow network a probe has to wait behind a large write, which is then retried with
-twice the time. A large response needs no retry, because any incoming data counts as progress (except over grpc.aio).
-"""
+BULK_BYTES: Final = 64 << 10  # requests of this size would hold up the other calls on a slow connection
+LATE_BULK_BYTES: Final = 4 << 10  # the same, once the connection has shown that it may be very slow
 _AUTH_FAULTS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
 
 
@@ -91,7 +85,9 @@ class Pipeline:
     def __init__(self, pool: Pool, purpose: RoutingPurpose = RoutingPurpose.SESSION) -> None:
         assert pool.loop is not None
         self._pool = pool
-        self._purpose = purpose
+        self._route = SessionRoute(pool, purpose)
+        self._lateness = Lateness(self._on_late)
+        self._retries = Retries(pool, None)  # of streams and of opening a session, for all waiting calls together
         self._loop = pool.loop
         self._limiter = CallLimiter(self._loop, CALLS_MAX, self._on_deadline)
         self._queue: deque[PendingCall] = deque()  # mutations to be sent or retried
@@ -101,18 +97,17 @@ class Pipeline:
         self._is_token_rejected = False  # whether the node has rejected the token of the current stream
         self._awaiting_new_token: list[PendingCall] = []  # calls rejected because of that token, oldest first
         self._stream_had_success = False  # whether any call has succeeded on the current stream
-        self._reconnect_delay_s = 0.0  # the node asked us to wait this long before the next stream
+        self._stream_had_response = self._is_moving = self._is_bulk_late = False
         self._shutdown_error: Exception | None = None  # raised by all calls once the pipeline has stopped
         # `_sessions.pending_open_ids` holds the ids of the unanswered requests to open a session.
         self._sessions = ClientSessions()
         self._cancelled_ids: list[int] = []  # request ids to cancel in the next message
         self._ids = itertools.count(1)  # request ids
         self._wake_sender = asyncio.Event()  # set when there may be something to send
-        self._message_sent = asyncio.Event()  # wakes `_watch_for_silence`
         self._stream: SessionStream | None = None
         self._attempt: Attempt | None = None  # of the latest stream, for all its calls
         pool.disconnect_callbacks.append(self.close)
-        pool.change_callbacks.append(self._wake_sender.set)  # mutations may be waiting for a quorum
+        pool.change_callbacks.append(self._on_view_changed)
         pool.spawn(self._run(), "pipeline")
 
     async def call(
@@ -219,7 +214,6 @@ class Pipeline:
 
     async def _run(self) -> None:
         """Open a stream whenever calls are queued and no stream is open. This is the pipeline's main loop."""
-        unanswered_streams = 0  # consecutive streams that delivered no response
         try:
             while True:
                 while not (self._queue or self._reads):
@@ -227,75 +221,73 @@ class Pipeline:
                     await self._wake_sender.wait()
                 try:
                     await self._pool.login.ensure_logged_in()
-                    endpoint = await self._pool.pick(self._purpose)
+                    endpoint = await self._route.choose(
+                        self._retries.tried, sends_bulk=self._is_bulk_late or self._is_bulk_next()
+                    )
                     if self._pool.view.is_etcd or endpoint.kind is ServerKind.ETCD:
                         raise SessionsUnsupported("the server has no sessions any more")
                 except (RaftkvError, SessionsUnsupported) as error:
                     self._fail_all(error)
                     continue
                 with Attempt(self._pool, endpoint) as attempt:
-                    answered = await self._run_stream(attempt)
-                unanswered_streams = 0 if answered else unanswered_streams + 1
-                pause_s, self._reconnect_delay_s = self._reconnect_delay_s, 0.0
-                if unanswered_streams > 1:
-                    pause_s = max(pause_s, backoff_s(Retry(), unanswered_streams, self._pool.random.random()))
-                if pause_s:
-                    await asyncio.sleep(pause_s)
+                    pause_s = await self._run_stream(attempt)
+                await self._back_off(pause_s)
         finally:
             self._shutdown_error = closed_in_flight_error(perhaps_done=False)
             self._fail_all(self._shutdown_error)
 
-    async def _run_stream(self, attempt: Attempt) -> bool:
-        """Send and receive on a new stream until it closes. Return whether the node responded.
-
-        The stream's tasks raise EOFError to end the stream on purpose.
-        """
-        endpoint = attempt.endpoint
-        responses_before = endpoint.response_count
-        broken: StreamBroken | None = None
-        try:
-            stream = await open_session_stream(endpoint, attempt.metadata)
-        except StreamBroken as error:
-            self._on_stream_broken(attempt, error)
-            return False
-        self._stream, self._attempt = stream, attempt
-        self._is_token_rejected = self._stream_had_success = False
+    async def _run_stream(self, attempt: Attempt) -> float:
+        """Send and receive on a new stream until it ends. Return the pause before the next one."""
+        stream = self._stream = SessionStream(attempt.endpoint, attempt.metadata)
+        self._attempt = attempt
+        self._is_token_rejected = self._stream_had_success = self._stream_had_response = self._is_moving = False
+        fault, pause_s = STREAM_ENDED, 0.0
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._send(attempt, stream))
-                group.create_task(self._watch_for_silence(attempt, stream))
-                await stream.receive(partial(self._on_message, attempt))
-                raise EOFError  # cancels the other tasks of the group
-        except* StreamBroken as errors:
-            broken = next(error for error in errors.exceptions if isinstance(error, StreamBroken))
-            self._reject_oversized_calls(attempt, broken.fault)
-            self._reject_all_if_unauthorized(attempt, broken.fault)
-        except* EOFError:
-            pass
+                sender = group.create_task(self._send(stream))
+                fault = await stream.receive(partial(self._on_message, attempt))
+                sender.cancel()
+            pause_s = self._on_stream_ended(attempt, fault)
         finally:
             self._stream = None
             stream.close()
+            self._lateness.answered(awaits_more=False, in_vain=True)
             self._sessions.pending_open_ids.clear()
             self._cancelled_ids.clear()
-            self._requeue_unanswered(attempt, broken.fault if broken is not None else STREAM_ENDED)
-        if being_cancelled():
-            raise asyncio.CancelledError  # the task group may have swallowed our cancellation
-        # If the node rejected the token and no call succeeded, report the stream as unanswered. `_run` then backs off.
-        has_answered = endpoint.response_count > responses_before and (
-            self._stream_had_success or not self._is_token_rejected
-        )
-        if broken is not None:
-            self._on_stream_broken(attempt, broken)
-        return has_answered and not self._pool.closed
+            self._requeue_unanswered(attempt, fault, pause_s)
+        return pause_s
 
-    def _on_stream_broken(self, attempt: Attempt, broken: StreamBroken) -> None:
-        if broken.fault.code == "UNIMPLEMENTED":
-            self._pool.view.on_no_sessions(attempt.endpoint)
-            return
-        attempt.failed(broken.fault)
-        for call in (*self._queue, *self._reads):
-            call.fault = broken.fault
-        self._reconnect_delay_s = broken.fault.retry_after_s
+    def _on_stream_ended(self, attempt: Attempt, fault: Fault) -> float:
+        if fault.code == "UNIMPLEMENTED":
+            self._pool.view.on_no_sessions(self._route.home)
+            return 0.0
+        if fault is not STREAM_ENDED:
+            self._reject_oversized_calls(attempt, fault)
+            self._reject_all_if_unauthorized(attempt, fault)
+            attempt.failed(fault)
+            for each in (*self._in_flight.values(), *self._queue, *self._reads):
+                each.fault = fault
+        if self._stream_had_success:
+            self._retries.reset()
+        if self._is_token_rejected:
+            return self._retries.decide_login(remaining_s=None).delay_s
+        if self._is_moving or (call := self._most_eager_call()) is None:
+            self._retries.tried = ()
+            return 0.0
+        self._retries.policy = call.retry
+        return self._retries.stream_pause_s(fault, self._route.home)
+
+    async def _back_off(self, pause_s: float) -> None:
+        """Pause for all waiting calls, unless the one whose settings chose the pause ends or is overtaken."""
+        call, ends_at = self._most_eager_call() if pause_s else None, self._loop.time() + pause_s
+        while call is not None and (left_s := ends_at - self._loop.time()) > 0.001:
+            await asyncio.sleep(min(left_s, PATIENCE_MAX_S / 4))
+            call = call if call is self._most_eager_call() else None
+
+    def _most_eager_call(self) -> PendingCall | None:
+        """Return the waiting call with the shortest backoff. Clones of a client may have different settings."""
+        calls = [call for call in (*self._in_flight.values(), *self._queue, *self._reads) if not call.future.done()]
+        return min(calls, key=lambda call: call.retry.backoff_max_s, default=None)
 
     def _reject_oversized_calls(self, attempt: Attempt, fault: Fault) -> None:
         """If a message was too large, reject the calls above the node's limit, or else the largest call."""
@@ -339,7 +331,7 @@ class Pipeline:
         self._wake_sender.set()
         return True
 
-    def _requeue_unanswered(self, attempt: Attempt, fault: Fault) -> None:
+    def _requeue_unanswered(self, attempt: Attempt, fault: Fault, pause_s: float) -> None:
         """Move the unanswered calls of a closed stream back to the front of their queues, keeping their order.
 
         A call that has no attempts left fails instead. During shutdown, even those calls are requeued, because
@@ -351,73 +343,57 @@ class Pipeline:
             if fault.code == "UNIMPLEMENTED":  # the server has read nothing
                 call.attempts -= 1
             else:
-                call.unanswered_attempts += 1
                 call.perhaps_done = not call.is_read
                 if call.is_last_attempt and not is_closing:
                     self._give_up(attempt, call, fault, outcome_known=call.is_read)
                     continue
                 if not is_closing:
-                    attempt.report(call.method.name, fault, call.attempts, fault.retry_after_s)
+                    attempt.report(call.method.name, fault, call.attempts, pause_s)
             self._queue_of(call).appendleft(call)
         self._in_flight.clear()
         while self._awaiting_new_token:
             self._requeue(self._awaiting_new_token.pop())
 
-    async def _watch_for_silence(self, attempt: Attempt, stream: SessionStream) -> None:
-        """Raise EOFError to close the stream if a silent node turns out to be dead or no longer the leader.
+    def _on_late(self, waited_s: float) -> bool:
+        if self._stream is None:
+            return False
+        calls, monitor = self._in_flight.values(), self._pool.monitor
+        is_bulk = self._is_bulk_late = sum(len(call.payload) for call in calls) >= LATE_BULK_BYTES
+        # A probe would wait behind the requests, so on a slow link each attempt must get more time than the last.
+        if is_bulk and waited_s < PATIENCE_MIN_S * (4 ** min(max(call.attempts for call in calls) - 1, 4) - 1):
+            monitor.doubt_leader(self._stream.endpoint)
+        else:
+            monitor.on_late(self._stream.endpoint, self._lateness.patience_s)
+        self._on_view_changed()
+        return bool(calls or self._sessions.pending_open_ids)
 
-        A node that is merely busy still responds to a health probe. A frozen or partitioned node does not.
+    def _on_view_changed(self) -> None:
+        """Leave a late stream for a better one. A mistake costs little, because the calls are safe to retry."""
+        if self._queue or self._reads:
+            self._wake_sender.set()  # mutations may be waiting for a quorum
+        stream = self._stream
+        if stream is None or not (self._lateness.is_late or (stream.endpoint.suspect and self._in_flight)):
+            return
+        if self._route.has_better():
+            is_costly = stream.is_receiving or any(call.is_last_attempt for call in self._in_flight.values())
+            if not (is_costly and stream.endpoint.is_healthy()):
+                self._is_moving = True
+                stream.close()
 
-        The cluster replaces a frozen leader after about 200 ms. The timeouts are short so that the calls have moved to
-        another node by then. Closing a healthy stream by mistake is harmless, because the calls are safe to retry.
-        """
-        endpoint = attempt.endpoint
-        silent_s = 0.0  # the time since the last response
-        silent_s_at_probe = 0.0  # the value of `silent_s` at the latest probe
-        while True:
-            if not self._is_awaiting_response():
-                self._message_sent.clear()
-                await self._message_sent.wait()
-            responses_before = endpoint.response_count
-            await asyncio.sleep(CHECK_EVERY_S)
-            if not self._is_awaiting_response() or endpoint.response_count != responses_before:
-                silent_s = silent_s_at_probe = 0.0
-                continue
-            silent_s += CHECK_EVERY_S
-            timeout_factor, round_trip_s = self._timeout_factor(), stream.round_trip_s
-            if silent_s >= SILENCE_S:
-                if self._pool.view.should_move(self._purpose, attempt.endpoint):
-                    raise EOFError
-                if silent_s < LEADER_SEARCH_S:
-                    self._pool.monitor.find_leader()
-            if silent_s - silent_s_at_probe >= (SILENCE_S + round_trip_s) * timeout_factor:
-                probe_started_at = self._loop.time()
-                timeout_s = (PROBE_TIMEOUT_S + round_trip_s) * timeout_factor
-                is_alive = await stream.is_alive(timeout_s)
-                # If the client's own event loop was blocked, the missing response proves nothing.
-                was_loop_blocked = self._loop.time() - probe_started_at > 1.5 * timeout_s
-                if not is_alive and not was_loop_blocked and endpoint.response_count == responses_before:
-                    attempt.failed(NO_ANSWER)
-                    raise EOFError
-                silent_s_at_probe = silent_s
+    def _is_bulk_next(self) -> bool:
+        return bool(self._queue) and len(self._queue[0].payload) >= BULK_BYTES
 
-    def _timeout_factor(self) -> int:
-        """Return the multiplier for the probe timeouts. It doubles with each unanswered attempt after the first."""
-        unanswered = max((call.unanswered_attempts for call in self._in_flight.values()), default=0)
-        return min(1 << max(0, unanswered - 1), TIMEOUT_FACTOR_MAX)
-
-    def _is_awaiting_response(self) -> bool:
-        return bool(self._in_flight or self._sessions.pending_open_ids)
-
-    async def _send(self, attempt: Attempt, stream: SessionStream) -> None:
+    async def _send(self, stream: SessionStream) -> None:
         while True:
             is_switching_streams = self._is_token_rejected or (
                 (self._queue or self._reads)
+                and (self._stream_had_response or stream.endpoint.suspect)
                 and not self._sessions.pending_open_ids
-                and self._pool.view.should_move(self._purpose, attempt.endpoint)
+                and (self._route.has_better() or (self._is_bulk_next() and self._route.is_shared))
             )
             if is_switching_streams and not self._in_flight:
-                await stream.half_close()  # the node then closes the stream, and queued calls use the next stream
+                self._is_moving = True
+                stream.close()
                 return
             # Before switching streams, send nothing more and let the calls in flight finish.
             message = None if is_switching_streams else self._next_message()
@@ -425,10 +401,9 @@ class Pipeline:
                 self._wake_sender.clear()
                 await self._wake_sender.wait()
                 continue
-            self._message_sent.set()
-            try:
-                await stream.send(message)
-            except EOFError:
+            if message.requests:
+                self._lateness.asked(stream.endpoint, self._pool.view.term)
+            if not await stream.send(message):
                 return  # the receiver learns why the stream has ended
 
     def _next_message(self) -> session_pb2.SessionRequests | None:
@@ -442,7 +417,8 @@ class Pipeline:
         now = self._loop.time()
         # If reads are queued, mutations get only half of the batch, so that neither kind starves the other.
         mutations_max = BATCH_CALLS_MAX // 2 if self._reads else BATCH_CALLS_MAX
-        count = self._add_mutations(message, mutations_max, now)
+        home = self._route.home  # on a connection that is known to be silent, a write would only lose its outcome
+        count = 0 if home.suspect and home.ignores_probe else self._add_mutations(message, mutations_max, now)
         reads = self._reads
         while reads and count < BATCH_CALLS_MAX:
             call = reads.popleft()
@@ -485,6 +461,8 @@ class Pipeline:
                 request.perhaps_done = True
             count += 1
             size += payload_bytes
+        if size >= BULK_BYTES:
+            self._pool.monitor.open_bypass(self._route.home)
         return count
 
     def _add_request(
@@ -509,11 +487,12 @@ class Pipeline:
     # Handling responses.
 
     def _on_message(self, attempt: Attempt, message: session_pb2.SessionResponses) -> None:
-        self._pool.view.on_session_message(attempt.endpoint)
-        sample = None
+        self._stream_had_response, self._is_bulk_late, sample = True, False, None
         for response in message.responses:
             if (result := self._on_response(attempt, response)) is not None:
                 sample = result
+        self._lateness.answered(awaits_more=bool(self._in_flight))
+        self._pool.view.on_session_message(attempt.endpoint)
         attempt.answered(None if sample is None else sample.header)  # one header is enough to learn who leads
         if self._queue or self._reads or self._cancelled_ids or self._is_token_rejected:
             self._wake_sender.set()  # the responses may have freed sequence numbers for queued calls
@@ -556,10 +535,14 @@ class Pipeline:
         for call in self._queue:
             call.fault = fault
         # The request stays in `pending_open_ids` during the pause, so that no other session is opened meanwhile.
-        pause_s = max(backoff_s(Retry(), 1, self._pool.random.random()), fault.retry_after_s)
-        self._loop.call_later(pause_s, self._allow_next_open_request, response.id)
+        eager = self._most_eager_call()
+        self._retries.policy = None if eager is None else eager.retry
+        pause_s = self._retries.pause_s(fault, self._route.home)
+        if not self._pool.closed:
+            self._pool.spawn(self._allow_next_open_request(response.id, pause_s), "session")
 
-    def _allow_next_open_request(self, request_id: int) -> None:
+    async def _allow_next_open_request(self, request_id: int, pause_s: float) -> None:
+        await self._back_off(pause_s)
         self._sessions.pending_open_ids.discard(request_id)
         self._wake_sender.set()
 
@@ -581,7 +564,8 @@ class Pipeline:
             self._give_up(attempt, call, fault, outcome_known=is_known)
             return
         call.perhaps_done = call.perhaps_done or not (call.is_read or fault.not_executed)
-        pause_s = max(backoff_s(call.retry, call.backoff_count, self._pool.random.random()), fault.retry_after_s)
+        call.retries = call.retries or Retries(self._pool, call.retry)
+        pause_s = call.retries.pause_s(fault, self._route.home)
         is_out_of_time = False
         if fault.kind is FaultKind.QUOTA_EXCEEDED:  # the write would exceed the quota of a key prefix
             # The cluster caches one result for each sequence number, and this rejection is that result. So no earlier
@@ -593,7 +577,6 @@ class Pipeline:
         if call.is_last_attempt or is_out_of_time:
             self._give_up(attempt, call, fault, outcome_known=not call.perhaps_done)
             return
-        call.backoff_count += 1
         attempt.report(call.method.name, fault, call.attempts, pause_s)
         self._backing_off[call] = None
         self._loop.call_later(pause_s, self._requeue, call)
@@ -633,11 +616,9 @@ class Pipeline:
         stream, request = self._stream, self._sessions.build_close_request(next(self._ids))
         if stream is None or request is None:
             return
-        try:
+        with contextlib.suppress(TimeoutError):
             async with time_limits.timeout(CLOSE_TIMEOUT_S):
                 await stream.send(session_pb2.SessionRequests(requests=[request]))
-        except (TimeoutError, StreamBroken, EOFError):
-            return
 
 
 def stale_read_pipeline(pool: Pool) -> Pipeline:

@@ -1,4 +1,4 @@
-"""The retry policy: whether, when and where to retry a failed request. These are pure functions, without I/O.
+"""The retry policy: whether, when and where to retry a failed request. It does no I/O.
 
 Rules, in this order:
 1. A write with an unknown outcome is never retried. Retrying it can lose updates (etcd issues 14890, 18424).
@@ -8,16 +8,18 @@ Rules, in this order:
 4. Other errors cause a capped exponential backoff with full jitter. The delay is at least what the server requested.
 5. One deadline covers all attempts. If a backoff would pass the deadline, the call fails immediately.
 
-Rule 1 does not apply to writes that the server deduplicates. The `pipeline` module, not this one, retries them.
+Rule 1 does not apply to writes that the server deduplicates. Streams never give up, so they follow only 3 and 4.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
-from raftkv.client.calls.faults import Fault, FaultKind
+from raftkv.client.calls.faults import STREAM_ENDED, Fault, FaultKind
+from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.pool import Pool
 from raftkv.client.errors import ConfigError
 from raftkv.client.options import to_seconds
 from raftkv.common.backoff import Backoff
@@ -27,7 +29,11 @@ UNCLASSIFIED_ATTEMPTS_MAX = 3  # for errors of no known kind; enough to try each
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retry:
-    """Backoff settings for retries. Retries always stop when the call's timeout expires."""
+    """Backoff settings for retries. Retries always stop when the call's timeout expires.
+
+    Watches, waits for locks and lease renewals pause in the same way, but ignore `attempts_max`. A renewal shortens a
+    pause that would endanger its lease.
+    """
 
     backoff_initial_s: float = 0.025
     """Upper bound of the first wait between attempts; the same as in etcd's Go client."""
@@ -80,31 +86,73 @@ class Decision:
 _RAISE = Decision(Action.RAISE)
 _OUTCOME_UNKNOWN = Decision(Action.OUTCOME_UNKNOWN)
 _TIME_IS_UP = Decision(Action.TIME_IS_UP)
+_DEFAULT: Final = Retry()
+
+
+class Retries:
+    """The failed attempts of one call or stream, and the pause that follows each."""
+
+    __slots__ = ("_backoff_count", "_pool", "_token_rejections", "count", "policy", "tried")
+
+    def __init__(self, pool: Pool, policy: Retry | None) -> None:
+        self._pool: Final = pool
+        self.policy = policy
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the failures, because an attempt has succeeded."""
+        self.count = self._backoff_count = self._token_rejections = 0
+        self.tried: tuple[Endpoint, ...] = ()  # since the last backoff
+
+    @property
+    def allows_another(self) -> bool:
+        """Whether the policy allows an attempt after the one in flight."""
+        return self.policy is not None and self.count + 1 != self.policy.attempts_max
+
+    def pause_s(self, fault: Fault, endpoint: Endpoint | None) -> float:
+        """Count a failure, and return the pause before the next attempt. Without `endpoint`, there is no failover."""
+        self.count += 1
+        if endpoint is not None and endpoint not in self.tried:
+            self.tried += (endpoint,)
+            is_local = fault.kind.needs_other_endpoint or (
+                fault.kind is FaultKind.NO_LEADER and not self._backoff_count
+            )
+            if fault is STREAM_ENDED or (is_local and self._pool.view.has_alternative(self.tried)):
+                return 0.0
+        pause_s = backoff_s(self.policy or _DEFAULT, self._backoff_count, self._pool.random.random())
+        self._backoff_count, self.tried = self._backoff_count + 1, ()
+        return max(pause_s, fault.retry_after_s)
+
+    def stream_pause_s(self, fault: Fault, endpoint: Endpoint) -> float:
+        """Like `pause_s`, but a stream that has worked is reopened at once."""
+        if fault.kind is FaultKind.TOKEN_REJECTED:
+            return self.decide_login(remaining_s=None).delay_s
+        if self.count or fault.retry_after_s:
+            return self.pause_s(fault, endpoint)
+        self.count, self.tried = 1, () if fault is STREAM_ENDED else (endpoint,)
+        return 0.0
+
+    def decide(
+        self, fault: Fault, endpoint: Endpoint | None, *, is_mutation: bool, remaining_s: float | None
+    ) -> Decision:
+        """Count a failure of a call, and decide what to do about it."""
+        pause_s = self.pause_s(fault, endpoint)
+        return decide_retry(fault, self.policy, self.count, pause_s, is_mutation=is_mutation, remaining_s=remaining_s)
+
+    def decide_login(self, remaining_s: float | None) -> Decision:
+        """Decide when to resend a request whose auth token was rejected.
+
+        The policy does not apply, because the node has not processed the request. Even a fresh token can be rejected,
+        because etcd may invalidate tokens on every permission change.
+        """
+        earlier, self._token_rejections = self._token_rejections, self._token_rejections + 1
+        return _after(backoff_s(_DEFAULT, earlier - 1, self._pool.random.random()) if earlier else 0.0, remaining_s)
 
 
 def decide_retry(
-    fault: Fault,
-    *,
-    is_mutation: bool,
-    attempts: int,
-    backoff_count: int,
-    can_fail_over: bool,
-    remaining_s: float | None,
-    policy: Retry | None,
-    random_fraction: Callable[[], float],
+    fault: Fault, policy: Retry | None, attempts: int, pause_s: float, *, is_mutation: bool, remaining_s: float | None
 ) -> Decision:
-    """Decide what to do about one failed attempt.
-
-    Args:
-        fault: why the attempt failed.
-        is_mutation: whether the request changes anything.
-        attempts: how many attempts were made, including this one (>= 1).
-        backoff_count: how many times this request has already backed off.
-        can_fail_over: whether there is a connected endpoint that this request has not tried yet.
-        remaining_s: the time until the call's deadline, or None if it has no deadline.
-        policy: the backoff settings, or None to disable retries.
-        random_fraction: returns a random number from [0, 1).
-    """
+    """Decide whether to retry after `pause_s`. `attempts` includes the failed one, and no `policy` means no retries."""
     if is_mutation and not fault.not_executed:  # the write may have been executed
         return _OUTCOME_UNKNOWN
     if policy is None or is_permanent(fault, policy, attempts):
@@ -115,12 +163,11 @@ def decide_retry(
         return _RAISE
     if fault.kind is FaultKind.OTHER and attempts >= UNCLASSIFIED_ATTEMPTS_MAX:
         return _RAISE
-    if can_fail_over and fault.kind.needs_other_endpoint:
-        return Decision(Action.RETRY, delay_s=0.0)
-    delay_s = max(backoff_s(policy, backoff_count, random_fraction()), fault.retry_after_s)
-    if remaining_s is not None and delay_s >= remaining_s:
-        return _TIME_IS_UP
-    return Decision(Action.RETRY, delay_s)
+    return _after(pause_s, remaining_s)
+
+
+def _after(pause_s: float, remaining_s: float | None) -> Decision:
+    return _TIME_IS_UP if remaining_s is not None and pause_s >= remaining_s else Decision(Action.RETRY, pause_s)
 
 
 def is_permanent(fault: Fault, policy: Retry, attempts: int) -> bool:
@@ -128,21 +175,6 @@ def is_permanent(fault: Fault, policy: Retry, attempts: int) -> bool:
     if fault.kind is not FaultKind.QUOTA_EXCEEDED:
         return fault.kind.is_final  # True if a retry would fail in the same way
     return attempts > 1 if policy.wait_for_quota is None else not policy.wait_for_quota
-
-
-def decide_login_retry(
-    earlier_rejections: int, remaining_s: float | None, random_fraction: Callable[[], float]
-) -> Decision:
-    """Decide when to resend a request whose auth token was rejected.
-
-    The user's `Retry` policy does not apply, because the node has not processed the request.
-
-    Args:
-        earlier_rejections: how many times this request was rejected for its token before. Even a fresh token can be
-            rejected, because etcd may invalidate tokens on every permission change.
-    """
-    delay_s = backoff_s(Retry(), earlier_rejections - 1, random_fraction()) if earlier_rejections else 0.0
-    return _TIME_IS_UP if remaining_s is not None and delay_s >= remaining_s else Decision(Action.RETRY, delay_s)
 
 
 def backoff_s(policy: Retry, backoff_count: int, jitter: float) -> float:

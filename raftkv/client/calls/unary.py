@@ -7,38 +7,29 @@ code, because most of the work is switching endpoints and waiting for connection
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field
 from typing import Any
 
-from raftkv.client.calls.attempt import REQUIRE_LEADER, Attempt, blame_outage, count_failure
+from raftkv.client.calls.attempt import Attempt, blame_outage, count_failure
 from raftkv.client.calls.faults import (
+    STREAM_ENDED,
     FaultKind,
     closed_in_flight_error,
     error_from_fault,
     fault_from_rpc_error,
     outcome_unknown_error,
 )
-from raftkv.client.calls.retry import Action, Retry, attempt_timeout_s, decide_login_retry, decide_retry
+from raftkv.client.calls.retry import Action, Retries, Retry, attempt_timeout_s
 from raftkv.client.calls.tracing import traceparent
-from raftkv.client.cancelling import being_cancelled
-from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.cancelling import cancellation_count
+from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
+from raftkv.client.connections.pacing import PATIENCE_MIN_S
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import Closed, DeadlineExceeded, NoLeaderInTime, RaftkvError
+from raftkv.client.errors import DeadlineExceeded, NoLeaderInTime, RaftkvError
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import RepeatableTimeout, Timeout
 from raftkv.rpc.channel import CONNECTING
 from raftkv.rpc.grpc_library import grpc, rpc_errors
-
-
-@dataclass(slots=True)
-class _Failures:
-    """The failed attempts of one call."""
-
-    count: int = 0
-    token_rejections: int = 0  # not included in `count`
-    backoff_count: int = 0
-    endpoints: set[Endpoint] = field(default_factory=set)  # those that have failed since the last backoff
 
 
 async def invoke(
@@ -65,7 +56,7 @@ async def invoke(
     pool.counters.calls += 1
     deadline = None if timeout.total is None else loop.time() + timeout.total
     is_mutation = purpose is RoutingPurpose.WRITE or purpose is RoutingPurpose.LEADER
-    failures = _Failures()
+    retries, may_move, cancellations = Retries(pool, retry), timeout.attempt is not None, cancellation_count()
     trace_metadata = (("traceparent", header),) if (header := traceparent.get()) else ()
     needs_token = method.path != AUTHENTICATE.path  # etcd refuses a login that comes with an expired token
     try:
@@ -79,102 +70,99 @@ async def invoke(
             while is_mutation and deadline is not None and view.must_keep_unsent(deadline - loop.time()):
                 if not await pool.wait_for_change(deadline):
                     raise NoLeaderInTime(pool.outages.no_quorum(), code="NO_LEADER")
-            endpoint = view.pick(purpose, failures.endpoints) or await pool.pick(
+            endpoint = view.pick(purpose, retries.tried) or await pool.pick(
                 purpose, deadline=deadline, connect_s=timeout.connect
             )
             timeout_s = None if deadline is None else max(0.001, deadline - loop.time())
             metadata: tuple[tuple[str, str], ...] = trace_metadata
             if not is_mutation:  # ending the attempt of a write early would leave its outcome unknown
-                timeout_s = _read_timeout_s(pool, endpoint, timeout, timeout_s, failures)
+                timeout_s = _read_timeout_s(pool, endpoint, timeout, timeout_s, retries)
             elif view.is_etcd and purpose is RoutingPurpose.WRITE:
                 metadata += REQUIRE_LEADER
                 if isinstance(timeout, RepeatableTimeout) and timeout.attempt is not None:
                     timeout_s = min(timeout.attempt + 2 * endpoint.round_trip_s, timeout_s or float("inf"))
             with Attempt(pool, endpoint, None if needs_token else ()) as attempt:
-                pool.monitor.has_calls.set()
+                call = endpoint.unary(method)(request, timeout=timeout_s, metadata=attempt.metadata + metadata)
+                # A read leaves a dead connection. In grpc.aio, however, a long response looks like silence.
+                if not is_mutation and endpoint.uses_builtin_rpc and retries.allows_another:
+                    (endpoint.open_streams if may_move else endpoint.pinned_reads)[call] = True
                 endpoint.unary_calls_in_flight += 1
+                endpoint.lateness.asked(endpoint, view.term)
                 try:
-                    call = endpoint.unary(method)(request, timeout=timeout_s, metadata=attempt.metadata + metadata)
                     response = await call
                 except rpc_errors() as error:
-                    if pool.closed:
-                        raise _closed_error(endpoint, is_mutation, failures) from None
-                    delay_s = _retry_delay_s(pool, attempt, method, error, is_mutation, deadline, retry, failures)
+                    delay_s = _retry_delay_s(pool, attempt, method, error, is_mutation, deadline, retries)
                 except asyncio.CancelledError:
-                    if pool.closed and not being_cancelled():
-                        raise _closed_error(endpoint, is_mutation, failures) from None
-                    raise
+                    is_moved = endpoint.has_cancelled(call)
+                    if cancellation_count() > cancellations or not (pool.closed or is_moved):
+                        raise
+                    may_move = False  # it may be this very read that keeps each node from answering
+                    delay_s = _retry_delay_s(pool, attempt, method, None, is_mutation, deadline, retries)
                 else:
+                    endpoint.lateness.answered(awaits_more=endpoint.unary_calls_in_flight > 1)
                     attempt.answered(response.header)
                     return response
                 finally:
                     endpoint.unary_calls_in_flight -= 1
+                    endpoint.open_streams.pop(call, None)
+                    endpoint.pinned_reads.pop(call, None)
             if delay_s:
                 await asyncio.sleep(delay_s)
                 pool.ensure_open()
     except RaftkvError as error:
         count_failure(pool, error, timeout.total)
-        error.attempts = error.attempts or failures.count  # an error from a wait between attempts has no count yet
+        error.attempts = error.attempts or retries.count  # an error from a wait between attempts has no count yet
         raise
 
 
 def _read_timeout_s(
-    pool: Pool, endpoint: Endpoint, timeout: Timeout, remaining_s: float | None, failures: _Failures
+    pool: Pool, endpoint: Endpoint, timeout: Timeout, remaining_s: float | None, retries: Retries
 ) -> float | None:
     if timeout.attempt is None:
         return remaining_s
     # A client's first read starts as soon as one node has connected, when the others are about to.
-    can_fail_over = pool.view.any_ready(failures.endpoints | {endpoint}) or (
-        not failures.count and any(other.connectivity() is CONNECTING for other in pool.endpoints)
+    can_fail_over = pool.view.any_ready((*retries.tried, endpoint)) or (
+        not retries.count
+        and any(
+            other.connectivity() is CONNECTING or not (other.is_ready() or other.connect_error)
+            for other in pool.endpoints
+        )
     )
     attempt_s = timeout.attempt + endpoint.round_trip_s
-    return attempt_timeout_s(failures.count, attempt_s=attempt_s, remaining_s=remaining_s, can_fail_over=can_fail_over)
+    if endpoint.lateness.patience_s > PATIENCE_MIN_S:  # a node that is steadily slow is not frozen
+        attempt_s = max(attempt_s, endpoint.lateness.patience_s)
+    return attempt_timeout_s(retries.count, attempt_s=attempt_s, remaining_s=remaining_s, can_fail_over=can_fail_over)
 
 
 def _retry_delay_s(
     pool: Pool,
     attempt: Attempt,
     method: Method[Any, Any],
-    error: grpc.aio.AioRpcError,
+    error: grpc.aio.AioRpcError | None,
     is_mutation: bool,
     deadline: float | None,
-    retry: Retry | None,
-    failures: _Failures,
+    retries: Retries,
 ) -> float:
     """Record a failed attempt. Return the delay before the next one, or raise the call's error."""
-    fault, address = fault_from_rpc_error(error), attempt.endpoint.address
+    endpoint, address = attempt.endpoint, attempt.endpoint.address
+    if pool.closed:
+        raise closed_in_flight_error(perhaps_done=is_mutation, endpoint=address, attempts=retries.count + 1) from None
+    fault = STREAM_ENDED if error is None else fault_from_rpc_error(error)
+    if endpoint.lateness.is_late or not fault.kind.blames_endpoint:  # after a short timeout, a probe is still due
+        endpoint.lateness.answered(awaits_more=endpoint.unary_calls_in_flight > 1, in_vain=endpoint.suspect)
     remaining_s = None if deadline is None else deadline - asyncio.get_running_loop().time()
     will_log_in = attempt.failed(fault)
     if method.path == AUTHENTICATE.path:  # the calls that wait for this login report the delay if they time out
         pool.login.retry_after_s = fault.retry_after_s if fault.kind is FaultKind.OVERLOADED else 0.0
     if will_log_in and fault.not_executed and method.path != AUTHENTICATE.path:
-        decision = decide_login_retry(failures.token_rejections, remaining_s, pool.random.random)
-        failures.token_rejections += 1
+        decision = retries.decide_login(remaining_s)
     else:
-        failures.count += 1
-        failures.endpoints.add(attempt.endpoint)
-        decision = decide_retry(
-            fault,
-            is_mutation=is_mutation,
-            attempts=failures.count,
-            backoff_count=failures.backoff_count,
-            can_fail_over=pool.view.any_ready(failures.endpoints),
-            remaining_s=remaining_s,
-            policy=retry,
-            random_fraction=pool.random.random,
-        )
-        if decision.delay_s:
-            failures.backoff_count += 1
-            failures.endpoints.clear()
-    attempt.report(method.name, fault, failures.count, decision.delay_s if decision.action is Action.RETRY else None)
+        decision = retries.decide(fault, endpoint, is_mutation=is_mutation, remaining_s=remaining_s)
+    attempt.report(method.name, fault, retries.count, decision.delay_s if decision.action is Action.RETRY else None)
     if decision.action is Action.RETRY:
         return decision.delay_s
     fault = blame_outage(pool, fault, outcome_known=decision.action is Action.TIME_IS_UP)
     if decision.action is Action.OUTCOME_UNKNOWN:
-        raise outcome_unknown_error(fault, endpoint=address, attempts=failures.count) from error
+        raise outcome_unknown_error(fault, endpoint=address, attempts=retries.count) from error
     time_is_up = decision.action is Action.TIME_IS_UP
-    raise error_from_fault(fault, endpoint=address, attempts=failures.count, time_is_up=time_is_up) from error
-
-
-def _closed_error(endpoint: Endpoint, is_mutation: bool, failures: _Failures) -> Closed:
-    return closed_in_flight_error(perhaps_done=is_mutation, endpoint=endpoint.address, attempts=failures.count + 1)
+    raise error_from_fault(fault, endpoint=address, attempts=retries.count, time_is_up=time_is_up) from error

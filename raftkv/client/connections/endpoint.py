@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, cast
@@ -10,20 +12,22 @@ from raftkv.client.connections import health
 from raftkv.client.connections.addresses import is_loopback, proxy_for
 from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerState
 from raftkv.client.connections.node import Node
+from raftkv.client.connections.pacing import PATIENCE_MAX_S, Lateness
 from raftkv.client.connections.tls import TLS
-from raftkv.client.methods import Method, RequestT, ResponseT, StreamedT, StreamMethod
+from raftkv.client.methods import SESSION_STREAM, Method, RequestT, ResponseT, StreamedT, StreamMethod
 from raftkv.rpc.channel import READY, Channel, ChannelState
-from raftkv.rpc.dialing import ClientTls
+from raftkv.rpc.connection import Connection
 from raftkv.rpc.grpc_library import grpc, rpc_errors
 from raftkv.rpc.limits import Limits
 
-CONNECT_ERROR_TIMEOUT_S: Final = 1.0  # the timeout of the call that finds out why a channel cannot connect
-
+# With this header, an etcd node that has no leader refuses a call. Without it, a write hangs for 7 s.
+REQUIRE_LEADER: Final = (("hasleader", "true"),)
 KEEPALIVE_S: Final = 10.0  # the interval between keepalive pings
 KEEPALIVE_TIMEOUT_S: Final = 5.0  # the connection is closed if a ping is not acknowledged in this time
 
 LIMITS: Final = Limits(
     message_bytes_max=(1 << 31) - 1,  # responses of any size
+    window_bytes=128 << 20,  # more than a call's window, so that a watch that is not read blocks no other call
     keepalive_s=KEEPALIVE_S,
     ping_timeout_s=KEEPALIVE_TIMEOUT_S,
     batches_writes=True,  # one socket write per event-loop iteration
@@ -63,60 +67,51 @@ MultiCallable = Callable[..., Any]  # a gRPC stub for one method; `Endpoint.unar
 
 
 class Endpoint(Node):
-    """One endpoint of a client, and the node behind it.
-
-    Args:
-        address: `host:port`.
-        options: the user's gRPC channel options; they override `CHANNEL_OPTIONS`.
-        interceptors: the user's gRPC interceptors, for all calls on the channel.
-        breaker: the limits of the circuit breaker.
-        clock: returns the event loop's time in seconds.
-        on_breaker: called in the event loop each time the breaker changes its state, with the new state.
-        tls: the TLS settings for a grpc.aio channel, or None for plaintext.
-        rpc_tls: the same TLS settings, converted for a `raftkv.rpc` channel.
-
-    The channel uses `raftkv.rpc`, unless the user passes options or interceptors, which only grpc.aio understands.
-    """
+    """One endpoint of a client, and the node behind it."""
 
     def __init__(
         self,
         address: str,
+        channel: Channel | grpc.aio.Channel,
         *,
-        options: Sequence[tuple[str, Any]],
-        interceptors: Sequence[grpc.aio.ClientInterceptor],
         breaker: BreakerConfig,
-        clock: Callable[[], float],
         on_breaker: Callable[[Endpoint, BreakerState], None],
-        tls: TLS | None = None,
-        rpc_tls: ClientTls | None = None,
+        on_late: Callable[[Endpoint, float], None],
     ) -> None:
-        super().__init__(address, Breaker(breaker, clock, lambda state: on_breaker(self, state)))
-        self.tls_settings: Final = rpc_tls  # for further `raftkv.rpc` connections to this node
+        self.clock: Final = asyncio.get_running_loop().time
+        super().__init__(address, Breaker(breaker, self.clock, partial(on_breaker, self)))
         self.proxy: Final = proxy_for(address)
-        self.uses_builtin_rpc: Final = not (options or interceptors)
-        """Whether the channel uses `raftkv.rpc` instead of grpc.aio."""
-        # The cast is safe, because `Channel` implements the parts of `grpc.aio.Channel` that the SDK uses.
-        self.channel: Final[grpc.aio.Channel] = (
-            cast("grpc.aio.Channel", Channel(address, LIMITS, rpc_tls, self.proxy))
-            if self.uses_builtin_rpc
-            else _grpc_channel(address, options, interceptors, tls)
-        )
-        self._get_state: Callable[..., ChannelState] = (
-            cast("Channel", self.channel).get_state if self.uses_builtin_rpc else partial(_state_of, self.channel)
-        )
-        self._unary: dict[Method[Any, Any], MultiCallable] = {}
-        self._bidi_streams: dict[StreamMethod[Any, Any], MultiCallable] = {}
-        self._server_streams: dict[Method[Any, Any], MultiCallable] = {}
+        self.uses_builtin_rpc: Final = isinstance(channel, Channel)
+        self.use(cast("grpc.aio.Channel", channel))  # `Channel` implements the parts that the SDK uses
         self.unary_calls_in_flight = 0
-        self.open_streams: dict[Cancellable, None] = {}  # including the long calls of `open_call`
+        self.lateness: Final = Lateness(partial(self._report_late, on_late))  # of those calls
+        self.open_streams: dict[Cancellable, bool] = {}  # True if the stream relies on probes to notice a failure
+        self.long_calls: dict[Cancellable, bool] = {}  # those among them that are from `open_call`
+        self.pinned_reads: dict[Cancellable, bool] = {}  # these move only if the connection is replaced
+        self.probe_at = 0.0  # when such a probe is due, unless something arrives first
+        self.bypass: Endpoint | None = None  # a second connection, on which session streams avoid large messages
+        self.bypass_dialed_at = -math.inf  # unless that bypass has worked
         self.connect_error = ""  # why the channel could not connect; set by `fetch_connect_error`
-        # The methods Watch and Check of gRPC's health service. Their request is the name of the service to check.
-        self.health_watch: Final[MultiCallable] = self.channel.unary_stream(
-            health.WATCH_PATH, request_serializer=health.encode_request, response_deserializer=health.decode_response
+
+    def use(self, channel: grpc.aio.Channel) -> None:
+        """Send new calls over this channel."""
+        self.channel = channel
+        self._get_state: Callable[..., ChannelState] = (
+            cast("Channel", channel).get_state if self.uses_builtin_rpc else partial(_state_of, channel)
         )
-        self.health_check: Final[MultiCallable] = self.channel.unary_unary(
-            health.CHECK_PATH, request_serializer=health.encode_request, response_deserializer=health.decode_response
-        )
+        self._stubs: dict[object, MultiCallable] = {}
+        codec = (health.encode_request, health.decode_response)
+        self.health_watch: MultiCallable = channel.unary_stream(health.WATCH_PATH, *codec)
+        self.health_check: MultiCallable = channel.unary_unary(health.CHECK_PATH, *codec)
+
+    def _report_late(self, on_late: Callable[[Endpoint, float], None], waited_s: float) -> bool:
+        on_late(self, self.lateness.patience_s)
+        return self.unary_calls_in_flight > 0
+
+    @property
+    def connection(self) -> Connection | None:
+        """The current connection, if there is one. grpc.aio does not show it."""
+        return cast("Channel", self.channel).connection if self.uses_builtin_rpc else None
 
     def is_ready(self) -> bool:
         """Return whether the channel is connected. This check takes only 0.1 µs."""
@@ -139,37 +134,31 @@ class Endpoint(Node):
         else:
             await self.channel.wait_for_state_change(grpc.ChannelConnectivity[state.name])
 
+    def _stub(
+        self, make: Callable[..., MultiCallable], method: Method[Any, Any] | StreamMethod[Any, Any]
+    ) -> MultiCallable:
+        stub = self._stubs.get(method)
+        if stub is None:
+            stub = self._stubs[method] = make(method.path, method.serialize, method.parse)
+        return stub
+
     def unary(self, method: Method[RequestT, ResponseT]) -> Callable[..., grpc.aio.UnaryUnaryCall[RequestT, ResponseT]]:
-        """Return the function that starts calls of `method`; created on first use."""
-        call = self._unary.get(method)
-        if call is None:
-            call = self._unary[method] = self.channel.unary_unary(
-                method.path, request_serializer=method.serialize, response_deserializer=method.parse
-            )
-        return call
+        """Return the function that starts calls of `method`."""
+        return self._stub(self.channel.unary_unary, method)
 
     def server_stream(
         self, method: Method[RequestT, ResponseT]
     ) -> Callable[..., grpc.aio.UnaryStreamCall[RequestT, ResponseT]]:
-        """Return the function that starts calls of a server-streaming `method`; created on first use."""
-        call = self._server_streams.get(method)
-        if call is None:
-            call = self._server_streams[method] = self.channel.unary_stream(
-                method.path, request_serializer=method.serialize, response_deserializer=method.parse
-            )
-        return call
+        """Return the function that starts calls of a server-streaming `method`."""
+        return self._stub(self.channel.unary_stream, method)
 
     def open_stream(
         self, method: StreamMethod[RequestT, StreamedT], metadata: Sequence[tuple[str, str]] = ()
     ) -> grpc.aio.StreamStreamCall[RequestT, StreamedT]:
         """Open a bidirectional stream, which `cancel_streams` may cancel. The caller must call `close_stream`."""
-        multicallable = self._bidi_streams.get(method)
-        if multicallable is None:
-            multicallable = self._bidi_streams[method] = self.channel.stream_stream(
-                method.path, request_serializer=method.serialize, response_deserializer=method.parse
-            )
-        call: grpc.aio.StreamStreamCall[RequestT, StreamedT] = multicallable(metadata=tuple(metadata))
-        self.open_streams[call] = None
+        start = self._stub(self.channel.stream_stream, method)
+        call: grpc.aio.StreamStreamCall[RequestT, StreamedT] = start(metadata=tuple(metadata))
+        self.open_streams[call] = method is not SESSION_STREAM  # that one has its own `Lateness`
         return call
 
     def open_call(
@@ -177,7 +166,7 @@ class Endpoint(Node):
     ) -> grpc.aio.UnaryUnaryCall[RequestT, ResponseT]:
         """Start a long-running unary call that is tracked like a stream. The caller must call `close_stream`."""
         call = self.unary(method)(request, metadata=tuple(metadata))
-        self.open_streams[call] = None
+        self.open_streams[call] = self.long_calls[call] = True
         return call
 
     def close_stream(self, call: Cancellable) -> None:
@@ -186,12 +175,25 @@ class Endpoint(Node):
         Dropping the last reference to a call is not enough, because grpc.aio leaves it running (grpc #43462).
         """
         self.open_streams.pop(call, None)
+        self.long_calls.pop(call, None)
         call.cancel()
 
-    def cancel_streams(self) -> None:
+    def cancel_streams(self, *, and_pinned: bool = False) -> None:
         """Cancel all streams, so that their owners reopen them on another node if possible."""
-        for call in tuple(self.open_streams):
-            call.cancel()
+        for calls in (self.open_streams, self.pinned_reads if and_pinned else {}):
+            for call in tuple(calls):
+                calls[call] = False
+                call.cancel()
+
+    def has_cancelled(self, call: Cancellable) -> bool:
+        """Return whether `cancel_streams` has ended this read."""
+        return not (self.open_streams.get(call, True) and self.pinned_reads.get(call, True))
+
+    def may_open_bypass(self) -> bool:
+        """Return whether a bypass can be dialed now."""
+        return (
+            self.bypass is None and self.connection is not None and self.clock() > self.bypass_dialed_at + KEEPALIVE_S
+        )
 
     async def fetch_connect_error(self) -> None:
         """Store in `connect_error` why the channel cannot connect.
@@ -203,26 +205,10 @@ class Endpoint(Node):
             self.connect_error = cast("Channel", self.channel).connect_error
             return
         try:
-            await self.health_check(health.KV_SERVICE, timeout=CONNECT_ERROR_TIMEOUT_S)
+            await self.health_check(health.KV_SERVICE, timeout=PATIENCE_MAX_S)
         except rpc_errors() as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
                 self.connect_error = (error.details() or "").rpartition("last error: ")[2]
-
-    async def is_alive(self, timeout_s: float) -> bool:
-        """Return whether the node responds to a health check within `timeout_s`, even with an error.
-
-        On a slow network, the response may be stuck behind a large message. So any incoming data counts as a response.
-        This works only with `raftkv.rpc`, because grpc.aio does not report partly received messages.
-        """
-        connection = cast("Channel", self.channel).connection if self.uses_builtin_rpc else None
-        read_count_before = connection.socket_read_count if connection else 0
-        try:
-            await self.health_check(health.LIVENESS, timeout=timeout_s)  # LIVENESS names the server as a whole
-        except rpc_errors() as error:
-            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                return connection is not None and connection.socket_read_count > read_count_before
-            return error.code() is not grpc.StatusCode.UNAVAILABLE
-        return True
 
     def __repr__(self) -> str:
         return f"<Endpoint {self.address} {self._get_state().name} member={self.member_id:x}>"
@@ -232,12 +218,13 @@ def _state_of(channel: grpc.aio.Channel, try_to_connect: bool = False) -> Channe
     return ChannelState[channel.get_state(try_to_connect).name]
 
 
-def _grpc_channel(
+def grpc_channel(
     address: str,
     options: Sequence[tuple[str, Any]],
     interceptors: Sequence[grpc.aio.ClientInterceptor],
     tls: TLS | None,
 ) -> grpc.aio.Channel:
+    """Return a grpc.aio channel, for a user who passes options or interceptors. `raftkv.rpc` has neither."""
     default_options: dict[str, Any] = {**CHANNEL_OPTIONS, "grpc.enable_http_proxy": int(not is_loopback(address))}
     merged_options = {**default_options, **(tls.channel_options() if tls else {}), **dict(options)}
     settings: dict[str, Any] = {"options": list(merged_options.items()), "interceptors": list(interceptors)}

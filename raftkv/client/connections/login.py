@@ -17,11 +17,13 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftkv.client.errors import DeadlineExceeded, NoLeaderInTime, RaftkvError, Unavailable
 from raftkv.common import time_limits
+from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
 TOKEN_HEADER: Final = "token"
+BAD_TOKEN_CODES: Final = ("UNAUTHENTICATED", "INVALID_ARGUMENT")  # for a token that has expired, or is missing
 RETRY_DELAY_S: Final = 0.1  # the minimum delay after a login failed because the cluster was unavailable
 
 TokenMetadata: TypeAlias = tuple[tuple[str, str], ...]
@@ -74,6 +76,13 @@ class Login:
         if sent_metadata is self.metadata:  # otherwise, a newer token has already replaced the rejected token
             self.is_required = True
         return True
+
+    def renew_if_rejected(self, error: grpc.aio.AioRpcError, sent_metadata: TokenMetadata) -> bool:
+        """Return whether a background call has failed because of its token. If so, start a login."""
+        is_rejected = error.code().name in BAD_TOKEN_CODES
+        if is_rejected and self.request_relogin(sent_metadata):
+            self.start_if_required()
+        return is_rejected
 
     async def ensure_logged_in(self, deadline: float | None = None) -> TokenMetadata:
         """Return the auth metadata for a call, logging in first if necessary.

@@ -24,8 +24,7 @@ from raftkv.client.connections.addresses import is_loopback, parse_endpoint
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.local_cluster import find_local_nodes
-from raftkv.client.connections.login import TokenMetadata
-from raftkv.client.connections.monitor import BAD_TOKEN_CODES, DISCOVERY_TIMEOUT_S
+from raftkv.client.connections.login import BAD_TOKEN_CODES, TokenMetadata
 from raftkv.client.errors import ConfigError
 from raftkv.client.methods import (
     LEASE_GRANT,
@@ -45,8 +44,8 @@ if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
 LOG: Final = logging.getLogger("raftkv")
-BACKOFF: Final = Backoff(1.0, 30.0)  # between two checks, while nothing happens
-SETTLE_S: Final = 0.25  # a check must not compete with the failover that has caused it
+BACKOFF: Final = Backoff(1.0, 30.0, factor=3, jitter=0.5)  # between two checks, since the last event
+SPREAD_S: Final = 8.0  # the checks of many clients after one event are spread over this time, unless they are urgent
 TIMEOUT_S: Final = 2.0  # for one call, without the round trips of connecting
 PROOF_TTL_S: Final = 10
 
@@ -63,6 +62,7 @@ class MemberTracker:
         self._requested = asyncio.Event()
         self.names: dict[int, str] = {}  # by member id
         self._last_listed: Mapping[str, int] = {}  # address -> member id; unlike `_advertised`, only for messages
+        self._own_addresses: set[str] = set()  # those that only one member advertises
 
     def name_at(self, address: str | None) -> str:
         """Return the name of the member at `address`, or "" if it is not known."""
@@ -75,20 +75,18 @@ class MemberTracker:
         used = {each.member_id for each in pool.endpoints}
         return [each for each, id in self._last_listed.items() if id not in used and each not in pool.addresses]
 
-    async def read_names(self, endpoint: Endpoint) -> None:
-        """Ask the node for the members' names, if they are still unknown."""
-        if self.names:
-            return
-        timeout_s, metadata = DISCOVERY_TIMEOUT_S + 2 * endpoint.round_trip_s, self._pool.login.metadata
-        try:
-            self._remember(await endpoint.unary(MEMBER_LIST)(MemberListRequest(), timeout=timeout_s, metadata=metadata))
-        except rpc_errors():
-            return  # the next round of discovery asks again
+    def may_be_balanced(self, endpoint: Endpoint) -> bool:
+        """Return whether another connection to this endpoint might reach a member that no endpoint has reached."""
+        unreached = self.names.keys() - {each.member_id for each in self._pool.endpoints}
+        return endpoint.address not in self._own_addresses and bool(unreached or not self.names)
 
-    def _remember(self, response: MemberListResponse) -> None:
+    def remember(self, response: MemberListResponse) -> None:
+        """Take the names and addresses from a member list."""
         if self._pool.view.cluster_id in (0, response.header.cluster_id):
             self.names |= {member.ID: member.name for member in response.members}
             self._last_listed = self._addresses_in(response)
+            urls = [url.rpartition("://")[2] for member in response.members for url in member.clientURLs]
+            self._own_addresses = {url for url in urls if urls.count(url) == 1}
             self.name_endpoints()
 
     def name_endpoints(self) -> None:
@@ -107,12 +105,17 @@ class MemberTracker:
             with contextlib.suppress(TimeoutError):
                 async with time_limits.timeout(BACKOFF.pause_s(quiet_checks)):
                     await self._requested.wait()
-                await asyncio.sleep(SETTLE_S)
-            quiet_checks = 0 if self._requested.is_set() else quiet_checks + 1
+                await asyncio.sleep(BACKOFF.pause_s(0) / 2)  # a check must not compete with the failover
+            await self._pool.wait_until(self._is_urgent, SPREAD_S * self._pool.random.random())
+            quiet_checks = max(0 if self._requested.is_set() else quiet_checks + 1, 0 if self._is_urgent() else 3)
             self._requested.clear()
             self._add_local_nodes()
             if not (self._pool.view.cluster_id and await self._check()):
                 quiet_checks = min(quiet_checks, 1)
+
+    def _is_urgent(self) -> bool:
+        is_wanted = self._discover == "all" or sum(map(Endpoint.is_healthy, self._pool.endpoints)) < 2
+        return is_wanted and (self._pool.monitor.slowness() < 1 or not self._advertised)
 
     def _add_local_nodes(self) -> None:
         """Use a local cluster that was started after this client was created."""
@@ -126,6 +129,7 @@ class MemberTracker:
         """Return whether one of the client's endpoints has answered, and serves."""
         pool = self._pool
         usable = [endpoint for endpoint in pool.endpoints if endpoint.is_usable()]
+        pool.random.shuffle(usable)  # or all clients would ask the same node
         for endpoint in sorted(usable, key=lambda each: (each.health is Health.NOT_SERVING, each.suspect)):
             if await self._learn_from(endpoint):
                 if endpoint.health is not Health.NOT_SERVING:
@@ -144,7 +148,7 @@ class MemberTracker:
         response = await self._read(endpoint, linearizable=False)
         if response is None:
             return False
-        self._remember(response)
+        self.remember(response)
         # A node that does not serve us may lag, so its list only adds to what is known.
         is_current = endpoint in self._pool.endpoints and endpoint.health is not Health.NOT_SERVING
         addresses = self._addresses_in(response)
@@ -201,13 +205,14 @@ class MemberTracker:
             except rpc_errors() as error:
                 if error.code().name not in BAD_TOKEN_CODES:
                     break
-                if is_ours and pool.login.request_relogin(token):
-                    pool.login.start_if_required()
+                if is_ours:
+                    pool.login.renew_if_rejected(error, token)
             else:
                 if response.header.cluster_id != pool.view.cluster_id or not response.members:
                     return None
                 if is_ours:
                     self._history = response.history or self._history
+                    pool.view.on_header(endpoint, response.header)
                 elif response.history != self._history or not (
                     self._history or await self._is_ours(endpoint, metadata)
                 ):
@@ -235,6 +240,7 @@ class MemberTracker:
     async def _call(
         self, endpoint: Endpoint, method: Method[RequestT, ResponseT], request: RequestT, metadata: TokenMetadata
     ) -> ResponseT:
+        await self._pool.budget.spend(is_vital=not self._pool.view.any_ready())
         timeout_s = TIMEOUT_S + 5 * max(each.round_trip_s for each in self._pool.endpoints)
         return await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata)
 

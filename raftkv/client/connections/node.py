@@ -1,4 +1,4 @@
-"""What a client knows about one node. Only `ClusterView` changes it."""
+"""What a client knows about one node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ class Node(abc.ABC):
         self.name = ""  # of the member, once a member list has shown it
         self.health = Health.UNKNOWN  # NOT_SERVING while the node has no leader or is draining
         self.knows_leader: bool | None = None  # by its status; None until it is asked after a change of `health`
-        self.suspect = False  # a request got no response, and the node has not responded since
+        self.suspect = False  # a probe got no response or a call broke, and the node has not responded since
+        self.ignores_probe = False  # that probe is still unanswered
         self.is_in_other_cluster = False  # such a node is never used
         self.is_learner = False  # a non-voting member, which refuses most requests
         self.is_leaderless = False  # an etcd node has refused a request for lack of a leader, and has named none since
@@ -50,11 +51,10 @@ class Node(abc.ABC):
         """Return whether the node is connected and belongs to the client's cluster."""
         return not self.is_in_other_cluster and self.is_ready()
 
+    def troubles(self) -> tuple[bool, ...]:
+        """Return what is wrong with the connection or its node, the worst first."""
+        return self.suspect, self.is_learner, self.is_leaderless, self.health is Health.NOT_SERVING
+
     def is_healthy(self) -> bool:
         """Return whether nothing speaks against sending a request to the node."""
-        return (
-            self.is_usable()
-            and not (self.suspect or self.is_learner or self.is_leaderless)
-            and self.health is not Health.NOT_SERVING
-            and self.breaker.state is BreakerState.CLOSED
-        )
+        return self.is_usable() and not any(self.troubles()) and self.breaker.state is BreakerState.CLOSED

@@ -38,6 +38,8 @@ class Outages:
         parts = [NO_QUORUM_TEXT]
         if missing := [each.address for each in pool.endpoints if each.suspect or not each.is_ready()]:
             parts.append(f"no answer from {self._list(missing)}")
+        elif len(pool.endpoints) <= len(pool.members.names) // 2:
+            parts.append(f"or the majority works, but is cut off from {self._list(pool.addresses)}")
         return "; ".join([*parts, *self._local_remedies()])
 
     def unreachable(self) -> str:

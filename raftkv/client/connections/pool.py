@@ -24,22 +24,26 @@ import os
 import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import astuple, dataclass, replace
+from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
 from raftkv.client.callbacks import call_logged
+from raftkv.client.connections.addresses import proxy_for
 from raftkv.client.connections.breaker import BreakerConfig, BreakerState
-from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks
 from raftkv.client.connections.login import Authenticate, Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
 from raftkv.client.connections.outages import Outages
+from raftkv.client.connections.pacing import Budget
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tls import TLS
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.options import Discovery, Routing
 from raftkv.common import time_limits
+from raftkv.rpc.channel import Channel
 from raftkv.rpc.dialing import ClientTls
 from raftkv.rpc.grpc_library import grpc
 
@@ -149,6 +153,8 @@ class Pool:
         self._failure: BaseException | None = None  # the error of a failed background task
         self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
         self._listeners: list[Callable[[ConnectionState], None]] = []  # called with each new `state`
+        # A little more than the dials take while no endpoint can be reached.
+        self.budget: Final = Budget(lambda: 1.25 * len(self.addresses) + 1, self.random)
         self.login: Final = Login(self, authenticate)
         self.monitor: Final = ClusterMonitor(self)
         self.view: Final[ClusterView[Endpoint]] = ClusterView(routing, self.random, self.monitor)
@@ -223,35 +229,32 @@ class Pool:
         self._rpc_tls = None if self.tls is None else self.tls.secured()
         self.loop = loop
         self.view.set_nodes([self.new_endpoint(address) for address in self.addresses])
-        for endpoint in self.endpoints:
-            endpoint.connectivity(connect=True)  # starts to connect
+        self.monitor.start()
         self._background_task = loop.create_task(self._run(), name="raftkv-client")
 
     def new_endpoint(self, address: str) -> Endpoint:
         """Return an endpoint with the pool's settings. It gets no calls before `set_endpoints` includes it."""
         assert self.loop is not None
         server_name = self.server_names.get(address, None if self.tls is None else self.tls.server_name)
-        return Endpoint(
-            address,
-            options=self._channel_options,
-            interceptors=self._interceptors,
-            breaker=self._breaker_config,
-            clock=self.loop.time,
-            on_breaker=self._breaker_changed,
-            tls=self.tls and replace(self.tls, server_name=server_name),
-            rpc_tls=self._rpc_tls and replace(self._rpc_tls, server_name=server_name),
-        )
+        channel: Channel | grpc.aio.Channel
+        if self._needs_grpc():
+            tls = self.tls and replace(self.tls, server_name=server_name)
+            channel = grpc_channel(address, self._channel_options, self._interceptors, tls)
+        else:
+            rpc_tls = self._rpc_tls and replace(self._rpc_tls, server_name=server_name)
+            channel = Channel(address, LIMITS, rpc_tls, proxy_for(address), partial(self.budget.spend, is_vital=True))
+        on_breaker, on_late = self._breaker_changed, self.monitor.on_late
+        return Endpoint(address, channel, breaker=self._breaker_config, on_breaker=on_breaker, on_late=on_late)
 
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
         """Use these endpoints from now on. The caller closes the channels of those that it has left out."""
-        assert self._group is not None
         for endpoint in [each for each in self.endpoints if each not in endpoints]:
             self.monitor.stop_monitoring(endpoint)
         added = [endpoint for endpoint in endpoints if endpoint not in self.endpoints]
         self.addresses = tuple(endpoint.address for endpoint in endpoints)
         self.view.set_nodes(endpoints)
         for endpoint in added:
-            self.monitor.start_monitoring(endpoint, self._group)
+            self.monitor.start_monitoring(endpoint)
 
     async def _run(self) -> None:
         """Run the task group until it is cancelled or a background task fails."""
@@ -261,7 +264,6 @@ class Pool:
                 for coroutine, name, cancel_request in self._to_spawn:
                     self._spawn(coroutine, name, cancel_request)
                 self._to_spawn.clear()
-                self.monitor.run_in(group)
                 group.create_task(self.members.run(), name="raftkv-client members")
         except Exception as failure:
             self._failure = failure
@@ -366,8 +368,19 @@ class Pool:
 
     async def wait_for_change(self, deadline: float | None) -> bool:
         """Wait until the view changes. Return False at `deadline`, and raise if the pool has closed or failed."""
-        waiter = self.ensure_open().create_future()
-        self._waiters.append(waiter)
+        self.ensure_open()
+        has_changed = await self._next_change(deadline)
+        self.ensure_open()
+        return has_changed
+
+    async def wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
+        """Wait until a change of the view makes `condition` true, or for `timeout_s`."""
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        while not condition() and await self._next_change(deadline):
+            pass
+
+    async def _next_change(self, deadline: float | None) -> bool:
+        self._waiters.append(waiter := asyncio.get_running_loop().create_future())
         try:
             async with time_limits.timeout_at(deadline):
                 await waiter
@@ -375,7 +388,6 @@ class Pool:
             return False
         finally:
             self._waiters.remove(waiter)
-        self.ensure_open()
         return True
 
     async def pick(
@@ -457,6 +469,8 @@ class Pool:
         self.hooks.fire("connection", ConnectionChanged(state))
 
     def _breaker_changed(self, endpoint: Endpoint, state: BreakerState) -> None:
+        if endpoint not in self.endpoints:  # a bypass
+            return
         if state is BreakerState.OPEN:
             self.counters.breakers_opened += 1
             LOG.warning("raftkv client: %s failed repeatedly; avoiding it for a while", endpoint.label)

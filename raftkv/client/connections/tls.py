@@ -125,8 +125,9 @@ class _Renewal:
     def context(self) -> ssl.SSLContext | None:
         """Return the context for the latest usable files, or None if they have never changed."""
         try:
-            settings = replace(self._settings, **self._paths)  # type: ignore[arg-type]
-            if settings != self._settings:
+            pems = {name: _load_pem(f"tls.{name}", path, _MARKERS[name]) for name, path in self._paths.items()}
+            if any(pem != getattr(self._settings, name) for name, pem in pems.items()):
+                settings = replace(self._settings, **pems)  # type: ignore[arg-type]
                 self._context, self._settings = settings._context(), settings
         except ConfigError as error:  # for example, the certificate is renewed and its key is not yet
             if self._problem != str(error):

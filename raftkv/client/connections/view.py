@@ -2,7 +2,8 @@
 
 The *generation* increases on every cluster event: a new leader, a broken connection, or an unresponsive node. A node is
 *proven* once it has responded in the current generation, and a follower gets writes only then. This keeps writes away
-from a frozen former leader, whose open connections make it look like a healthy follower.
+from a frozen former leader, whose open connections make it look like a healthy follower. A node is probed for
+that proof only when a decision depends on it, so that a failover does not make every client probe every node.
 
 The client belongs to the cluster of the first node that knows a leader. Within a term, a report of "no leader" is
 ignored, because the reporting node may be cut off.
@@ -38,7 +39,6 @@ NodeT = TypeVar("NodeT", bound=Node)
 NodeT_contra = TypeVar("NodeT_contra", bound=Node, contravariant=True)
 
 ROUND_TRIP_MAX_S: Final = 5.0  # at this point, keepalive ends the connection
-SLOW_CONNECT_S: Final = 0.05  # after a slower connect, the round trip is measured
 UNSENT_WITHIN_S: Final = 10.0  # a write with more time is sent, because by default a node refuses it after 7 s
 # Python 3.11 looks up the members of an enum slowly.
 _UNKNOWN, _RAFTKV, _ETCD, _CLOSED = ServerKind.UNKNOWN, ServerKind.RAFTKV, ServerKind.ETCD, BreakerState.CLOSED
@@ -48,10 +48,8 @@ class Effects(Protocol[NodeT_contra]):
     """The I/O that a view asks for; see `ClusterMonitor`."""
 
     def probe(self, node: NodeT_contra) -> None: ...
-    def probe_unproven(self, *, after_failover: bool = False) -> None: ...
     def find_leader(self) -> None: ...
     def move_streams(self, node: NodeT_contra) -> None: ...
-    def on_not_serving(self, node: NodeT_contra) -> None: ...
     def on_new_leader(self) -> None: ...
     def on_view_changed(self) -> None: ...
 
@@ -72,6 +70,8 @@ class ClusterView(Generic[NodeT]):
         self._random: Final = rng
         self._effects: Final = effects
         self._choices: dict[RoutingPurpose, NodeT] = {}  # kept until something changes
+        self._last_choices: dict[RoutingPurpose, NodeT] = {}
+        self._none_served = False
         self._released_for = (0, 0)  # writes are not held for this term and leader
 
     # --- questions --------------------------------------------------------------------------------------------------
@@ -110,9 +110,33 @@ class ClusterView(Generic[NodeT]):
         """Return whether a write with this much time left has to wait in the client for a quorum."""
         return self.lacks_quorum and remaining_s <= UNSENT_WITHIN_S
 
-    def has_other_proven_node(self, node: NodeT) -> bool:
-        """Return whether another node is healthy and has responded in this generation."""
-        return any(other is not node and self._is_proven(other) for other in self.nodes)
+    def has_better_node(self, node: NodeT) -> bool:
+        """Return whether a proven node has fewer troubles than this one."""
+        troubles = node.troubles()
+        return any(troubles) and self._any_proven(
+            [
+                each
+                for each in self.nodes
+                if each.troubles() < troubles
+                and each.is_usable()
+                and not each.suspect
+                and (node.suspect or each.breaker.would_admit())
+            ]
+        )
+
+    def has_healthy_node(self) -> bool:
+        """Return whether a connected node has no troubles."""
+        return any(node.is_usable() and not any(node.troubles()) for node in self.nodes)
+
+    def has_alternative(self, tried: Collection[NodeT]) -> bool:
+        """Return whether a node that was not tried is as sound as any other."""
+        usable = [node for node in self.nodes if node.is_usable()]
+        return bool(usable) and min(usable, key=lambda node: self._rank(node, None, tried)) not in tried
+
+    def is_in_doubt(self, node: NodeT) -> bool:
+        """Return whether the node's status is worth asking for again."""
+        has_leader = self.leader_id or self.is_leader_hidden
+        return not has_leader or node.is_leaderless or node.is_learner or self._none_served or self.must_hold_writes()
 
     def must_hold_writes(self) -> bool:
         """Return whether writes have to wait because etcd's leader may be gone."""
@@ -128,12 +152,11 @@ class ClusterView(Generic[NodeT]):
         wants_leader, leader = prefers_leader(purpose, self._routing, is_etcd=False), self.leader()
         if wants_leader is None or leader is None or (node is leader) is wants_leader:
             return False
-        if wants_leader:
-            return self._is_proven(leader) and leader.kind is not _ETCD
-        return any(other is not leader and self._is_proven(other) and other.kind is not _ETCD for other in self.nodes)
+        targets = [each for each in self.nodes if (each is leader) is wants_leader and each.kind is not _ETCD]
+        return self._any_proven([each for each in targets if each.is_healthy()])
 
     def pick(self, purpose: RoutingPurpose, avoid: Collection[NodeT] = ()) -> NodeT | None:
-        """Choose a node, or return None if none is connected. A node in `avoid` is chosen only if there is no other."""
+        """Choose a node, or return None if none is connected. Among equally sound nodes, those in `avoid` come last."""
         previous = self._choices.get(purpose)
         if previous and not avoid and previous.breaker.state is _CLOSED and previous.is_ready():
             return previous
@@ -142,7 +165,11 @@ class ClusterView(Generic[NodeT]):
         if not ranks:
             return None
         best = [node for node, rank in ranks.items() if rank == min(ranks.values())]
-        choice = previous if previous is not None and previous in best else self._random.choice(best)
+        last = self._last_choices.get(purpose)  # streams that stay together need fewer probes
+        choice = self._last_choices[purpose] = last if last is not None and last in best else self._random.choice(best)
+        # A better node may lack only the proof, which the next call should have.
+        if not choice.is_healthy() or (wants_leader is False and choice is self.leader()):
+            self._any_proven([node for node in ranks if node is not choice and node.member_id and node.is_healthy()])
         if not avoid and not choice.suspect:
             self._choices[purpose] = choice
         return choice
@@ -150,27 +177,36 @@ class ClusterView(Generic[NodeT]):
     def _rank(self, node: NodeT, wants_leader: bool | None, avoid: Collection[NodeT]) -> tuple[int, ...]:
         """The lowest rank wins. An open breaker excludes no node, so that a request is tried even if all are open."""
         is_leader, is_unproven = node.member_id == self.leader_id != 0, node.alive_generation != self.generation
-        # While another node reports an election, one that has not responded may be the frozen leader.
-        may_be_frozen = is_unproven and any(
-            other.health is Health.NOT_SERVING and other.alive_generation == self.generation for other in self.nodes
+        # While another node reports an election, a leader that has not responded may be frozen.
+        may_be_frozen = (
+            is_unproven
+            and is_leader
+            and any(
+                other.health is Health.NOT_SERVING and other.alive_generation == self.generation for other in self.nodes
+            )
         )
         if wants_leader is False and self.leader_id:
             role = 1 if is_leader else 2 * is_unproven
         else:
             role = 2 * (wants_leader is not None and is_leader is not wants_leader) + is_unproven
         return (
-            node in avoid,
-            not node.breaker.would_admit(),
             node.suspect,
+            not node.breaker.would_admit(),
             node.is_learner,
             node.is_leaderless,
             1 if node.health is Health.NOT_SERVING else 2 * may_be_frozen,
+            node in avoid,
             node.kind is _ETCD and self.kind is _RAFTKV,
             role,
         )
 
-    def _is_proven(self, node: NodeT) -> bool:
-        return node.alive_generation == self.generation and node.is_healthy()
+    def _any_proven(self, nodes: Sequence[NodeT]) -> bool:
+        """Return whether one of the nodes is proven. If none is, probe them: an answer changes the view."""
+        if any(node.alive_generation == self.generation for node in nodes):
+            return True
+        for node in nodes:
+            self._effects.probe(node)
+        return False
 
     # --- events of connections --------------------------------------------------------------------------------------
 
@@ -182,11 +218,8 @@ class ClusterView(Generic[NodeT]):
     def on_connected(self, node: NodeT, took_s: float) -> None:
         """The node has answered a handshake. It may be another server than the last one at its address."""
         node.breaker.connection_ready()
-        node.suspect, node.health, node.kind = False, Health.UNKNOWN, _UNKNOWN
+        node.suspect, node.is_leaderless, node.health, node.kind = False, False, Health.UNKNOWN, _UNKNOWN
         node.round_trip_s, node.alive_generation = min(took_s, ROUND_TRIP_MAX_S), -1
-        if took_s > SLOW_CONNECT_S:
-            self._effects.probe(node)
-        self._effects.find_leader()
         self._mark_alive(node)
 
     def on_disconnected(self, node: NodeT) -> None:
@@ -197,7 +230,6 @@ class ClusterView(Generic[NodeT]):
         if {other.kind for other in self.nodes if other.is_usable()} == {_ETCD}:
             self.kind = _ETCD  # only a proxy is left
         self._new_generation()
-        self._effects.probe_unproven(after_failover=True)
 
     def on_health(self, node: NodeT, health: Health) -> None:
         """The node has reported its health."""
@@ -205,10 +237,8 @@ class ClusterView(Generic[NodeT]):
             return
         node.health, node.knows_leader = health, None
         if health is Health.NOT_SERVING:
-            self._effects.find_leader()  # its status shows whether a leader is what it lacks
             self._new_generation()  # a frozen leader cannot report, so it still seems to serve
-            self._mark_alive(node)
-            self._effects.on_not_serving(node)
+        node.alive_generation = self.generation
         self._changed()
 
     def on_probe_answered(self, node: NodeT, took_s: float, *, was_suspect: bool = False) -> None:
@@ -223,11 +253,9 @@ class ClusterView(Generic[NodeT]):
 
     def on_probe_unanswered(self, node: NodeT, epoch: int) -> None:
         """The node has ignored a health check."""
-        self._effects.move_streams(node)
         node.breaker.failed(epoch)
         if self._suspect(node, epoch):
             LOG.info("raftkv client: %s has stopped responding", node.label)
-            self._effects.probe_unproven()
 
     # --- events of calls --------------------------------------------------------------------------------------------
 
@@ -241,12 +269,14 @@ class ClusterView(Generic[NodeT]):
 
     def on_no_response(self, node: NodeT, epoch: int, *, timed_out: bool) -> None:
         """A request has timed out or lost its connection."""
-        # A timeout may be due to a slow cluster or an impatient caller, so it does not open a breaker.
+        # A timeout may be due to a slow cluster or an impatient caller, so only a probe can make it count.
         if not timed_out or node.breaker.state is not _CLOSED:
             node.breaker.failed(epoch)
-        if self._suspect(node, epoch):
+        if timed_out and not self.is_etcd:  # there, each further write to a frozen leader would lose its outcome
+            self._choices.clear()
+            self._last_choices.clear()
+        elif self._suspect(node, epoch):
             self._effects.probe(node)
-            self._effects.probe_unproven(after_failover=not timed_out)
 
     def on_session_message(self, node: NodeT) -> None:
         """The node has sent something on a session stream, which only raftkv serves."""
@@ -276,7 +306,8 @@ class ClusterView(Generic[NodeT]):
         if self.is_etcd and not node.is_leaderless:
             node.is_leaderless = True
             self._new_generation()
-        self._effects.find_leader()
+        if not self.is_raftkv:
+            self._effects.find_leader()
 
     def on_header(self, node: NodeT, header: ResponseHeader) -> None:
         """The node has sent a response with this header."""
@@ -316,13 +347,12 @@ class ClusterView(Generic[NodeT]):
         if term < self.term or (term == self.term and leader_id in (0, self.leader_id)):
             return
         is_new = leader_id not in (0, self.leader_id)
-        self.term, self.leader_id = term, leader_id
+        former, self.term, self.leader_id = self.leader(), term, leader_id
         self._new_generation()
         if is_new:
-            if self.leader() is None and any(node.member_id == 0 for node in self.nodes):
-                self._effects.find_leader()
             self._effects.on_new_leader()
-        self._effects.probe_unproven()
+        if former is not None and former.is_healthy():
+            self._effects.probe(former)  # it may be frozen
 
     def on_status(self, node: NodeT, status: StatusResponse, generation: int, *, has_hidden_leader: bool) -> None:
         """The node has answered a request for its status, which was sent in `generation`.
@@ -368,8 +398,12 @@ class ClusterView(Generic[NodeT]):
 
     def _changed(self) -> None:
         self._choices.clear()
-        answers = {node.knows_leader for node in self._reporting_nodes()} - {None}
-        self.lacks_quorum = answers == {False} and self.none_serves()
+        was_known, self._none_served = self._none_served, self.none_serves()
+        if self._none_served and not was_known:
+            self._effects.find_leader()  # their statuses show whether a leader is what they lack
+        self.lacks_quorum = self._none_served and {node.knows_leader for node in self._reporting_nodes()} - {None} == {
+            False
+        }
         self._effects.on_view_changed()
 
     def _new_generation(self) -> None:

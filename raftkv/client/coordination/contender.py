@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from raftkv._pb import common_pb2, kv_pb2, lock_pb2, watch_pb2
 from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import STREAM_ENDED, FaultKind, fault_from_rpc_error
-from raftkv.client.calls.retry import Retry, backoff_s
+from raftkv.client.calls.retry import Retries
 from raftkv.client.calls.turns import Turns
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.routing import RoutingPurpose
@@ -61,7 +61,7 @@ T = TypeVar("T")
 Compare = kv_pb2.Compare
 RangeRequest = kv_pb2.RangeRequest
 LEASE_GONE_REASON: Final = "its lease expired or was revoked"
-BACKOFF: Final = Retry()  # supplies the delays between attempts of the `Lock` RPC
+ACCEPTED_AFTER_S: Final = 1.0  # a node does not confirm a wait, so one that has lasted this long counts as a success
 # This many seconds before its wait times out, a contender checks that the cluster still responds.
 CONFIRM_BEFORE_TIMEOUT_S: Final = 1.0
 
@@ -361,12 +361,12 @@ class Contender(Acquisition):
         """
         pool = self._context.pool
         request = lock_pb2.LockRequest(name=self.prefix[:-1], lease=self.lease.id, fence=self.fence)
-        failure_count = 0
+        retries, clock = Retries(pool, self._context.retry), asyncio.get_running_loop().time
         while pool.view.is_raftkv:
             pool.ensure_open()
             await pool.login.ensure_logged_in()
-            with Attempt(pool, await pool.pick(RoutingPurpose.READ)) as attempt:
-                call = attempt.endpoint.open_call(LOCK, request, attempt.metadata)
+            with Attempt(pool, await pool.pick(RoutingPurpose.READ, retries.tried)) as attempt:
+                call, sent_at = attempt.endpoint.open_call(LOCK, request, attempt.metadata), clock()
                 try:
                     attempt.answered((await call).header)
                     return True
@@ -379,18 +379,17 @@ class Contender(Acquisition):
                     fault = STREAM_ENDED  # the client has abandoned the node
                 finally:
                     attempt.endpoint.close_stream(call)
-                will_log_in = fault is not STREAM_ENDED and attempt.failed(fault)
+                will_log_in = attempt.failed(fault)
             if fault.code == "LEASE_EXPIRED":
                 self._lost_reason = KEY_GONE_REASON
                 raise self.not_held_error()
             if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER:
-                attempt.report(LOCK.name, fault, failure_count + 1, delay_s=0.0)  # a watch takes over
+                attempt.report(LOCK.name, fault, retries.count + 1, delay_s=0.0)  # a watch takes over
                 return False
-            delay_s = max(backoff_s(BACKOFF, failure_count, pool.random.random()), fault.retry_after_s)
-            if fault is STREAM_ENDED or (fault.kind.needs_other_endpoint and not failure_count):
-                delay_s = 0.0
-            failure_count += 1
-            attempt.report(LOCK.name, fault, failure_count, delay_s)
+            if fault.kind.needs_other_endpoint and clock() > sent_at + ACCEPTED_AFTER_S:
+                retries.reset()
+            delay_s = retries.stream_pause_s(fault, attempt.endpoint)
+            attempt.report(LOCK.name, fault, retries.count, delay_s)
             await asyncio.sleep(delay_s)
         return False
 
@@ -422,7 +421,8 @@ class Contender(Acquisition):
         )
         # `key` already includes the client's namespace prefix, so the watch adds none. `limit_s=None` sets no
         # timeout for creating the watch. `progress=False` omits progress notifications.
-        watch = Watch(pool, WatchStream(pool, Namespace(b""), request), limit_s=None, progress=False)
+        stream = WatchStream(pool, Namespace(b""), request, retry=self._context.retry)
+        watch = Watch(pool, stream, limit_s=None, progress=False)
         try:
             await anext(watch)
         except (StopAsyncIteration, Compacted):

@@ -1,9 +1,8 @@
 """Keeps all leases of one client alive, over one stream.
 
 Each lease is renewed every third of its ttl. If a node does not confirm a renewal within a sixth of the ttl, the client
-immediately opens a stream to another node and resends all unconfirmed renewals. The new stream is routed like a
-write. If writes prefer the leader, as they do by default only with etcd, the stream thus avoids a detour: a follower
-would have to forward the renewals, and the leader's reply to the follower can be delayed by replication traffic.
+immediately opens a stream to another node and resends all unconfirmed renewals. The new stream prefers the leader,
+because the leader's reply to a follower can be delayed by replication traffic.
 
 The client keeps reading the old stream for a while, because that stream may still respond first. After such a late
 response, the lease's ttl counts from the time at which the renewal was sent on the old stream.
@@ -27,12 +26,14 @@ from typing import TYPE_CHECKING, Final, cast
 from raftkv._pb import lease_pb2
 from raftkv.client import clock
 from raftkv.client.callbacks import LOG
-from raftkv.client.calls.attempt import REQUIRE_LEADER, Attempt
+from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import NO_ANSWER, STREAM_ENDED, Fault, FaultKind, fault_from_rpc_error
+from raftkv.client.calls.retry import Retries
 from raftkv.client.cancelling import being_cancelled  # whether the current task has a pending cancellation
-from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.endpoint import REQUIRE_LEADER
+from raftkv.client.connections.pacing import PATIENCE_MAX_S
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import AuthError, Closed, RaftkvError
+from raftkv.client.errors import Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
 from raftkv.common import time_limits
 from raftkv.common.shield import shield
@@ -51,7 +52,7 @@ LATE_RESPONSE_FRACTION: Final = 1 / 2  # how long a stream is still read after t
 SLEEP_MAX_S: Final = 0.5  # bounds every sleep, so that a lost lease is noticed soon after a system suspend
 CLIENT_CLOSED_REASON: Final = "the client was closed"
 REVOKED_REASON: Final = "its lease was revoked"
-REOPEN_DELAY_S: Final = 0.1  # the delay before reopening the stream
+PAUSE_CAP_MIN_S: Final = 0.1  # however little time a lease has left, a pause is not cut below this
 LOGIN_RETRY_DELAY_S: Final = 1.0  # the retry delay after the cluster has rejected the password
 FROZEN_WARNING: Final = (
     "raftkv client: the event loop's clock is frozen, which stops this client's timeouts and reconnections; "
@@ -60,7 +61,19 @@ FROZEN_WARNING: Final = (
 
 
 class _RenewalTimeout(Exception):
-    """A renewal was not confirmed in time."""
+    """A renewal was not confirmed in time, or its stream has to move."""
+
+
+@dataclass(slots=True, eq=False)
+class _Departure:
+    """Stands for a stream at its endpoint. To cancel the stream itself would throw away the renewals in flight."""
+
+    wake: asyncio.Event
+    is_due: bool = False
+
+    def cancel(self) -> None:
+        self.is_due = True
+        self.wake.set()
 
 
 @dataclass(slots=True, eq=False)
@@ -100,8 +113,9 @@ class LeaseKeepAlive:
         self._not_kept_alive: dict[int, _TrackedLease] = {}  # never renewed, only marked lost at their deadlines
         self._changed = asyncio.Event()  # wakes `_send_renewals`
         self._next_wake_at = math.inf  # when `_send_renewals` wakes next if nothing changes
+        self._is_sending = False  # whether a stream is open for new renewals
         self._running = False  # whether the background tasks have been started
-        self._failed_streams = 0  # since the last confirmation
+        self._retries = Retries(pool, None)  # since the last confirmation
         self._renew_one_at_a_time = False  # whether to send one renewal at a time, because a lease is suspect
         self.failure = ""  # why renewals are currently failing; empty if there is no known problem
         self._granting: dict[Lease, None] = {}  # leases that were requested and not granted yet
@@ -152,7 +166,8 @@ class LeaseKeepAlive:
 
     def remove(self, lease: Lease) -> None:
         """Forget `lease`: neither renew it nor mark it lost."""
-        self._kept_alive.pop(lease.id, None)
+        if self._kept_alive.pop(lease.id, None) and not self._kept_alive and self._is_sending:
+            self._changed.set()  # to close the stream
         self._not_kept_alive.pop(lease.id, None)
 
     async def _watch_deadlines(self) -> None:
@@ -164,6 +179,8 @@ class LeaseKeepAlive:
                     has_warned = True
                     LOG.warning(FROZEN_WARNING)
                 now = clock.now()
+                if now >= self._next_wake_at:  # the loop's timers stand still during a system suspend
+                    self._changed.set()
                 for tracked in self._all_leases():
                     if now >= tracked.deadline:
                         reason = tracked.lease.why_lost
@@ -182,35 +199,40 @@ class LeaseKeepAlive:
         return [*self._kept_alive.values(), *self._not_kept_alive.values()]
 
     async def _keep_alive(self) -> None:
-        """Open one renewal stream after another, whenever there are leases to keep alive."""
-        pool, purpose = self._pool, RoutingPurpose.STALE_READ
-        avoid: tuple[Endpoint, ...] = ()
+        """Open one renewal stream after another. Each waits for a renewal, which spreads those of many clients."""
+        pool, purpose, retries = self._pool, RoutingPurpose.STALE_READ, self._retries
         while True:
-            while not self._kept_alive:
-                self._next_wake_at = math.inf
-                self._changed.clear()
-                await self._changed.wait()
+            while (due_at := self._next_stream_at()) > clock.now():
+                await self._sleep_until(due_at)
             try:
                 await pool.login.ensure_logged_in()
-                attempt = Attempt(pool, await pool.pick(purpose, avoid))
-            except AuthError as error:
+                attempt = Attempt(pool, await pool.pick(purpose, retries.tried))
+            except RaftkvError as error:
                 self.failure = error.message
                 await real_time.sleep(LOGIN_RETRY_DELAY_S)
                 continue
-            except RaftkvError:
-                await real_time.sleep(REOPEN_DELAY_S)
-                continue
             ended: asyncio.Future[Fault | None] = asyncio.get_running_loop().create_future()
             pool.spawn(self._renew_via(attempt, ended), name="lease stream")
-            fault, delay_s = await shield(ended), REOPEN_DELAY_S
-            purpose = RoutingPurpose.WRITE if fault is NO_ANSWER else RoutingPurpose.STALE_READ
-            # After a timeout, the node is suspect, so the view prefers the others anyway.
-            avoid = () if fault in (None, NO_ANSWER, STREAM_ENDED) else (attempt.endpoint,)
+            self._is_sending = True
+            fault = await shield(ended)
+            self._is_sending = False
+            purpose = RoutingPurpose.SESSION if fault is NO_ANSWER else RoutingPurpose.STALE_READ
             if fault is not None:
                 delay_s = self._on_fault(attempt, fault)
-                self._failed_streams += 1
-                attempt.report("LeaseKeepAlive", fault, self._failed_streams, delay_s)
-            await real_time.sleep(delay_s)
+                attempt.report("LeaseKeepAlive", fault, retries.count, delay_s)
+                for tracked in self._kept_alive.values():
+                    tracked.renew_at = max(tracked.renew_at, clock.now() + delay_s)
+
+    def _next_stream_at(self) -> float:
+        return min((each.renew_at for each in self._kept_alive.values()), default=math.inf)
+
+    async def _sleep_until(self, wake_at: float) -> None:
+        """Sleep until `wake_at`, or until `_changed` is set."""
+        self._next_wake_at = wake_at
+        with contextlib.suppress(TimeoutError):
+            async with contextlib.nullcontext() if wake_at == math.inf else real_time.timeout(wake_at - clock.now()):
+                await self._changed.wait()
+        self._changed.clear()
 
     async def _renew_via(self, attempt: Attempt, ended: asyncio.Future[Fault | None]) -> None:
         """Renew leases over a new stream until it ends or no lease is left.
@@ -221,6 +243,8 @@ class LeaseKeepAlive:
         overdue_renewals: _OverdueRenewals = {}
         fault, endpoint = None, attempt.endpoint
         call: _Stream = endpoint.open_stream(LEASE_KEEP_ALIVE, REQUIRE_LEADER + attempt.metadata)
+        departure = _Departure(self._changed)
+        endpoint.open_streams[departure] = endpoint.open_streams.pop(call)
         for tracked in self._kept_alive.values():
             tracked.sent_at = 0.0
         with attempt:
@@ -228,10 +252,12 @@ class LeaseKeepAlive:
                 async with asyncio.TaskGroup() as group:
                     reader = group.create_task(self._read_confirmations(attempt, call, overdue_renewals))
                     try:
-                        await self._send_renewals(call)
+                        await self._send_renewals(call, departure)
                     except _RenewalTimeout:
-                        attempt.failed(NO_ANSWER)
-                        ended.set_result(NO_ANSWER)
+                        if not departure.is_due:
+                            attempt.failed(NO_ANSWER)
+                            self._pool.monitor.probe(endpoint, patience_s=0.0)
+                        ended.set_result(STREAM_ENDED if departure.is_due else NO_ANSWER)
                         for lease_id, tracked in self._kept_alive.items():
                             if tracked.sent_at:
                                 overdue_renewals[lease_id] = (tracked, tracked.sent_at)
@@ -244,17 +270,21 @@ class LeaseKeepAlive:
             except* (EOFError, asyncio.InvalidStateError):  # the node ended the stream, or the client abandoned it
                 fault = fault or STREAM_ENDED
             finally:
-                endpoint.close_stream(call)
+                del endpoint.open_streams[departure]
+                call.cancel()
             if being_cancelled():
                 raise asyncio.CancelledError  # the task group may have swallowed the cancellation
             if not ended.done():  # otherwise a newer stream has taken over, and this one must not affect it
-                if fault is not None and fault is not STREAM_ENDED and attempt.failed(fault):
+                if fault is not None and attempt.failed(fault):
                     self._pool.login.start_if_required()
                 ended.set_result(fault)
 
     def _on_fault(self, attempt: Attempt, fault: Fault) -> float:
         """Handle the failure of a stream, and return the delay before the next one."""
-        address = attempt.endpoint.address
+        address, leases = attempt.endpoint.address, self._kept_alive.values()
+        urgent = min(leases, key=lambda each: each.deadline, default=None)
+        self._retries.policy = None if urgent is None else urgent.lease._context.retry
+        pause_s = self._retries.stream_pause_s(fault, attempt.endpoint)
         if fault is NO_ANSWER:
             self.failure = f"{address} did not answer"
             return 0.0
@@ -273,13 +303,15 @@ class LeaseKeepAlive:
                 denied.renew_at = clock.now() + denied.lease.ttl_s * RENEW_TIMEOUT_FRACTION
                 self._kept_alive[denied.lease.id] = self._kept_alive.pop(denied.lease.id)
                 return 0.0
-        return max(REOPEN_DELAY_S, fault.retry_after_s)
+        left_s = 0.0 if urgent is None else urgent.deadline - clock.now()
+        return min(pause_s, max(left_s / 4, PAUSE_CAP_MIN_S))  # however long the backoff, several attempts remain
 
-    async def _send_renewals(self, call: _Stream) -> None:
+    async def _send_renewals(self, call: _Stream, departure: _Departure) -> None:
         while self._kept_alive:
+            if departure.is_due:
+                raise _RenewalTimeout
             now = clock.now()
-            wake_at = now + SLEEP_MAX_S
-            self._changed.clear()
+            wake_at = math.inf
             leases = list(self._kept_alive.values())
             self._renew_one_at_a_time = any(tracked.is_suspect for tracked in leases)
             # Whether renewals that are due must wait for the response to the one renewal in flight.
@@ -299,12 +331,7 @@ class LeaseKeepAlive:
                     await _renew(call, tracked.lease.id, ttl_s * RENEW_TIMEOUT_FRACTION)
                 else:
                     wake_at = min(wake_at, tracked.renew_at)
-            self._next_wake_at = wake_at
-            try:
-                async with real_time.timeout(max(0.0, wake_at - clock.now())):
-                    await self._changed.wait()
-            except TimeoutError:
-                pass
+            await self._sleep_until(wake_at)
 
     async def _read_confirmations(self, attempt: Attempt, call: _Stream, overdue_renewals: _OverdueRenewals) -> None:
         """Handle the stream's responses.
@@ -318,11 +345,12 @@ class LeaseKeepAlive:
             except asyncio.CancelledError:
                 if being_cancelled():
                     raise
-                raise EOFError from None  # the pool cancelled the stream because the node is unhealthy
+                raise EOFError from None  # the channel was closed
             if not isinstance(response, lease_pb2.LeaseKeepAliveResponse):
                 raise EOFError
             attempt.answered(response.header)
-            self._failed_streams = 0
+            attempt.endpoint.probe_at = attempt.endpoint.clock() + PATIENCE_MAX_S  # a renewal is as good as a probe
+            self._retries.reset()
             # `ttl_ms` is raftkv's more precise form of `TTL`. etcd does not set it.
             ttl_s = response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)
             if overdue_renewals:
@@ -346,6 +374,8 @@ class LeaseKeepAlive:
                 self.failure = ""
             tracked.lease.renewed(sent_at, ttl_s)
             tracked.renew_at = sent_at + tracked.lease.ttl_s * RENEW_INTERVAL_FRACTION
+            if tracked.renew_at < self._next_wake_at:
+                self._changed.set()
 
     def _on_late_response(self, tracked: _TrackedLease, sent_at: float, ttl_s: float) -> None:
         """Handle the response to a renewal that was sent at `sent_at`, on a stream that has since timed out."""

@@ -101,7 +101,9 @@ class WatchCalls:
         timeout_s = timeout_from(timeout, context.timeout).total  # the limit for all attempts together
         pool, namespace = context.pool, context.namespace
         # A watch group holds the watches of this client that request the same events.
-        stream = WatchStream(pool, namespace, request, find_watch_group(pool, namespace, request))
+        stream = WatchStream(
+            pool, namespace, request, find_watch_group(pool, namespace, request, context.retry), context.retry
+        )
         return Watch(pool, stream, limit_s=timeout_s, progress=progress)
 
 

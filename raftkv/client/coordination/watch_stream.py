@@ -32,7 +32,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Literal
 
 from raftkv._pb import common_pb2, kv_pb2, watch_pb2
-from raftkv.client.calls.attempt import REQUIRE_LEADER, Attempt
+from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import (
     STREAM_ENDED,
     Fault,
@@ -41,10 +41,10 @@ from raftkv.client.calls.faults import (
     fault_from_cancel_reason,
     fault_from_rpc_error,
 )
-from raftkv.client.calls.retry import Retry, backoff_s
+from raftkv.client.calls.retry import Retries, Retry
 from raftkv.client.calls.unary import invoke
 from raftkv.client.cancelling import being_cancelled
-from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import Closed, Compacted, InvalidRequest, PermissionDenied, RaftkvError, Unavailable
 from raftkv.client.keys import Namespace
@@ -60,7 +60,6 @@ if TYPE_CHECKING:
 
 QUEUE_BATCHES_MAX: Final = 16  # a watch's queue is full when it holds this many unread batches
 WATCH_CLOSED_MESSAGE: Final = "the watch was closed"  # a `Closed` error with this message silently ends the iteration
-BACKOFF: Final = Retry()  # the default retry policy, which sets the pause before a gRPC stream is reopened
 PROGRESS_INTERVAL_S: Final = 1.0  # how often etcd is asked how far a watch has got
 PROGRESS_REQUESTS_PER_S_MAX: Final = 100  # to one node; with more watches, the interval is longer
 AUTH_FAULT_KINDS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
@@ -79,10 +78,12 @@ def _watch_groups(_: Pool) -> weakref.WeakValueDictionary[object, WatchGroup]:
     return weakref.WeakValueDictionary()
 
 
-def find_watch_group(pool: Pool, namespace: Namespace, request: watch_pb2.WatchCreateRequest) -> WatchGroup:
+def find_watch_group(
+    pool: Pool, namespace: Namespace, request: watch_pb2.WatchCreateRequest, retry: Retry | None
+) -> WatchGroup:
     """Return the group of the client's watches that request the same events, creating it if necessary."""
     groups = pool.shared(_watch_groups)
-    group_key = (namespace.prefix, request.key, request.range_end, request.prev_kv, frozenset(request.filters))
+    group_key = (namespace.prefix, request.key, request.range_end, request.prev_kv, frozenset(request.filters), retry)
     group = groups.get(group_key)
     if group is None:
         group = groups[group_key] = WatchGroup()
@@ -244,6 +245,7 @@ class WatchStream:
         namespace: Namespace,
         request: watch_pb2.WatchCreateRequest,
         group: WatchGroup | None = None,
+        retry: Retry | None = None,
     ) -> None:
         self.group = group
         self.next_revision = request.start_revision
@@ -258,7 +260,7 @@ class WatchStream:
         self._connection: tuple[_Stream, Endpoint] | None = None  # the current gRPC stream and its node
         self._progress_write: asyncio.Task[None] | None = None  # gRPC allows one write at a time
         self._fragments: list[common_pb2.Event] = []  # the events received so far from a fragmented response
-        self._ended_stream_count = 0  # the gRPC streams that have ended since a node last created the watch
+        self._retries = Retries(pool, retry)  # since a node last created the watch
         # The cluster's revision when the watch was created. The stream has caught up once it passes this revision.
         # If the stream blocks on a full queue, this value becomes None and the stream no longer counts as caught up,
         # because the cluster may move further ahead meanwhile.
@@ -271,7 +273,7 @@ class WatchStream:
         request = watch_pb2.WatchCreateRequest()
         request.CopyFrom(self._request)
         request.start_revision = next_revision
-        stream = type(self)(self._pool, self._namespace, request, self.group)
+        stream = type(self)(self._pool, self._namespace, request, self.group, self._retries.policy)
         stream.history, stream.known_revision = self.history, self.known_revision
         return stream
 
@@ -346,24 +348,21 @@ class WatchStream:
     # --- receiving --------------------------------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        pool = self._pool
-        avoid: tuple[Endpoint, ...] = ()
+        pool, retries = self._pool, self._retries
         try:
             while self.failure is None:
                 await pool.login.ensure_logged_in()
-                with Attempt(pool, await pool.pick(RoutingPurpose.STALE_READ, avoid)) as attempt:
+                with Attempt(pool, await pool.pick(RoutingPurpose.STALE_READ, retries.tried)) as attempt:
                     fault = await self._watch_at(attempt)
-                    will_log_in = fault is not STREAM_ENDED and attempt.failed(fault)
-                count = self._ended_stream_count = self._ended_stream_count + 1
+                    will_log_in = attempt.failed(fault)
+                count = retries.count + 1
                 if fault.kind.is_final and not will_log_in:
                     attempt.report("Watch", fault, count, delay_s=None)
                     self.failure = error_from_fault(fault, endpoint=attempt.endpoint.address, attempts=1)
                     if isinstance(self.failure, PermissionDenied):
                         self.failure.keys = (self._request.key,)
                 elif self.failure is None:
-                    avoid = () if fault is STREAM_ENDED else (attempt.endpoint,)
-                    pause_s = backoff_s(BACKOFF, count - 1, pool.random.random()) if count > 1 else 0.0
-                    attempt.report("Watch", fault, count, pause_s := max(pause_s, fault.retry_after_s))
+                    attempt.report("Watch", fault, count, pause_s := retries.stream_pause_s(fault, attempt.endpoint))
                     await asyncio.sleep(pause_s)
         except RaftkvError as error:
             self.failure = error
@@ -478,7 +477,7 @@ class WatchStream:
         if response.created:
             if not await self._is_same_history(response):
                 return False
-            self._ended_stream_count = 0
+            self._retries.reset()
             self.address = address
             self._on_created(response.header.revision)
             return True
@@ -512,7 +511,12 @@ class WatchStream:
             request = kv_pb2.RangeRequest(key=self._request.key, count_only=True)
             try:
                 read = await invoke(
-                    self._pool, RANGE, request, purpose=RoutingPurpose.READ, timeout=Timeout(), retry=BACKOFF
+                    self._pool,
+                    RANGE,
+                    request,
+                    purpose=RoutingPurpose.READ,
+                    timeout=Timeout(),
+                    retry=self._retries.policy,
                 )
             except Unavailable:
                 return False

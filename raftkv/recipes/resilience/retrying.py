@@ -25,7 +25,7 @@ from typing import Final, Self
 
 from raftkv.client import ConfigError, Duration, OutcomeUnknown, Retry, Unavailable
 from raftkv.client.calls.faults import Fault, FaultKind
-from raftkv.client.calls.retry import Action, decide_retry
+from raftkv.client.calls.retry import Action, backoff_s, decide_retry
 from raftkv.client.options import check_seconds
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.resilience.deadlines import DeadlineBlock, TimeIsUp, remaining_s
@@ -176,16 +176,14 @@ class RetryAttempt:
         """Return whether to retry after `error`. If so, record the backoff for `advance`."""
         if not isinstance(error, Exception):
             return False
+        fault, policy = self._config.fault_of(error), self._config.policy
         decision = decide_retry(
-            self._config.fault_of(error),
+            fault,
+            policy,
+            self.number,
+            max(backoff_s(policy, self.number - 1, random.random()), fault.retry_after_s),
             is_mutation=not self._config.idempotent,  # treat the call like a write, which must not run twice
-            attempts=self.number,
-            backoff_count=self.number - 1,  # backoffs so far
-            # There is no other endpoint to fail over to.
-            can_fail_over=False,
             remaining_s=self._deadline - time.monotonic(),
-            policy=self._config.policy,
-            random_fraction=random.random,  # for the backoff's jitter
         )
         if decision.action is not Action.RETRY:
             return False

@@ -36,8 +36,8 @@ class Learnt:
     def __init__(self, pool: Pool, endpoint: Endpoint) -> None:
         self.pool = pool
         self.endpoint = endpoint
-        self.stream = Stream()
-        endpoint.open_streams[self.stream] = None
+        self.stream, self.search = Stream(), pool.monitor._search._requested
+        endpoint.open_streams[self.stream] = True
         pool.view._choices[RoutingPurpose.READ] = endpoint
 
     def learn(self, kind: FaultKind, times: int = 1) -> set[str]:
@@ -50,7 +50,7 @@ class Learnt:
             "not serving": self.endpoint.health is Health.NOT_SERVING,
             "streams ended": not self.stream.is_open,
             "choices forgotten": not self.pool.view._choices,
-            "looks for the leader": self.pool.monitor._discovery_requested.is_set(),
+            "looks for the leader": self.search.is_set(),
         }
         return {name for name, is_so in changes.items() if is_so}
 
@@ -71,7 +71,7 @@ def opened(run: Callable[..., Any]) -> Iterator[Callable[[], Learnt]]:
 
 LEFT = {"suspect", "choices forgotten"}
 CHANGES = {
-    FaultKind.NO_RESPONSE: LEFT,
+    FaultKind.NO_RESPONSE: {"choices forgotten"},
     FaultKind.UNREACHABLE: LEFT,
     FaultKind.LEARNER: {"learner", "streams ended", "choices forgotten"},
     FaultKind.STOPPING: {"not serving", "streams ended", "choices forgotten"},

@@ -51,7 +51,7 @@ async def watch(client, other, fault):
 
 async def keepalive(client, other, fault):
     lease = await client.lease(15)
-    await asyncio.sleep(4.9)
+    await asyncio.sleep(9.9)  # the first renewal has opened the stream
     await fault()
     await asyncio.sleep(40)
     assert not lease.why_lost

@@ -13,10 +13,9 @@ from hypothesis import strategies as st
 from raftkv.client import AsyncClient, DeadlineExceeded, RequestTooLarge
 from raftkv.client.calls import pipeline
 from raftkv.client.calls import session as sessions
-from raftkv.client.calls.pipeline import BATCH_BYTES_MAX, PROBE_TIMEOUT_S, SILENCE_S, Pipeline
+from raftkv.client.calls.pipeline import BATCH_BYTES_MAX, Pipeline
 from raftkv.client.calls.session import WINDOW, ServerSession
-from raftkv.client.calls.session_stream import ChannelStream
-from raftkv.client.connections.monitor import ABANDON_AFTER_S
+from raftkv.client.connections.watchdog import ELECTION_S
 from tests.support.ports import own_port
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy
@@ -199,7 +198,7 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     await eventually(lambda: any(asked_for(node, b"meanwhile") for node in followers))
     other, mine = sorted(followers, key=lambda node: asked_for(node, b"meanwhile"))
     streams = mine.count("Stream")
-    await asyncio.sleep(3 * ABANDON_AFTER_S)
+    await asyncio.sleep(3 * ELECTION_S)
     # The client stays, because only the frozen node has not reported that it cannot serve.
     assert (asked_for(mine, b"meanwhile"), asked_for(other, b"meanwhile")) == (1, 0)
     assert (mine.count("Stream"), mine.streams) == (streams, 1)
@@ -234,7 +233,7 @@ async def test_the_stream_leaves_a_leader_that_is_cut_off_again_after_a_slow_ele
     await write_through(old, client)
     old.rule = lambda request: "mute"
     old.set_serving(False)
-    await eventually(lambda: not old.streams)
+    await asyncio.sleep(3 * ELECTION_S)
     for node in others:
         node.set_serving(False)
     await eventually(client._context.pool.view.none_serves)
@@ -255,7 +254,7 @@ async def test_a_node_that_is_only_slow_keeps_the_stream(
     leader.rule = lambda request: "mute"
     probes = leader.count("Check")
     waiting = asyncio.create_task(client.put("slow", "1"))
-    await asyncio.sleep(5 * (SILENCE_S + PROBE_TIMEOUT_S))
+    await asyncio.sleep(1)
     await eventually(lambda: leader.count("Check") > probes)
     assert [asked_for(node, b"slow") for node in nodes_of(cluster)] == [1, 0, 0]
     assert leader.streams == 1
@@ -271,8 +270,7 @@ async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
     await client.put("a", "1")
     at = client._context.pool.shared(Pipeline)
     stream = at._stream
-    if isinstance(stream, ChannelStream):
-        monkeypatch.setattr(type(stream._call), "cancelled", lambda call: False)
+    monkeypatch.setattr(type(stream._call), "cancelled", lambda call: False)
     for endpoint in client._context.pool.endpoints:
         endpoint.cancel_streams()
     await eventually(lambda: at._stream is not stream)

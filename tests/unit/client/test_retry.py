@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import random
+from unittest.mock import Mock
+
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.client.calls.faults import Fault, FaultKind
-from raftkv.client.calls.retry import Action, Retry, attempt_timeout_s, backoff_s, decide_retry
+from raftkv.client.calls.retry import Action, Retries, Retry, attempt_timeout_s, backoff_s, decide_retry
 
 faults = st.builds(
     Fault,
@@ -28,11 +31,9 @@ situations = st.fixed_dictionaries(
     {
         "is_mutation": st.booleans(),
         "attempts": st.integers(1, 10**6),
-        "backoff_count": st.integers(0, 10**6),
-        "can_fail_over": st.booleans(),
+        "pause_s": st.floats(0, 100),
         "remaining_s": st.none() | st.floats(-1, 100),
         "policy": st.none() | policies,
-        "random_fraction": chances.map(lambda chance: lambda: chance),
     }
 )
 
@@ -67,11 +68,16 @@ def test_the_number_of_attempts_is_bounded_where_asked(fault, situation):
         assert decide_retry(fault, **situation).action is not Action.RETRY
 
 
-@given(faults, situations)
-def test_the_wait_is_as_long_as_the_server_asks(fault, situation):
-    decision = decide_retry(fault, **situation)
-    if decision.action is Action.RETRY and not (situation["can_fail_over"] and fault.kind.needs_other_endpoint):
-        assert decision.delay_s >= fault.retry_after_s
+def retries_among(nodes, policy):
+    return Retries(
+        Mock(random=random.Random(0), view=Mock(has_alternative=lambda tried: set(nodes) - set(tried))), policy
+    )
+
+
+@given(st.lists(faults), st.none() | policies)
+def test_the_wait_is_as_long_as_the_server_asks(faults, policy):
+    retries = retries_among("a", policy)
+    assert all(retries.pause_s(fault, "a") >= fault.retry_after_s for fault in faults)
 
 
 @given(policies, st.integers(0, 10**9), chances)
@@ -94,21 +100,12 @@ def test_an_attempt_never_outlives_the_call(attempts, attempt_s, remaining_s, ca
         assert limit_s == remaining_s
 
 
-@given(policies, st.floats(0.01, 20), st.lists(st.tuples(faults, chances), max_size=60))
+@given(policies, st.floats(0.01, 20), st.lists(faults, max_size=60))
 def test_all_attempts_and_waits_end_with_the_deadline(policy, total_s, failures):
     """A call whose every attempt fails at once still ends, and its waits stay within its time."""
-    now_s = 0.0
-    for made, (fault, chance) in enumerate(failures):
-        decision = decide_retry(
-            fault,
-            is_mutation=False,
-            attempts=made + 1,
-            backoff_count=made,
-            can_fail_over=False,
-            remaining_s=total_s - now_s,
-            policy=policy,
-            random_fraction=lambda chance=chance: chance,
-        )
+    now_s, retries = 0.0, retries_among("a", policy)
+    for fault in failures:
+        decision = retries.decide(fault, "a", is_mutation=False, remaining_s=total_s - now_s)
         if decision.action is not Action.RETRY:
             break
         now_s += decision.delay_s
@@ -117,15 +114,6 @@ def test_all_attempts_and_waits_end_with_the_deadline(policy, total_s, failures)
 
 def test_a_fault_of_the_endpoint_moves_the_call_on_at_once():
     for kind in (FaultKind.UNREACHABLE, FaultKind.NO_RESPONSE, FaultKind.STOPPING, FaultKind.LEARNER):
-        decision = decide_retry(
-            Fault(kind, "", "", not_executed=True),
-            is_mutation=True,
-            attempts=1,
-            backoff_count=0,
-            can_fail_over=True,
-            remaining_s=1.0,
-            policy=Retry(),
-            random_fraction=lambda: 0.5,
-        )
-        assert decision.action is Action.RETRY
-        assert decision.delay_s == 0
+        retries, fault = retries_among("abc", Retry()), Fault(kind, "", "", not_executed=True)
+        assert [retries.pause_s(fault, node) > 0 for node in "abcabc"] == [False, False, True] * 2
+        assert [retries.pause_s(fault, node) > 0 for node in "aa"] == [False, True], "the call has not moved"

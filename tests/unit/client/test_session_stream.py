@@ -1,4 +1,4 @@
-"""The two kinds of session stream: which one is used, and how each reports its end."""
+"""The session stream on each kind of channel."""
 
 from __future__ import annotations
 
@@ -9,16 +9,9 @@ from typing import Any
 import grpc.aio
 import pytest
 
-from raftkv.client import TLS, AsyncClient, Unavailable
-from raftkv.client.calls.faults import FaultKind
+from raftkv.client import AsyncClient, Unavailable
 from raftkv.client.calls.pipeline import Pipeline
-from raftkv.client.calls.session_stream import (
-    ChannelStream,
-    DirectStream,
-    SessionStream,
-    StreamBroken,
-    open_session_stream,
-)
+from raftkv.client.calls.session_stream import SessionStream
 from raftkv.client.connections.addresses import is_proxied
 from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy, Tools
 from tests.unit.client.session_nodes import Table, nodes_of
@@ -43,12 +36,12 @@ class Recorder(grpc.aio.StreamStreamClientInterceptor):  # type: ignore[misc]
         return await continuation(details, requests)
 
 
-async def test_a_plain_endpoint_gets_a_direct_stream(
+async def test_the_stream_shares_the_connection_of_its_endpoint(
     cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
-    assert isinstance(stream_of(client), DirectStream)
+    assert stream_of(client).endpoint in client._context.pool.endpoints
 
 
 @pytest.mark.real_time
@@ -56,7 +49,7 @@ async def test_interceptors_see_the_stream(cluster: FakeCluster, table: Table, m
     recorder = Recorder()
     client = make_client(interceptors=[recorder])
     await client.put("a", "1")
-    assert isinstance(stream_of(client), ChannelStream)
+    assert not stream_of(client).endpoint.uses_builtin_rpc
     assert "/raftkv.v1.Session/Stream" in recorder.seen
 
 
@@ -64,7 +57,7 @@ async def test_interceptors_see_the_stream(cluster: FakeCluster, table: Table, m
 async def test_options_apply_to_the_stream(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
     client = make_client(channel_options=[("grpc.primary_user_agent", "test")])
     await client.put("a", "1")
-    assert isinstance(stream_of(client), ChannelStream)
+    assert not stream_of(client).endpoint.uses_builtin_rpc
 
 
 @pytest.mark.real_time
@@ -75,14 +68,6 @@ async def test_a_proxy_variable_does_not_hide_a_cluster_on_this_machine(
     for client in (make_client(), make_client(channel_options=[("grpc.primary_user_agent", "test")])):
         await client.put("a", "1")
         assert (await client.get("a", serializable=True)).text == "1"
-
-
-async def test_tls_applies_to_the_stream() -> None:
-    async with AsyncClient("https://127.0.0.1:1", tls=TLS()) as client:
-        client._context.pool.ensure_open()
-        endpoint = client._context.pool.endpoints[0]
-        assert endpoint.uses_builtin_rpc
-        assert endpoint.tls_settings is not None
 
 
 @pytest.mark.real_time
@@ -114,17 +99,6 @@ def test_whether_an_endpoint_is_reached_through_a_proxy(environment: dict[str, s
     assert not is_proxied("10.1.2.3:2379", {**environment, "no_grpc_proxy": "10.0.0.0/8"})
 
 
-async def test_a_node_that_cannot_be_connected_to_is_unreachable(cluster: FakeCluster, make_client: MakeClient) -> None:
-    client = make_client()
-    await client.get("a")
-    endpoint = client._context.pool.endpoints[0]
-    await cluster.nodes[0].stop()
-    with pytest.raises(StreamBroken) as found:
-        await open_session_stream(endpoint)
-    assert found.value.code is grpc.StatusCode.UNAVAILABLE
-    assert found.value.fault.kind is FaultKind.UNREACHABLE
-
-
 async def test_a_node_that_stops_between_two_writes_is_replaced(
     cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
@@ -138,14 +112,13 @@ async def test_a_node_that_stops_between_two_writes_is_replaced(
     assert table.executed == [b"k0", b"k1", b"k2", b"last"]
 
 
-async def test_a_silent_connection_is_left_although_the_channel_works(
+async def test_a_silent_connection_is_replaced(
     cluster: FakeCluster,
     table: Table,
     make_client: MakeClient,
     make_proxy: Callable[[FakeNode], Awaitable[Proxy]],
     tools: type[Tools],
 ) -> None:
-    """A network device drops one of two connections. Answers over the other one do not prove that this one works."""
     proxy = await make_proxy(nodes_of(cluster)[0])
     client = make_client(proxy)
     await client.put("a", "1")

@@ -136,7 +136,7 @@ async def test_the_status_of_a_node_of_another_cluster_does_not_hide_the_leader(
     leaders = []
     client = make_client(ours, foreign, event_hooks={"leader": leaders.append})
     first = asyncio.Event()  # our cluster has answered first
-    foreign.script = tools.holding(first, "Status")
+    foreign.script = tools.holding(first, "Status", "MemberList")
     await client.connect()
     await eventually(lambda: leaders)
     move_to_another_cluster(foreign, term=50)
@@ -151,14 +151,14 @@ async def test_the_status_of_a_node_of_another_cluster_does_not_hide_the_leader(
 async def test_the_term_of_a_node_is_forgotten_if_it_proves_to_be_of_another_cluster(cluster, make_client, tools):
     ours, foreign = cluster.nodes[:2]
     move_to_another_cluster(foreign, term=50)
-    foreign.script = tools.failing(UNAVAILABLE, "not yet", only="Status")
+    foreign.script = tools.holding(answer := asyncio.Event(), "Status", "MemberList")
     leaders = []
     client = make_client(ours, foreign, event_hooks={"leader": leaders.append})
     await settled(client)
-    await client.put("k", "v")  # to the node that does not lead
+    ours.script = tools.failing(UNAVAILABLE, "gone", times=1)
+    await client.get("k")  # fails over
     assert leaders[-1].term == 50
-    foreign.script = tools.failing(UNAVAILABLE, "no", ("raftkv-error", "NO_LEADER"), NOT_DONE, times=1)
-    await client.get("k")  # its refusal makes the client ask all nodes for their status
+    answer.set()
     await eventually(lambda: leaders[-1] == LeaderSeen(1, 2, ours.endpoint))
     ours.calls.clear()
     foreign.calls.clear()

@@ -70,7 +70,7 @@ def test_a_choice_is_sticky_until_its_reason_is_gone():
     hear_all(view, stubs)
     second = view.pick(RoutingPurpose.WRITE)
     assert second is not first
-    view.on_no_response(second, 0, timed_out=True)
+    view.on_probe_unanswered(second, 0)
     hear_all(view, [each for each in stubs if each is not second])
     third = view.pick(RoutingPurpose.WRITE)
     assert third not in (first, second)
@@ -101,11 +101,11 @@ def test_while_nodes_report_no_leader_an_old_report_of_another_counts_for_nothin
     view.on_disconnected(Stub(9))
     hear_all(view, [follower])
     assert view.pick(purpose) is follower
-    assert not view.has_other_proven_node(follower)
+    assert not view.has_better_node(follower)
     hear_all(view, [frozen])  # it was not frozen; the other two are cut off
     assert view.pick(purpose) is frozen
-    assert view.has_other_proven_node(follower)
-    assert not view.has_other_proven_node(frozen)
+    assert view.has_better_node(follower)
+    assert not view.has_better_node(frozen)
 
 
 def test_clients_spread_over_the_followers():

@@ -11,8 +11,7 @@ import grpc
 import grpc.aio
 import pytest
 
-from raftkv.rpc import channel as module
-from raftkv.rpc import dialing
+from raftkv.rpc import dialing, redialing
 from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, Channel, ChannelState
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import dial
@@ -243,12 +242,19 @@ async def test_a_new_connection_takes_over_before_stream_ids_run_out(
 
 async def test_a_frozen_server_is_not_ready(open_channel: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The kernel accepts connections for it."""
-    monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 0.3)
+    monkeypatch.setattr(redialing, "CONNECT_TIMEOUT_S", 0.3)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         channel = open_channel(f"127.0.0.1:{mute.getsockname()[1]}")
         await reach(channel, READY, TRANSIENT_FAILURE)
         assert channel.get_state() is TRANSIENT_FAILURE
         assert channel.connect_error == "no answer within 0.3 s"
+
+
+async def test_a_server_that_hangs_up_may_require_tls(open_channel: Any) -> None:
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        channel = open_channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        await reach(channel, READY, TRANSIENT_FAILURE)
+        assert channel.connect_error == "it closed the connection; it may require TLS"
 
 
 async def test_an_address_that_is_silent_holds_up_no_other(
@@ -267,7 +273,7 @@ async def test_an_address_that_is_silent_holds_up_no_other(
         return [SECOND_IP, "127.0.0.1"]
 
     monkeypatch.setattr(dialing, "resolve_host", resolve_host)
-    monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(redialing, "CONNECT_TIMEOUT_S", 30.0)
     channel = open_channel(f"cluster.test:{peer.port}")
     async with asyncio.timeout(15):
         assert await echo(channel)(b"a") == b"a"
@@ -293,7 +299,7 @@ async def test_a_closed_channel_closes_its_earlier_connections_too(peer: Peer, o
     await eventually(lambda: peer.running == 1)
     earlier = channel._connection
     earlier.closed_to_new_calls.set()
-    await eventually(lambda: channel._connection not in (None, earlier))
+    await eventually(lambda: channel.get_state(try_to_connect=True) is READY and channel._connection is not earlier)
     await channel.close()
     assert earlier._transport is None
     with pytest.raises(grpc.aio.AioRpcError, match="closed"):

@@ -20,6 +20,7 @@ import pytest
 
 from raftkv._pb import common_pb2, lease_pb2
 from raftkv.cli import cli
+from raftkv.cli.common.calls import create_client, run_coroutine
 from raftkv.cli.common.child import Child
 from raftkv.cli.common.options import Duration, LeaseId, Settings, TimeToLive
 from raftkv.cli.coordination import lease_renewal
@@ -209,7 +210,9 @@ def test_renewals_wait_longer_for_a_slow_node(monkeypatch: pytest.MonkeyPatch) -
     try:
         endpoint = f"127.0.0.1:{port}"
         settings = Settings(endpoints=(endpoint,), output="simple", timeout_s=1, hex=False)
-        response = lease_renewal._renew(settings, [endpoint], 7, 0.2, time.monotonic() + 60)
+        client = create_client(settings)
+        response = run_coroutine(lease_renewal._renew(client._context.pool, 7, 0.2, 60))
+        run_coroutine(client.close())
     finally:
         server.stop(0).wait()
     assert (response.ID, response.TTL) == (7, 60)

@@ -1,0 +1,75 @@
+"""`SessionRoute`: decides on which connection a session stream runs, and when it moves.
+
+The stream shares its endpoint's connection, so a change of leader needs no dial. Only if large messages travel there
+does it take a second connection, the *bypass*: a put must not wait behind a list, nor a renewal behind a large put.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+from typing import Final
+
+from raftkv.client.connections.endpoint import KEEPALIVE_S, Endpoint
+from raftkv.client.connections.health import Health
+from raftkv.client.connections.pacing import PATIENCE_MAX_S
+from raftkv.client.connections.pool import Pool
+from raftkv.client.connections.routing import RoutingPurpose
+
+
+class SessionRoute:
+    """The route of one pipeline. `endpoint` is `home` or its bypass."""
+
+    home: Endpoint
+    endpoint: Endpoint | None = None
+
+    def __init__(self, pool: Pool, purpose: RoutingPurpose) -> None:
+        self._pool: Final = pool
+        self._purpose: Final = purpose
+        self._shunned: dict[Endpoint, float] = {}  # until when
+
+    async def choose(self, tried: Collection[Endpoint], *, sends_bulk: bool) -> Endpoint:
+        """Return the connection for a new stream."""
+        pool = self._pool
+        if self.endpoint is not None and (self.endpoint.suspect or self.home.ignores_probe) and self.home.is_ready():
+            # The path may lose only large packets, which no probe would show. A single hiccup is forgiven.
+            now = self.home.clock()
+            is_likely = self.endpoint is not self.home or now < self._shunned.get(self.home, -math.inf) + KEEPALIVE_S
+            self._shunned[self.home] = now + KEEPALIVE_S * is_likely
+        self.endpoint = None
+        home = self.home = await pool.pick(self._purpose, (*tried, *filter(self._is_shunned, self._shunned)))
+        if sends_bulk or self._is_crowded():
+            pool.monitor.open_bypass(home)
+        if sends_bulk:
+            left_s = home.bypass_dialed_at + PATIENCE_MAX_S / 4 + 5 * home.round_trip_s - home.clock()
+            await pool.wait_until(lambda: home.bypass is None or self._bypass(), max(0.0, left_s))
+        self.endpoint = self._bypass() or home
+        return self.endpoint
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the stream shares a connection that could have a bypass."""
+        return self.endpoint is self.home and self.home.may_open_bypass()
+
+    def has_better(self) -> bool:
+        """Return whether the stream should move. If it is crowded out, prepare the bypass."""
+        view, home = self._pool.view, self.home
+        if self.endpoint is home:
+            if self._is_crowded():
+                self._pool.monitor.open_bypass(home)
+            if self._bypass():
+                return True
+        return view.has_better_node(home) or (
+            view.should_move(self._purpose, home) and not self._is_shunned(view.leader())
+        )
+
+    def _bypass(self) -> Endpoint | None:
+        bypass = self.home.bypass
+        return bypass if bypass and bypass.health is Health.SERVING and bypass.is_healthy() else None
+
+    def _is_crowded(self) -> bool:
+        connection = self.home.connection
+        return connection is not None and (connection.carries_bulk or not connection.has_free_stream)
+
+    def _is_shunned(self, node: Endpoint | None) -> bool:
+        return node is not None and node in self._shunned and node.clock() < self._shunned[node]

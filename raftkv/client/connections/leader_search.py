@@ -1,0 +1,139 @@
+"""`LeaderSearch`: learns which member is behind each connection, and who leads.
+
+raftkv names its leader in every response, so a search is needed only while the leader does not respond. The client does
+not poll then. It sends one linearizable read to another node, which answers as soon as a leader works.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Final
+
+from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
+from raftkv._pb.kv_pb2 import RangeRequest
+from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
+from raftkv.client.connections.endpoint import KEEPALIVE_S, Endpoint
+from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS
+from raftkv.common import time_limits
+from raftkv.common.backoff import Backoff
+from raftkv.rpc.grpc_library import rpc_errors
+
+if TYPE_CHECKING:
+    from raftkv.client.connections.pool import Pool
+
+STATUS_BACKOFF: Final = Backoff(0.05, 2.0, factor=3, jitter=0.5)  # while a node's status leaves a doubt
+HOLD_WRITES_S: Final = 3.0  # writes wait at most this long for an etcd election, which takes 1 to 2 s
+HANDOVER_S: Final = 0.1  # they wait at least this long for a handover, during which etcd drops forwarded writes
+
+
+class LeaderSearch:
+    """The questions of one `Pool` about its nodes' status."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool: Final = pool
+        self._requested = asyncio.Event()  # replaced whenever it is set
+        self._asked: set[Endpoint] = set()  # the nodes that will answer once there is a leader
+        self._is_status_denied = False  # etcd 3.5.30 shows the status only to root
+        self.writes_held: Final = asyncio.Event()
+
+    def ask_all(self) -> None:
+        """Ask every connected node for its status."""
+        self._requested.set()
+        self._requested = asyncio.Event()
+
+    async def follow(self, endpoint: Endpoint) -> None:
+        """Ask a newly connected node for its status, and again on request or in doubt."""
+        view, doubts = self._pool.view, 0
+        await self._pool.budget.spend(is_vital=True)
+        while not endpoint.is_in_other_cluster:
+            requested = self._requested
+            doubts = doubts + 1 if not await self._fetch_status(endpoint) or view.is_in_doubt(endpoint) else 0
+            pause_s = STATUS_BACKOFF.pause_s(doubts - 1 + 2 * view.is_raftkv)  # raftkv's health reports the recovery
+            with contextlib.suppress(TimeoutError):
+                async with time_limits.timeout(pause_s if doubts else None):
+                    await asyncio.sleep(STATUS_BACKOFF.pause_s(0))
+                    await requested.wait()
+            await self._pool.budget.spend()
+
+    async def _fetch_status(self, endpoint: Endpoint) -> bool:
+        """Return whether the node has told its status."""
+        view, login, members = self._pool.view, self._pool.login, self._pool.members
+        metadata, was_logged_in, generation, is_hidden = login.metadata, not login.is_required, view.generation, False
+        status, started_at = StatusResponse(), endpoint.clock()
+        try:
+            if self._is_status_denied or not members.names:  # the leader is to be announced by its name
+                # For etcd, a linearizable list proves that there is a leader.
+                request = MemberListRequest(linearizable=self._is_status_denied and not view.is_raftkv)
+                with contextlib.suppress(*() if self._is_status_denied else rpc_errors()):
+                    listed = await endpoint.unary(MEMBER_LIST)(request, timeout=KEEPALIVE_S, metadata=metadata)
+                    members.remember(listed)
+                    status = status_from_members(listed)
+                    is_hidden = request.linearizable and not status.leader and not listed.history
+            if not (status.leader or self._is_status_denied):
+                status = await endpoint.unary(STATUS)(StatusRequest(), timeout=KEEPALIVE_S, metadata=metadata)
+        except rpc_errors() as error:
+            login.renew_if_rejected(error, metadata)
+            if error.code().name == "PERMISSION_DENIED" and was_logged_in and not self._is_status_denied:
+                self._is_status_denied = True
+                self.ask_all()
+            return False
+        endpoint.round_trip_s = min(endpoint.round_trip_s, endpoint.clock() - started_at)
+        view.on_status(endpoint, status, generation, has_hidden_leader=is_hidden)
+        members.name_endpoints()
+        return True
+
+    async def await_successor(self) -> None:
+        """Have one more node tell who leads, once that leader works."""
+        pool, leader = self._pool, self._pool.view.leader()
+        others = [each for each in pool.endpoints if each is not leader and each not in self._asked]
+        if others := [each for each in others if each.is_usable() and not (each.suspect or each.is_learner)]:
+            self._asked.add(endpoint := pool.random.choice(others))
+            await pool.budget.spend()
+            await self._has_leader(endpoint)
+            self._asked.discard(endpoint)
+
+    async def end_holds(self) -> None:
+        """End a hold on writes if etcd's leader still works: it may be draining, or unreachable only for us."""
+        pool, view = self._pool, self._pool.view
+        while True:
+            await self.writes_held.wait()
+            self.ask_all()
+            pool.monitor.dial_all()
+            with contextlib.suppress(TimeoutError):
+                async with time_limits.timeout(HOLD_WRITES_S):
+                    while view.must_hold_writes():
+                        await asyncio.sleep(HANDOVER_S)
+                        if view.must_hold_writes() and (healthy := list(filter(Endpoint.is_healthy, pool.endpoints))):
+                            await pool.budget.spend(is_vital=True)
+                            generation = view.generation
+                            if await self._has_leader(pool.random.choice(healthy)) and generation == view.generation:
+                                break
+            view.release_writes()
+            self.writes_held.clear()
+
+    async def _has_leader(self, endpoint: Endpoint) -> bool:
+        """Return whether a linearizable read succeeds. etcd asks the leader before it checks the permission."""
+        view, login = self._pool.view, self._pool.login
+        options = {"timeout": HOLD_WRITES_S, "metadata": (token := login.metadata)}
+        if not endpoint.is_ready():
+            return False
+        try:
+            if view.is_raftkv:
+                header = (await endpoint.unary(MEMBER_LIST)(MemberListRequest(linearizable=True), **options)).header
+            else:
+                header = (await endpoint.unary(RANGE)(RangeRequest(key=b"\0", count_only=True), **options)).header
+        except rpc_errors() as error:
+            if login.renew_if_rejected(error, token) or view.is_raftkv or not endpoint.is_ready():
+                return False
+            await self._fetch_status(endpoint)  # etcd ends the read when it has a new leader
+            return error.code().name == "PERMISSION_DENIED"
+        view.on_header(endpoint, header)
+        return True
+
+
+def status_from_members(response: MemberListResponse) -> StatusResponse:
+    """Return what the member list tells about the status of the node that has sent it."""
+    header = response.header
+    is_learner = any(member.isLearner for member in response.members if header.member_id == member.ID)
+    return StatusResponse(header=header, leader=header.leader, raftTerm=header.raft_term, isLearner=is_learner)

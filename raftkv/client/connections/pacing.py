@@ -1,0 +1,89 @@
+"""What keeps a client from adding load to a slow cluster. Whatever one client does then, all the others do too."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import Final
+
+from raftkv.client.connections.node import Node
+
+PATIENCE_MIN_S: Final = 0.075  # a third of the time in which a cluster replaces a silent leader
+PATIENCE_MAX_S: Final = 2.0  # also how long a connection with open streams may be silent
+SAVINGS_S: Final = 6.0  # the budget holds at most what it gains in this time
+
+
+class Budget:
+    """A token bucket for all that no caller has asked for: probes, searches for the leader, member lists and dials."""
+
+    def __init__(self, per_s: Callable[[], float], rng: random.Random) -> None:
+        self._per_s, self._random = per_s, rng
+        self._full_at = 0.0
+
+    async def spend(self, *, is_vital: bool = False) -> None:
+        """Wait for a token. The last third is reserved for vital work, on which a lease may depend."""
+        clock, cost_s = asyncio.get_running_loop().time, 1 / self._per_s()
+        while True:
+            debt_s = min(max(0.0, self._full_at - clock()), SAVINGS_S)  # a user's test may have moved the clock
+            missing_s = debt_s + cost_s - SAVINGS_S * (1 if is_vital else 2 / 3)
+            self._full_at = clock() + debt_s + cost_s * (missing_s <= 0)
+            if missing_s <= 0:
+                return
+            await asyncio.sleep(missing_s + cost_s * self._random.random())
+
+
+class Lateness:
+    """Notices when responses take twice as long as the slowest recent ones. A steadily slow cluster is never late."""
+
+    def __init__(self, on_late: Callable[[float], bool]) -> None:
+        """`on_late` gets the time waited. While it returns True, it is called again whenever that time has doubled."""
+        self.patience_s = PATIENCE_MIN_S
+        self.is_late = False
+        self._on_late, self._loop = on_late, asyncio.get_running_loop()
+        self._node: Node | None = None  # from which a response is awaited
+        self._term = 0
+        self._since = self._learned_at = 0.0
+        self._is_round_trip = False  # the wait began with a request
+        self._timer: asyncio.TimerHandle | None = None
+
+    def asked(self, node: Node, term: int) -> None:
+        """A request was sent. The delays of an earlier term, and of the failover that ended it, count no longer."""
+        if term != self._term:
+            self._term, self.patience_s = term, PATIENCE_MIN_S
+        if self._node is None:
+            self._node, self._since, self._is_round_trip = node, self._loop.time(), True
+            if self._timer is None:  # one timer serves many quick requests
+                self._timer = self._loop.call_later(self.patience_s, self._check)
+
+    def answered(self, *, awaits_more: bool, in_vain: bool = False) -> None:
+        """A response has arrived, or the wait has ended `in_vain`."""
+        node, now = self._node, self._loop.time()
+        if node is None:
+            return
+        took_s = now - self._since
+        if took_s < node.round_trip_s and self._is_round_trip and not in_vain:
+            node.round_trip_s = took_s
+        is_outage = in_vain or (took_s > PATIENCE_MAX_S / 2 and not node.is_healthy())
+        if (2 * took_s > self.patience_s or now > self._learned_at + 1) and not is_outage:
+            # It grows in steps, so that one outage teaches little, and shrinks by the second, so that quick reads do
+            # not hide slow writes.
+            wanted_s = max(2 * took_s, 0.9 * self.patience_s, PATIENCE_MIN_S)
+            self.patience_s, self._learned_at = min(wanted_s, 3 * self.patience_s, PATIENCE_MAX_S), now
+        self._node, self._since, self._is_round_trip = node if awaits_more else None, now, False
+        if self.is_late and self._timer is not None:
+            self._timer.cancel()
+            self._check()
+
+    def _check(self) -> None:
+        self._timer, self.is_late = None, False
+        if self._node is not None:
+            waited_s = self._loop.time() - self._since
+            left_s = self.patience_s + self._node.round_trip_s - waited_s
+            self.is_late = left_s < 0.001
+            if self.is_late and not self._on_late(waited_s):
+                self._node, self.is_late = None, False
+            else:
+                self._timer = self._loop.call_later(
+                    min(waited_s if self.is_late else left_s, PATIENCE_MAX_S), self._check
+                )

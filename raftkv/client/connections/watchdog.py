@@ -1,0 +1,215 @@
+"""`Watchdog`: judges one connection by what arrives on it, and replaces it if a new one does better.
+
+A *probe* is sent when a response is late, or when open streams have been silent for a while. It is a ping, or a health
+check if no data has arrived since the last ping. It is not repeated while it is unanswered. A connection is *in
+trouble* if a probe finds it silent, or if its node does not serve. The remedies follow in the order of their cost:
+
+1. New calls go to a better connection, if there is one.
+2. The open streams move there.
+3. The address is dialed again. A NAT may have forgotten the connection, or a load balancer may choose another node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv.client.connections.endpoint import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, REQUIRE_LEADER, Endpoint
+from raftkv.client.connections.health import KV_SERVICE, LIVENESS, Health
+from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S
+from raftkv.common import time_limits
+from raftkv.common.backoff import Backoff
+from raftkv.rpc.channel import READY
+from raftkv.rpc.grpc_library import rpc_errors
+
+if TYPE_CHECKING:
+    from raftkv.client.connections.pool import Pool
+
+ELECTION_S: Final = 0.1  # a node that does not serve for longer is probably cut off
+PROBE_MIN_S: Final = 0.1  # the least time for a probe while a response is late
+SILENCE_S: Final = 0.5  # the time for any other probe, after which the streams move
+REDIAL_BACKOFF: Final = Backoff(0.3, 4.0, jitter=0.5)
+
+
+class Watchdog:
+    """Watches the current connection of an endpoint. Its tasks run in `group` until `stop`."""
+
+    def __init__(self, pool: Pool, endpoint: Endpoint, group: asyncio.TaskGroup, redials: int = 0) -> None:
+        """`redials` counts the earlier replacements that have not lasted."""
+        self._pool, self._endpoint, self._group, self.redials = pool, endpoint, group, redials
+        self._started_at = self._probed_at = self._answered_at = endpoint.clock()
+        self._probe_timeout_s = SILENCE_S
+        self.quickest_s = endpoint.round_trip_s  # of all probes
+        self._slack_s = 0.0  # twice the time of the slowest recent probes
+        self._probe_requested = asyncio.Event()
+        self._must_move_streams = self._is_draining = False
+        self._timer = asyncio.get_running_loop().call_later(PATIENCE_MAX_S, self._check_streams)
+        self._remedy: asyncio.Task[None] | None = None
+        self.replacement: Endpoint | None = None  # it belongs to the caller once it is set
+        self.ended: Final = group.create_task(endpoint.wait_for_state_change(READY))
+        self._tasks = [self.ended, group.create_task(self._read_health()), group.create_task(self._send_probes())]
+
+    @property
+    def extra_s(self) -> float:
+        """What each timeout gets on top, so that a node that is far away or overloaded is not taken for a dead one."""
+        faded_s: float = self._slack_s * 0.5 ** (abs(self._endpoint.clock() - self._answered_at) / KEEPALIVE_TIMEOUT_S)
+        return max(self._endpoint.round_trip_s, faded_s)
+
+    def stop(self) -> None:
+        """End the tasks."""
+        self._timer.cancel()
+        for task in filter(None, (*self._tasks, self._remedy)):
+            task.cancel()
+
+    def probe(self, patience_s: float | None = None) -> None:
+        """Request a probe. If a late response is the reason, the probe gets as much time as that had."""
+        if patience_s is not None:
+            self._probe_timeout_s = max(PROBE_MIN_S, patience_s)
+        self._probe_requested.set()
+
+    def review(self) -> None:
+        """Begin, continue or end the remedies, because the view has changed."""
+        endpoint = self._endpoint
+        if not (endpoint.suspect or endpoint.is_leaderless or endpoint.health is Health.NOT_SERVING):
+            if self._remedy is not None:
+                self._remedy.cancel()
+            self._remedy, self._must_move_streams = None, False
+        elif endpoint not in self._pool.endpoints:  # a bypass is simply given up
+            self.ended.cancel()
+        elif self._remedy is None and not self.ended.cancelling():
+            self._remedy = self._group.create_task(self._apply_remedies())
+        elif (
+            self._must_move_streams
+            and any(endpoint.open_streams.values())
+            and self._pool.view.has_better_node(endpoint)
+        ):
+            endpoint.cancel_streams()
+
+    async def _read_health(self) -> None:
+        while True:
+            call = self._endpoint.health_watch(KV_SERVICE)
+            try:
+                async for status in call:
+                    self._is_draining = False
+                    self._pool.view.on_health(self._endpoint, status)
+            except rpc_errors() as error:
+                self._is_draining = error.details() == "etcdserver: server stopped"
+                if error.code().name == "UNIMPLEMENTED":
+                    self._pool.view.on_health(self._endpoint, Health.SERVICE_UNKNOWN)
+                    return
+            finally:
+                call.cancel()  # grpc.aio does not cancel abandoned streams (grpc #43462)
+            # A node that is stopping ends each new stream at once.
+            is_spare = self._is_draining and self._pool.view.has_healthy_node()
+            await asyncio.sleep(KEEPALIVE_TIMEOUT_S if is_spare else SILENCE_S)
+            await self._pool.budget.spend()
+
+    def _check_streams(self) -> None:
+        endpoint = self._endpoint
+        left_s = endpoint.probe_at - endpoint.clock() if any(endpoint.open_streams.values()) else PATIENCE_MAX_S
+        if left_s < PATIENCE_MIN_S:
+            left_s = PATIENCE_MAX_S
+            self._probe_requested.set()
+        self._timer = asyncio.get_running_loop().call_later(min(left_s, PATIENCE_MAX_S), self._check_streams)
+
+    async def _send_probes(self) -> None:
+        while await self._probe_requested.wait():
+            if (connection := self._endpoint.connection) is not None and not connection.has_free_stream:
+                await asyncio.sleep(SILENCE_S)  # a probe would wait in the client, and prove nothing
+            else:
+                await self._pool.budget.spend(is_vital=True)
+                await self._probe()
+
+    async def _probe(self) -> None:
+        endpoint, view = self._endpoint, self._pool.view
+        connection, epoch, was_suspect = endpoint.connection, endpoint.breaker.connection_epoch, endpoint.suspect
+        self._probed_at, timeout_s = endpoint.clock(), self._probe_timeout_s + self.extra_s
+        must_reach_node = was_suspect or endpoint.pinned_reads  # a proxy may answer a ping itself
+        pong = None if connection is None or must_reach_node else connection.try_ping()
+        answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS))
+        try:
+            for waits in itertools.count():
+                responses, reads = endpoint.response_count, connection and connection.socket_read_count
+                for _ in range(3):  # if our own loop is blocked for one part, the node has the others
+                    await asyncio.wait([answer], timeout=timeout_s / 3)
+                    if answer.done():
+                        break
+                if answer.done():
+                    break
+                if (responses, reads) == (endpoint.response_count, connection and connection.socket_read_count):
+                    was_suspect = endpoint.ignores_probe = True
+                    if not (endpoint.suspect and waits % 5):  # each report counts against the breaker
+                        view.on_probe_unanswered(endpoint, epoch)
+                else:  # the answer is stuck behind other data
+                    if connection is not None and responses != endpoint.response_count and waits:
+                        connection.carries_bulk = True
+                    view.on_response(endpoint, epoch)
+                timeout_s = SILENCE_S + self.extra_s
+        finally:
+            answer.cancel()
+            endpoint.ignores_probe = False
+        if answer.result() is None:
+            view.on_probe_unanswered(endpoint, epoch)
+            await asyncio.sleep(SILENCE_S)
+        else:
+            self._probe_requested.clear()
+            self._probe_timeout_s, endpoint.probe_at = SILENCE_S, endpoint.clock() + PATIENCE_MAX_S
+            took_s, extra_s, self._answered_at = endpoint.clock() - self._probed_at, self.extra_s, endpoint.clock()
+            self.quickest_s = min(self.quickest_s, took_s)
+            # It grows in steps, so that one freeze teaches little.
+            self._slack_s = min(
+                max(2 * took_s, extra_s * (extra_s > endpoint.round_trip_s)), 2 * extra_s + SILENCE_S, PATIENCE_MAX_S
+            )
+            view.on_probe_answered(endpoint, took_s, was_suspect=was_suspect)
+
+    async def _apply_remedies(self) -> None:
+        pool, endpoint, view = self._pool, self._endpoint, self._pool.view
+        if endpoint.clock() > self._started_at + KEEPALIVE_S:
+            self.redials = 0
+        await asyncio.sleep(self._probed_at + SILENCE_S - endpoint.clock() if endpoint.suspect else ELECTION_S)
+        if self._is_draining:  # it serves until it ends the streams, so clients take turns
+            turn_s = REDIAL_BACKOFF.max_s * pool.random.random()
+            await pool.wait_until(lambda: endpoint.suspect or not view.has_healthy_node(), turn_s)
+        self._must_move_streams = True
+        self.review()
+        pool.members.check_soon()
+        if not view.has_healthy_node():
+            pool.monitor.dial_all()
+        while self.replacement is None:
+            pause_s = REDIAL_BACKOFF.pause_s(self.redials) + 2 * self.extra_s
+            await asyncio.sleep(pause_s)
+            view.has_better_node(endpoint)  # probes the others, which may be silent too
+            # There is no hurry while the calls have another node to go to.
+            await pool.wait_until(lambda: endpoint.pinned_reads or not view.has_healthy_node(), 10 * pause_s)
+            if endpoint.suspect or (not view.has_healthy_node() and pool.members.may_be_balanced(endpoint)):
+                self.redials += 1
+                await self._redial()
+        self.ended.cancel()
+
+    async def _redial(self) -> None:
+        fresh = self._pool.new_endpoint(self._endpoint.address)
+        try:
+            while (state := fresh.connectivity(connect=True)) is not READY:
+                await fresh.wait_for_state_change(state)
+            await self._pool.budget.spend(is_vital=True)
+            started_at = fresh.clock()
+            with contextlib.suppress(TimeoutError):
+                async with time_limits.timeout(KEEPALIVE_S):
+                    serves = await _check(fresh, KV_SERVICE, REQUIRE_LEADER)
+                if serves or (serves is not None and self._endpoint.suspect):
+                    self.replacement, fresh.round_trip_s = fresh, fresh.clock() - started_at
+        finally:
+            if self.replacement is None:
+                await fresh.channel.close()
+
+
+async def _check(endpoint: Endpoint, service: str, metadata: tuple[tuple[str, str], ...] = ()) -> bool | None:
+    """Return whether the node serves, or None if the check has not reached it."""
+    try:
+        return await endpoint.health_check(service, metadata=metadata) is Health.SERVING
+    except rpc_errors() as error:
+        if error.code().name == "UNAVAILABLE" and "no leader" not in (error.details() or ""):
+            return None
+        return error.code().name in ("NOT_FOUND", "UNIMPLEMENTED")  # etcd knows no services, and its proxy no health
