@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import os
 import random
 import sys
 import time
@@ -126,6 +127,7 @@ class Clients:
         self._tasks: list[asyncio.Task[None]] = []
         sys.addaudithook(lambda event, _: event == "socket.connect" and self._counts.update(["dials"]))
         SSLProtocol.max_size = 16 << 10  # asyncio's buffers of 256 kB would take a gigabyte for 1,000 clients
+        os.setsid()  # Linux shares the processors among sessions, and each node has its own
         gc.freeze()
         gc.set_threshold(20_000, 20, 100)  # a real client does not share its heap with a hundred others
 
