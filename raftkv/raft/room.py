@@ -7,6 +7,7 @@ Followers report their `Space` in heartbeat replies, and the leader answers with
 - Without such a majority, writes that need space must stop. The short followers then get entries again, because deletes
   and compactions are what frees their disks. One that has no room for a backlog stays out, unless a commit needs it
   and the backlog is small.
+- If that majority only lacks a voter that is briefly away, those writes wait instead of failing.
 - A short leader transfers its leadership to a voter with room.
 
 This only changes when the leader sends and when it transfers, so no rule of Raft's safety depends on it. A node of an
@@ -20,6 +21,7 @@ from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from raftkv.raft import quorum, stores, transfer
+from raftkv.raft.log import entry_bytes
 from raftkv.raft.messages import HeartbeatReply
 from raftkv.raft.progress import ProgressState
 from raftkv.raft.types import UNKNOWN_STORE, Index, NodeId, Role
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 
 TRANSFER_PAUSE_FACTOR = 5
 """Transfers begin at least this many election timeouts apart, because no command is proposed during one."""
+ABSENCE_FACTOR = 25
+"""Writes wait this many election timeouts for a voter that has room, which is enough for a restart."""
 SMALL_BACKLOG_BYTES = 8 << 20
 """More could stop an exhausted follower, whose vote and confirmations of reads the cluster would then lose too."""
 
@@ -54,6 +58,25 @@ class Verdict(enum.IntEnum):
     LEFT_OUT = 2
     LACKING = 3
     """No majority has room, or the leader has none and stays."""
+    WAITING = 4
+    """A majority has room, but cannot commit at the moment."""
+
+
+class _Backlog:
+    """Measures the entries after an index. It reads each only once, and few at a time, as they may be on disk."""
+
+    def __init__(self, raft: Raft, after: Index) -> None:
+        self._raft = raft
+        self.after = self._measured_to = after
+        self._bytes = 0
+
+    def fits(self, end: Index, bytes_max: int) -> bool:
+        """Return whether the entries up to `end` are known to be within `bytes_max`."""
+        if self._bytes <= bytes_max:
+            entries = self._raft.log.slice(self._measured_to + 1, end + 1, SMALL_BACKLOG_BYTES) or ()
+            self._measured_to += len(entries)
+            self._bytes += sum(map(entry_bytes, entries))
+        return self._measured_to >= end and self._bytes <= bytes_max
 
 
 class Room:
@@ -63,7 +86,7 @@ class Room:
         self._raft = raft
         self.own = Space.AMPLE
         self.verdict: int = Verdict.NONE
-        """The latest verdict on this node. A leader's own is LACKING or NONE."""
+        """The latest verdict on this node. A leader's own is LACKING, WAITING or NONE."""
         self.has_alarm = False
         """Whether an alarm stops the writes that need space. The driver keeps this current."""
         self._reported_at = 0  # the tick at which this follower last had news for its leader
@@ -75,6 +98,7 @@ class Room:
         self._backlogs: dict[
             NodeId, tuple[Index, bool]
         ] = {}  # since then: a follower's match, and if the rest is small
+        self._wait: tuple[int, _Backlog] | None = None  # the tick at which writes stopped, and the entries since
         # The end of the log one to two election timeouts ago, and the sample that will replace it.
         self._due_index: Index = 0
         self._next_due_index: Index = 0
@@ -97,9 +121,14 @@ class Room:
         return self.verdict == Verdict.LACKING
 
     @property
+    def is_waiting(self) -> bool:
+        """Whether the writes that need space must wait for the next verdict."""
+        return self.verdict == Verdict.WAITING
+
+    @property
     def is_enough(self) -> bool:
         """Whether writes may go on, as far as this node knows."""
-        if not self._raft.leader or self.verdict == Verdict.LACKING:
+        if not self._raft.leader or self.verdict in (Verdict.LACKING, Verdict.WAITING):
             return False
         return self.own < Space.SHORT or self.verdict != Verdict.NONE
 
@@ -124,7 +153,7 @@ class Room:
     def leader_changed(self) -> None:
         """Start afresh as a leader, or report to a new leader before it sends a backlog."""
         raft = self._raft
-        self.left_out, self._peers, self._stopped_at = frozenset(), {}, None
+        self.left_out, self._peers, self._stopped_at, self._wait = frozenset(), {}, None, None
         self._due_index = self._next_due_index = self._next_sample_at = self._next_transfer_at = 0
         self._reported_at = raft.now
         if raft.role is Role.LEADER:
@@ -190,13 +219,28 @@ class Room:
                 left_out -= {peer for peer in left_out & counted if self._has_small_backlog(peer, self._stopped_at)}
         else:
             self._stopped_at = None
-        verdict = Verdict.LACKING if is_lacking else Verdict.NONE
+        if is_lacking:
+            verdict = Verdict.WAITING if self._expects_majority(short) else Verdict.LACKING
+        else:
+            verdict, self._wait = Verdict.NONE, None
         if (left_out, verdict) != (self.left_out, self.verdict):
             self._tell_followers()
         for peer in sorted(left_out ^ self.left_out):
             raft.event("follower_left_out" if peer in left_out else "follower_included", peer=peer)
             raft.append_due = True
         self.left_out, self.verdict = left_out, verdict
+
+    def _expects_majority(self, short: Collection[NodeId]) -> bool:
+        """Return whether a majority has room, counting the voters that have not been away for long."""
+        raft = self._raft
+        began_at, written = self._wait = self._wait or (raft.now, _Backlog(raft, raft.log.last))
+        long_ago = raft.now - ABSENCE_FACTOR * raft.config.election_ticks
+        has_room = {peer: peer not in short and each.last_reply_tick > long_ago for peer, each in raft.progress.items()}
+        return (
+            began_at > long_ago
+            and quorum.has_quorum(raft.conf, {**has_room, raft.node_id: self.own < Space.SHORT})
+            and written.fits(raft.log.last, SMALL_BACKLOG_BYTES)  # a node of an older version holds no writes back
+        )
 
     def _tell_followers(self) -> None:
         self._raft.heartbeat_due = True

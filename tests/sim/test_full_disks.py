@@ -133,7 +133,7 @@ async def test_the_short_node_stands_in_while_another_is_down(cluster):
         await client.put("old", "")
         await other.crash()
         assert (await client.delete("old")).deleted == 1
-        async with cluster.client(short) as own:
+        async with cluster.client(short, timeout=15) as own:
             assert await is_refused(own)
         other.start()
         await asyncio.sleep(10)
@@ -216,3 +216,23 @@ async def test_a_node_that_is_left_out_can_be_defragmented(cluster):
     assert short.node.api.out_of_service == "disk full"
     async with cluster.client(short) as client:
         await client.maintenance.defragment(timeout=5)
+
+
+@pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
+@in_virtual_time
+async def test_a_restart_beside_a_full_disk_only_delays_puts(cluster, place):
+    members = await start(cluster)
+    await leave_free(30, members[2])
+    async with cluster.client(members[1 - place], timeout=20) as client:
+        for _ in range(2):  # each absence has its own time
+            await client.put("old", "")
+            await members[place].crash()
+            await asyncio.sleep(3)
+            put = asyncio.create_task(client.put("new", ""))
+            await asyncio.sleep(1)
+            assert (await client.delete("old", timeout=1)).deleted == 1
+            assert not put.done()
+            members[place].start()
+            await put
+            assert await client.maintenance.alarms() == ()
+            await asyncio.sleep(5)

@@ -54,7 +54,7 @@ class DiskAlarm:
             room.set_own(Space.SHORT if budget.lendable_bytes > 0 else Space.EXHAUSTED)
         else:
             room.set_own(Space.LOW if budget.lendable_bytes < storage.snapshot_bytes() else Space.AMPLE)
-        self.may_refuse = budget.is_full or room.is_lacking
+        self.may_refuse = budget.is_full or room.is_lacking or room.is_waiting
         if not self._has_raised or not room.is_enough or self._is_full_in_secret:
             self._end_at = math.inf
         elif now < self._end_at:
@@ -77,7 +77,7 @@ class DiskAlarm:
         """
         room = self._room
         while not (room.is_lacking or self._is_full_in_secret):
-            if room.own < Space.SHORT:
+            if room.own < Space.SHORT and not room.is_waiting:
                 return
             if room.is_left_out:
                 raise OutOfService(CONDITIONS["disk_full"].reason)

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.raft.errors import InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Heartbeat, HeartbeatReply, TimeoutNow
-from raftkv.raft.room import SMALL_BACKLOG_BYTES, Space
+from raftkv.raft.room import ABSENCE_FACTOR, SMALL_BACKLOG_BYTES, Space
 from raftkv.raft.types import ConfChange, ConfChangeKind, Role
 from tests.unit.raft.harness import FAST, Cluster, recorded
 
@@ -34,6 +34,10 @@ def write(cluster, data):
 
 def lacking(cluster):
     return {node.id for node in cluster if node.up and node.raft.room.is_lacking}
+
+
+def waiting(cluster):
+    return {node.id for node in cluster if node.up and node.raft.room.is_waiting}
 
 
 def make_old(cluster, old):
@@ -94,7 +98,7 @@ def test_a_new_leader_waits_for_a_voter_that_answers_after_the_short_one(cluster
     cluster.tick(2)
     assert (lacking(cluster), b"a" in cluster[3].data) == (set(), False)
     cluster.tick(ELECTION)
-    assert (lacking(cluster) >= {2, 3}, b"a" in cluster[3].data) == (True, True)
+    assert (waiting(cluster) >= {2, 3}, b"a" in cluster[3].data) == (True, True)
 
 
 def test_no_change_of_members_makes_the_quorum_depend_on_it(cluster):
@@ -115,6 +119,8 @@ def test_it_gets_entries_when_a_commit_needs_it(cluster, space, trouble):
     cluster.propose("delete")
     cluster.tick(3 * ELECTION)
     assert cluster[3].data[-2:] == [b"a", b"delete"]
+    assert (waiting(cluster) >= {1, 3}, lacking(cluster)) == (True, set())
+    cluster.tick(ABSENCE_FACTOR * ELECTION)
     assert lacking(cluster) >= {1, 3}
     cluster[2].up, cluster[2].slow_disk = True, False
     cluster.tick(3)
@@ -175,7 +181,7 @@ def test_a_short_leader_that_cannot_transfer_stops_writes_and_tries_again(cluste
     cluster.drop = lambda envelope: isinstance(envelope.message, TimeoutNow)
     fill(cluster, 1)
     cluster.tick(2 * ELECTION)
-    assert (lacking(cluster), write(cluster, "delete")) == ({1, 2, 3}, {1, 2, 3})
+    assert (waiting(cluster), write(cluster, "delete")) == ({1, 2, 3}, {1, 2, 3})
     cluster.heal()
     cluster.tick(5 * ELECTION)
     assert (cluster.leader().id != 1, lacking(cluster)) == (True, set())
@@ -233,3 +239,20 @@ def test_an_older_follower_counts_as_having_room(cluster):
     make_old(cluster, 2)
     fill(cluster, 3)
     assert (write(cluster, "a"), lacking(cluster)) == ({1, 2}, set())
+
+
+def test_nobody_waits_for_a_voter_that_has_long_been_away(cluster):
+    cluster[2].crash()
+    cluster.tick((ABSENCE_FACTOR + 1) * ELECTION)
+    fill(cluster, 3)
+    assert lacking(cluster) == {1, 3}
+
+
+def test_the_wait_ends_if_an_older_node_goes_on_writing(cluster):
+    fill(cluster, 3)
+    cluster[2].crash()
+    cluster.tick(3 * ELECTION)
+    for _ in range(8):
+        assert waiting(cluster) == {1, 3}
+        write(cluster, "a" * (SMALL_BACKLOG_BYTES // 8))
+    assert lacking(cluster) == {1, 3}
