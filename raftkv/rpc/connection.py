@@ -21,6 +21,7 @@ import contextlib
 import functools
 import logging
 import ssl
+import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeVar, cast
@@ -336,6 +337,10 @@ class Connection(asyncio.Protocol):
         self._request_flush()
         return call
 
+    def check_alive(self) -> None:
+        """Send the next keepalive ping now. The connection is dropped if the peer does not answer in time."""
+        self._pings.check_now()
+
     def try_ping(self) -> asyncio.Future[bool] | None:
         """Send a ping, and return a future for its acknowledgement. Return None if the peer might object.
 
@@ -536,7 +541,7 @@ class Connection(asyncio.Protocol):
             call.on_unblocked()
 
     def _ping(self) -> None:
-        self._pinged_at = self._loop.time()
+        self._pinged_at = time.perf_counter()  # uvloop's clock counts whole milliseconds
         self._h2.ping(_PING_PAYLOAD)
         self.flush()
 
@@ -587,7 +592,7 @@ class Connection(asyncio.Protocol):
                 self._data_bytes_at_pong = self._data_bytes
                 self._pong.set_result(True)
             if self.on_round_trip is not None:
-                self.on_round_trip(self._loop.time() - self._pinged_at)
+                self.on_round_trip(time.perf_counter() - self._pinged_at)
         else:
             self._sender.write(frame_header(len(payload), PING, ACK, stream_id) + payload)
             self._count_ping()

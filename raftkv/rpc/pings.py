@@ -50,6 +50,14 @@ class Pings:
         """Stop the keepalive timer. Safe to call more than once."""
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
+
+    def check_now(self) -> None:
+        """Ping the peer without waiting for `keepalive_s` of silence, unless an answer is outstanding already."""
+        if self._timer is not None and (self.peer_was_active or not self._awaits_answer):
+            self._timer.cancel()
+            self.peer_was_active = self._awaits_answer = False
+            self.check()
 
     def check(self) -> None:
         """Ping the peer if it has been silent since the last check. Call `on_silent` if a ping stays unanswered."""

@@ -25,6 +25,7 @@ from raftkv.common.backoff import Backoff
 from raftkv.raft.types import NodeId
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.rpc.call import Call, CallStatus
+from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import Dial, dial
 from raftkv.server.observe.measures import LinkMeasures
 from raftkv.server.peers import codec  # converts messages to and from protobuf
@@ -98,6 +99,7 @@ class Link:
         self._handler = handler
         self._log = LinkLog(peer, lambda: handler.name_of(peer))
         self._outbox: list[PeerMessage] = []
+        self._connection: Connection | None = None
         self._call: Call | None = None  # None while disconnected
         self._opening: Call | None = None  # a stream that the peer has not answered yet
         self._is_greeting_outdated = False  # whether the greeting has changed since the stream's metadata was made
@@ -154,6 +156,11 @@ class Link:
             self._call = None
             call.cancel()
 
+    def check_alive(self) -> None:
+        """Ping the peer now, so that a dead connection is replaced as early as possible."""
+        if self._connection is not None:
+            self._connection.check_alive()
+
     def reset(self) -> None:
         """Cancel the stream if it is open or opening. `run` then reconnects."""
         call, self._call = self._call or self._opening, None
@@ -197,7 +204,7 @@ class Link:
 
     async def _run_stream(self, address: str) -> CallStatus:
         """Open a stream, wait until it closes, and return its final status."""
-        connection = await self._dial(address, DIAL_TIMEOUT_S)
+        connection = self._connection = await self._dial(address, DIAL_TIMEOUT_S)
         connection.on_round_trip = self.measures.round_trips.observe  # records the duration of each ping
         try:
             self._is_greeting_outdated = False
@@ -224,7 +231,7 @@ class Link:
                 self._outbox.clear()
                 self._handler.on_stream_lost(self.peer)
         finally:
-            self._opening = None
+            self._opening = self._connection = None
             connection.abort("this node closed the connection")
 
     def _next_batch(self) -> list[PeerMessage]:

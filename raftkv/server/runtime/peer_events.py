@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftkv.raft import election
+from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, NodeId
 from raftkv.replica.admission.gate import Gate, PeerCaller
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
@@ -77,6 +79,12 @@ class PeerEvents:
         if peer not in self._raft.conf.members() and not self._tasks.stopping:
             self.update_links(self._raft.conf)
         self._turns.schedule()
+
+    def on_raft_event(self, event: RaftEvent) -> None:
+        """Check the connections when Raft notices a silence, because a firewall may have forgotten them."""
+        if event.kind == "quorum_lost" or (event.kind == "pre_campaign" and event.detail == election.TIMEOUT):
+            for link in self._peers.links():
+                link.check_alive()
 
     def update_links(self, conf: ConfState) -> None:
         """Maintain a stream to each member of `conf`, and to each other peer that has an admitted stream open."""

@@ -323,6 +323,7 @@ class Runtime:
     def report(self, event: RaftEvent) -> None:
         """Record a Raft event."""
         self._health.report(event)
+        self._peer_events.on_raft_event(event)
 
     def answer(self, answers: Answers) -> None:
         """Deliver results to the waiting requests."""

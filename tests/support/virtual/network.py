@@ -185,6 +185,9 @@ class Connection:
         self._call = self._network.open(self._address, path, metadata)
         return self._call
 
+    def check_alive(self) -> None:
+        """These connections have no pings; the network itself breaks them."""
+
     def abort(self, reason: str) -> None:
         self._call.cancel()
 

@@ -401,6 +401,27 @@ async def test_who_falls_silent_is_given_up() -> None:
             assert "ping" in ended.reason
 
 
+async def test_checks_bring_the_ping_forward_and_do_not_postpone_its_timeout() -> None:
+    limits = Limits(keepalive_s=1000, ping_timeout_s=0.3)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        async with connected(f"127.0.0.1:{frozen.getsockname()[1]}", limits) as connection:
+            call = connection.open(ECHO, ())
+            await eventually(lambda: connection.check_alive() or call.final_status is not None)
+            assert "ping" in call.final_status.reason
+
+
+async def test_a_round_trip_is_not_measured_with_the_loops_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = asyncio.get_running_loop()
+    async with calling(echo, limits=Limits(keepalive_s=1000)) as call:
+        round_trips: asyncio.Queue[float] = asyncio.Queue()
+        call._connection.on_round_trip = round_trips.put_nowait
+        with monkeypatch.context() as patch:
+            now = loop.time()
+            patch.setattr(loop, "time", lambda: now)
+            call._connection.check_alive()
+            assert await round_trips.get() > 0
+
+
 async def test_a_process_that_was_held_up_looks_into_its_socket_first(monkeypatch: pytest.MonkeyPatch) -> None:
     async with calling(echo, limits=Limits(keepalive_s=0.05, ping_timeout_s=30)) as call:
         await call.wait_for_response_headers()
