@@ -60,6 +60,7 @@ from raftkv.raft.reads import ReadIndexQueue
 from raftkv.raft.ready import EVENT_KINDS, RaftEvent, Ready
 from raftkv.raft.ready_builder import ReadyBuilder
 from raftkv.raft.room import Room
+from raftkv.raft.slow_leader import SlowLeader
 from raftkv.raft.status import RaftStatus, status_of
 from raftkv.raft.thrifty import ThriftyReplication
 from raftkv.raft.types import (
@@ -164,6 +165,7 @@ class Raft:
         self.transfer_elapsed = 0  # ticks since the transfer began
         # *Thrifty* replication saves work: a new entry goes to a bare majority first, and to the other followers later.
         self.thrifty = ThriftyReplication(self)
+        self.slow_leader = SlowLeader(self)  # hands over if this node's disk holds the cluster back
         self.heartbeat_elapsed = 0  # ticks since the last heartbeat was due
         self.heartbeat_due = False  # send heartbeats with the next Ready
         self.last_full_round = (0, 0)  # the token and tick of the latest round to all followers; see `quiet`
@@ -246,6 +248,7 @@ class Raft:
         Two kinds of old message are still useful, because committed entries stay committed in all later terms. A
         snapshot is installed as usual, and a vote rejection can advance this node's commit index.
         """
+        self.learned_timeout.node_heard(sender)
         if isinstance(message, InstallSnapshot) and self.role is not Role.LEADER:
             snapshot.on_install_snapshot(self, sender, message)
         elif isinstance(message, (Append, Heartbeat, InstallSnapshot)):
@@ -259,6 +262,8 @@ class Raft:
 
     def _step_newer(self, sender: NodeId, message: Message) -> bool:
         """Adopt the newer term of `message` where required (Ongaro 3.3). Return whether to process the message."""
+        if isinstance(message, (PreVote, Vote)) and sender == self.leader:
+            election.leader_campaigns(self)
         if isinstance(message, PreVote):
             return True  # the sender has not entered that term yet, so do not adopt it
         if isinstance(message, PreVoteReply) and message.granted:
@@ -292,7 +297,7 @@ class Raft:
             # R1: one leader per term.
             self.report_ignored(sender, f"claims to lead term {self.term}, whose leader is {self.leader:x}")
             return False
-        self.learned_timeout.leader_accepted(sender)
+        self.learned_timeout.node_heard(sender)
         self.become_follower(self.term, sender, f"{sender:x} leads term {self.term}")
         return True
 
@@ -673,6 +678,7 @@ class Raft:
         self.pending_conf_index = log.last
         self.term_start_index = log.last + 1
         self.thrifty.reset()
+        self.slow_leader.elected(by_transfer=self.candidacy.reason == election.TRANSFER)
         self.event("became_leader")
         # Append a no-op. Inherited entries commit only together with an entry of this term (Ongaro 3.6.2). Until
         # such an entry is committed, the leader does not know the true commit index (Ongaro 6.4).

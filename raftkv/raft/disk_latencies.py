@@ -6,7 +6,7 @@ The node reports its latency in its replies to heartbeats and to pre-vote reques
 - A disk has *stalled* when a write takes much longer than usual. A node with a stalled disk neither votes nor
   campaigns, because its vote could not become durable.
 - A slow disk makes a leader step down only if another voter has a clearly faster disk. If all disks are slow,
-  another leader would be no better, and each election costs several writes.
+  another leader would be no better, and each election costs several writes. See also `raftkv.raft.slow_leader`.
 - Election timeouts are extended by the time that a majority needs to persist its votes.
 
 See: hashicorp/raft #503, where a leader with a hung disk never stepped down.
@@ -30,6 +30,8 @@ FIRST_WRITE_FACTOR = 10
 """The first write has no average to compare with. It has stalled after `FIRST_WRITE_FACTOR * disk_stall_ticks`."""
 FASTER_DISK_FACTOR = 3
 """A voter's disk is clearly faster if the leader's current write has lasted this many times the voter's latency."""
+SLOW_WRITE_TICKS = 4
+"""A disk whose writes take less is good enough for a leader, however fast the others are."""
 RISE_SMOOTHING, FALL_SMOOTHING = 2, 8
 """Smoothing of the moving average. A sample above the average has weight 1/RISE_SMOOTHING, and any other sample has
 weight 1/FALL_SMOOTHING. The average must rise quickly. Otherwise a node with a newly slow disk would still look fast,
@@ -70,6 +72,8 @@ class DiskLatencies:
     def write_done(self) -> None:
         """Update the moving average after a local write has completed."""
         duration_ticks, self._busy_ticks = self._busy_ticks, 0
+        if duration_ticks >= SLOW_WRITE_TICKS or self._raft.slow_leader.score:
+            self._raft.slow_leader.record_write(duration_ticks)
         if self._average_ticks is None:
             self._average_ticks = duration_ticks
         else:
@@ -105,9 +109,12 @@ class DiskLatencies:
 
         Return an empty list if this node's current write has lasted less than `disk_stall_ticks`.
         """
-        raft, busy_ticks = self._raft, self._busy_ticks
-        if busy_ticks < raft.config.disk_stall_ticks:
-            return []
+        is_stuck = self._busy_ticks >= self._raft.config.disk_stall_ticks
+        return self.voters_faster_than(self._busy_ticks) if is_stuck else []
+
+    def voters_faster_than(self, write_ticks: int) -> list[NodeId]:
+        """Return the voters that are ahead of this leader's disk, and need clearly less than `write_ticks`."""
+        raft = self._raft
         return [
             peer
             for peer, progress in raft.progress.items()
@@ -115,7 +122,7 @@ class DiskLatencies:
             and progress.on_record  # the voter still uses the data directory with which it is registered
             and progress.state is ProgressState.REPLICATE
             and progress.match > raft.log.stable  # the voter has persisted more entries than the leader
-            and FASTER_DISK_FACTOR * self._peer_ticks.get(peer, 0) <= busy_ticks
+            and FASTER_DISK_FACTOR * self._peer_ticks.get(peer, 0) <= write_ticks
         ]
 
     @property

@@ -1,7 +1,7 @@
 """Leader election: detecting a failed leader, campaigning, and voting.
 
     From             To             When
-    FOLLOWER         PRE_CANDIDATE  the leader is silent, or is known to be dead
+    FOLLOWER         PRE_CANDIDATE  the leader is silent, campaigns itself, or is known to be dead
     FOLLOWER         CANDIDATE      the leader sends `TimeoutNow`
     PRE_CANDIDATE    CANDIDATE      a majority would vote for the node
     CANDIDATE        LEADER         a majority has voted for the node
@@ -27,6 +27,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.raft import stores
+from raftkv.raft.disk_latencies import SLOW_WRITE_TICKS
 from raftkv.raft.messages import PreVote, PreVoteReply, TimeoutNow, Vote, VoteReply
 from raftkv.raft.quorum import VoteResult
 from raftkv.raft.types import ConfState, Index, NodeId, Role, Store, Term
@@ -249,6 +250,7 @@ def _is_up_to_date(raft: Raft, request: PreVote | Vote) -> bool:
 
 def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     """Reply whether we would vote for `sender`. Pre-votes are not binding, so we may grant several."""
+    raft.learned_timeout.peer_doubts(sender)
     if raft.disk_stalled:
         return  # a vote could not become durable
     if message.term > raft.term and has_live_leader(raft):
@@ -303,6 +305,7 @@ def on_pre_vote_reply(raft: Raft, sender: NodeId, message: PreVoteReply) -> None
         return
     learn_commit(raft, message)
     if message.granted:
+        raft.learned_timeout.peer_doubts(sender)
         raft.disk_latencies.record_peer(sender, message.disk_ticks)  # the sender's disk write latency
     if raft.role is not Role.PRE_CANDIDATE:
         return  # the campaign is over, perhaps because this reply carried a newer term
@@ -364,6 +367,14 @@ def leader_unreachable(raft: Raft, leader: NodeId) -> None:
     _abandon_leader(raft, leader)
 
 
+def leader_campaigns(raft: Raft) -> None:
+    """Give up on this node's leader, whose request for a later term shows that it has stepped down."""
+    store = raft.sender_store
+    if stores.is_on_record(raft, raft.leader, store):  # a copy of the leader's store does not speak for the leader
+        _abandon_leader(raft, raft.leader)
+        raft.sender_store = store
+
+
 def _abandon_leader(raft: Raft, leader: NodeId) -> None:
     """Forget `leader` and schedule a campaign."""
     ignored_pre_votes = raft.candidacy.ignored_pre_votes
@@ -383,6 +394,8 @@ def _schedule_by_rank(raft: Raft, lost_leader: NodeId) -> None:
         return
     config = raft.config
     rank = _rank(raft, raft.node_id, lost_leader)
+    if raft.disk_latencies.write_ticks >= SLOW_WRITE_TICKS:
+        rank += len(raft.conf.voters)  # a voter with a quicker disk would be elected sooner, and would lead better
     delay = rank * config.campaign_stagger_ticks + raft.random.randint(0, config.campaign_jitter_ticks)
     if rank == 0 and raft.candidacy.leader_is_dead:
         delay = 0  # jitter would only move the first voter's campaign closer to the second voter's

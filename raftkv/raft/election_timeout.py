@@ -13,14 +13,20 @@ The follower measures in consecutive periods, each twice as long as the last: 1 
 periods are needed to catch rare delays. During the first period, the follower uses the configured election timeout. The
 longest silence is taken only from the current and the previous period, so a one-off pause is eventually forgotten.
 
-A false suspicion does little harm. The follower asks for pre-votes, but voters that still hear from the leader ignore
-the request. If the suspected leader turns out to be alive, its silence is recorded and can lengthen the timeout.
+A silence that outlasts this *usual timeout* is an *interruption*, and counts only as far as it predicts an election:
+
+- If the leader returned just as a majority gave up on it, the silence counts like any other.
+- Other interruptions lengthen the timeout only while they recur, as on a link that loses packets. Most do no harm,
+  because voters that hear the leader ignore pre-votes. One that has deposed a live leader counts twice.
+- A long interruption is an *outage*, and never counts.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from typing import TYPE_CHECKING
 
+from raftkv.raft.quorum import quorum_size
 from raftkv.raft.types import NodeId, Term
 
 if TYPE_CHECKING:
@@ -33,17 +39,23 @@ FIRST_PERIOD_HEARTBEATS = 20
 """The length of the first period of learning, in heartbeat intervals: 1 s with a heartbeat every 50 ms."""
 PERIOD_GROWTH_MAX = 256
 """The longest period is this many times the first one: about 4 minutes with a heartbeat every 50 ms."""
+RECURRING_COUNT = 3
+RECURRING_HEARTBEATS = 1200
+"""Interruptions recur if there are `RECURRING_COUNT` within this time: a minute with a heartbeat every 50 ms."""
 
 
 class ElectionTimeout:
     """The learned timeout of one node. All times, including the clock `raft.now`, are in ticks."""
 
     __slots__ = (
+        "_interruptions",
         "_last_suspicion",
+        "_peer_doubted_at",
         "_period_elapsed",
         "_period_length",
         "_previous_longest",
         "_raft",
+        "_usual_ticks",
         "longest_silence",
         "ticks",
     )
@@ -53,8 +65,11 @@ class ElectionTimeout:
         self._period_length = FIRST_PERIOD_HEARTBEATS * raft.config.heartbeat_ticks
         self._period_elapsed = 0  # ticks of the period so far; only time with a known leader counts
         self._previous_longest = 0  # the longest silence of the previous period
+        self._usual_ticks = 0  # the timeout without regard to interruptions; 0 during the first period
+        self._interruptions: deque[tuple[int, int]] = deque()  # (tick at which it is forgotten, silence)
         # The latest suspicion, as (term, suspected leader, tick of that leader's last message).
         self._last_suspicion: tuple[Term, NodeId, int] = (0, 0, 0)
+        self._peer_doubted_at: dict[NodeId, int] = {}  # the last tick at which a voter was known to have no leader
         self.longest_silence = 0
         """The longest silence in the current period. Callers may skip `record_silence` for shorter silences."""
         self.ticks = 0
@@ -70,27 +85,55 @@ class ElectionTimeout:
             )
             self._previous_longest, self.longest_silence = self.longest_silence, 0
             self._update_timeout()
+        while self._interruptions and self._interruptions[0][0] <= self._raft.now:
+            self._interruptions.popleft()
+            self._update_timeout()
 
-    def record_silence(self, silence: int) -> None:
+    def record_silence(self, silence: int, *, has_deposed: bool = False) -> None:
         """Record a gap of `silence` ticks between two messages from the leader."""
-        if silence > self.longest_silence:
+        if silence <= self.longest_silence:
+            return
+        config, now, usual_ticks = self._raft.config, self._raft.now, self._usual_ticks
+        if silence >= max(config.election_ticks, MARGIN * self.ticks):
+            return
+        # It takes a moment to learn that the others have given up too.
+        was_close = silence < usual_ticks + config.heartbeat_ticks or self._majority_doubted_since(now - silence)
+        if not usual_ticks or (was_close and not has_deposed):
             self.longest_silence = silence
-            if self.ticks:
-                self._update_timeout()
+        else:
+            interruption = (now + RECURRING_HEARTBEATS * config.heartbeat_ticks, silence)
+            self._interruptions += [interruption] * (2 if has_deposed else 1)
+        if self.ticks:
+            self._update_timeout()
+
+    def _majority_doubted_since(self, tick: int) -> bool:
+        # Doubts that arrive together with the leader's message were held up by the network, too.
+        peers = sum(tick < doubted_at < self._raft.now for doubted_at in self._peer_doubted_at.values())
+        return peers + 1 >= quorum_size(len(self._raft.conf.voters))
+
+    def peer_doubts(self, peer: NodeId) -> None:
+        """Record that `peer` has asked for a pre-vote, or has granted one."""
+        if self._raft.conf.is_voter(peer):
+            self._peer_doubted_at[peer] = self._raft.now
 
     def leader_suspected(self, leader: NodeId, silence: int) -> None:
         """Record that the follower suspects `leader` of having failed, after `silence` ticks without a message."""
         self._last_suspicion = (self._raft.term, leader, self._raft.now - silence)
 
-    def leader_accepted(self, leader: NodeId) -> None:
-        """Record contact with `leader`. If it was falsely suspected in this term, record how long it was silent."""
+    def node_heard(self, node: NodeId) -> None:
+        """Record a message from `node`. If that is the suspected leader, deposed or not, record its silence."""
         term, suspected_leader, last_message_tick = self._last_suspicion
-        if (term, suspected_leader) == (self._raft.term, leader):
-            self.record_silence(self._raft.now - last_message_tick)
-        self._last_suspicion = (0, 0, 0)
+        if node == suspected_leader:
+            self._last_suspicion = (0, 0, 0)
+            self.record_silence(self._raft.now - last_message_tick, has_deposed=term != self._raft.term)
 
     def _update_timeout(self) -> None:
-        config, longest = self._raft.config, max(self._previous_longest, self.longest_silence)
+        self.ticks = self._usual_ticks = self._timeout_for(max(self._previous_longest, self.longest_silence))
+        if len(self._interruptions) >= RECURRING_COUNT:
+            self.ticks = max(self.ticks, self._timeout_for(max(silence for _, silence in self._interruptions)))
+
+    def _timeout_for(self, silence: int) -> int:
+        config = self._raft.config
         min_ticks = HEARTBEATS_MISSED_MIN * config.heartbeat_ticks
-        timeout = MARGIN * (longest + max(0, longest - min_ticks))
-        self.ticks = max(min_ticks, min(timeout, TIMEOUTS_MAX * config.election_ticks))
+        timeout = MARGIN * (silence + max(0, silence - min_ticks))
+        return max(min_ticks, min(timeout, TIMEOUTS_MAX * config.election_ticks))

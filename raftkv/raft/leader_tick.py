@@ -26,6 +26,7 @@ def tick(raft: Raft) -> None:
         transfer.hand_over(raft, "disk stalled", among=faster_voters)
         return
     transfer.tick(raft)
+    raft.slow_leader.tick()
     # *Thrifty* replication first sends each entry to only a majority. This call sends it to the remaining followers.
     raft.thrifty.tick()
     raft.heartbeat_elapsed += 1

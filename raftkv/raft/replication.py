@@ -219,6 +219,7 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
             progress.state is ProgressState.SNAPSHOT and progress.match + 1 >= log.first
         ):
             progress.become_replicate()
+            raft.learned_timeout.node_heard(sender)  # it may be the previous leader
         if message.index > log.commit:
             maybe_commit(raft)
         if progress.commit_to_announce:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
 
-def start(raft: Raft, target: NodeId) -> None:
+def start(raft: Raft, target: NodeId, why: str = "") -> None:
     """Transfer leadership to `target` once it has the whole log. If `target` is this node, abort the current transfer.
 
     Raises:
@@ -56,7 +56,7 @@ def start(raft: Raft, target: NodeId) -> None:
         abort(raft)
     raft.lead_transferee = target
     raft.transfer_elapsed = 0
-    raft.event("transfer_started", peer=target)  # for logging
+    raft.event("transfer_started", peer=target, detail=why)  # for logging
     if not send_timeout_now(raft):
         raft.progress[target].paused = False  # send the missing entries even if a reply from the target is outstanding
         # *Thrifty* replication sends an append to only a majority at first, which might leave out the target.

@@ -18,6 +18,7 @@ from raftkv.raft.election_timeout import ElectionTimeout
 from raftkv.raft.errors import RaftRefused
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import Ready
+from raftkv.raft.slow_leader import SlowLeader
 from raftkv.raft.types import (
     ConfChange,
     ConfChangeKind,
@@ -336,6 +337,7 @@ class Node:
         raft.now = raft.election_elapsed = raft.election_timeout = raft.transfer_elapsed = candidacy.attempts = 0
         candidacy.pre_vote_retry_ticks, candidacy.campaign_delay = 0, -1
         raft.learned_timeout, raft.disk_latencies = ElectionTimeout(raft), DiskLatencies(raft)
+        raft.slow_leader = SlowLeader(raft)
         # Readys are numbered only to be compared.
         numbers = {write.number: position for position, write in enumerate(raft.log._writes, 1)}
         for write in raft.log._writes:

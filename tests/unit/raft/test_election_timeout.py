@@ -5,6 +5,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from raftkv.raft.election_timeout import (
     FIRST_PERIOD_HEARTBEATS,
     HEARTBEATS_MISSED_MIN,
@@ -12,9 +14,10 @@ from raftkv.raft.election_timeout import (
     PERIOD_GROWTH_MAX,
     TIMEOUTS_MAX,
 )
-from raftkv.raft.messages import Heartbeat, PreVote
+from raftkv.raft.messages import Heartbeat, PreVote, Vote
 from raftkv.raft.types import Role
-from tests.unit.raft.harness import FAST, Cluster, Node
+from tests.unit.raft.harness import FAST, Cluster, Node, recorded
+from tests.unit.raft.weather import SECOND, Weather
 
 SLOW = replace(FAST, heartbeat_ticks=5, election_ticks=60, split_vote_ticks=8)
 """Twelve heartbeats in an election timeout leave room for learning."""
@@ -74,7 +77,8 @@ def test_a_busy_machine_gets_more_time_than_its_worst_so_far() -> None:
     waits = []
     for silence in (SHORTEST + 1, 2 * SHORTEST, 3 * SHORTEST, 10 * SHORTEST):
         cluster, follower = led(2 * FIRST_PERIOD)
-        follower.raft.learned_timeout.record_silence(silence)
+        for growing in range(silence + 1):
+            follower.raft.learned_timeout.record_silence(growing)
         assert follower.raft.leader == 1
         for _ in range(TIMEOUTS_MAX * SLOW.election_ticks + 1):
             follower.raft.tick()
@@ -92,8 +96,8 @@ def test_one_long_silence_does_not_count_for_ever() -> None:
     assert silence_until_doubt(cluster, follower) == SHORTEST
 
 
-def test_a_wrong_suspicion_only_raises_the_timeout() -> None:
-    """The other voter hears the leader and refuses. After that, a silence of this length is normal."""
+def test_a_wrong_suspicion_changes_nothing() -> None:
+    """The other voter hears the leader and refuses."""
     cluster, follower = led(2 * FIRST_PERIOD)
     cluster.block(1, 2)
     cluster.tick(SHORTEST + 5)
@@ -101,7 +105,7 @@ def test_a_wrong_suspicion_only_raises_the_timeout() -> None:
     cluster.heal()
     cluster.tick(SLOW.heartbeat_ticks)
     assert {(node.raft.term, node.raft.leader) for node in cluster} == {(1, 1)}
-    assert silence_until_doubt(cluster, follower) > MARGIN * SHORTEST
+    assert silence_until_doubt(cluster, follower) == SHORTEST
 
 
 def test_an_early_pre_vote_is_answered_once_the_voter_loses_the_leader_too() -> None:
@@ -125,3 +129,73 @@ def test_a_message_that_takes_long_is_no_silence() -> None:
     assert follower.raft.leader == 1
     follower.raft.leader_is_sending(3)  # node 3 does not lead
     assert silence_until_doubt(cluster, follower) == SHORTEST
+
+
+FAILOVER_TICKS = 25
+
+
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize(("ticks", "times"), [(21, 2), (35, 2), (50, 5), (300, 3)])
+def test_an_outage_of_a_minority_teaches_no_timeout(size, ticks, times) -> None:
+    weather = Weather(size)
+    for minority in times * ([[2], [3]] if size == 3 else [[2, 3], [4, 5]]):
+        weather.cut(minority, set(weather.cluster.nodes) - set(minority), ticks)
+        weather.run(ticks + SECOND)
+    assert weather.elections == 0
+    assert weather.failover_ticks() <= FAILOVER_TICKS
+
+
+@pytest.mark.parametrize("ticks", [25, 60, 100, 140])
+@pytest.mark.parametrize("cut_off", [[1], [1, 2, 3]])
+def test_an_outage_of_the_leader_or_of_all_teaches_no_timeout(ticks, cut_off) -> None:
+    weather = Weather()
+    weather.cut(cut_off, [1, 2, 3], ticks)
+    weather.run(ticks + FAILOVER_TICKS)
+    assert weather.cluster.leader() is not None
+    weather.run(2 * SECOND)
+    assert weather.failover_ticks() <= FAILOVER_TICKS
+
+
+def test_interruptions_count_for_as_long_as_they_recur() -> None:
+    weather = Weather()
+    for cut_off in ([2], [2], [2], [2, 3]):
+        weather.cut([1], cut_off, 20)
+        weather.run(SECOND)
+    weather.stalled_until[1] = weather.now + 30
+    weather.run(61 * SECOND)
+    assert weather.elections == 0
+    assert weather.failover_ticks() <= FAILOVER_TICKS
+
+
+def test_a_leader_that_returns_during_the_pre_vote_gets_more_time() -> None:
+    cluster, follower = led(2 * FIRST_PERIOD)
+    for _ in range(SHORTEST):
+        follower.raft.tick()
+    follower.raft.step(3, PreVote(2, follower.raft.log.last, 1))
+    hear_after(follower, SHORTEST)
+    assert silence_until_doubt(cluster, follower) == 6 * SHORTEST
+
+
+def test_leaders_that_keep_pausing_are_soon_left_in_office() -> None:
+    weather = Weather()
+    for _ in range(25):
+        weather.stalled_until[weather.cluster.leader().id] = weather.now + 28
+        weather.run(2 * SECOND)
+    assert weather.elections <= 6
+
+
+@pytest.mark.parametrize("kind", [PreVote, Vote])
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_follower_answers_its_own_leader_that_has_stepped_down(kind, is_copy) -> None:
+    cluster = recorded()
+    raft, store = cluster[2].raft, cluster[1].store
+    raft.step(1, kind(raft.term + 1, raft.log.last, raft.term), store.renewed(77) if is_copy else store)
+    cluster.work()
+    assert any(getattr(each.message, "granted", False) for each in cluster.wire) != is_copy
+    assert raft.leader == is_copy
+
+
+def test_the_delayed_pre_vote_that_elected_the_leader_does_not_depose_it() -> None:
+    _, follower = led(0)
+    follower.raft.step(1, PreVote(follower.raft.term, 0, 0))
+    assert follower.raft.leader == 1
