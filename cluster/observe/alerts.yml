@@ -112,6 +112,14 @@ groups:
           summary: "{{ $labels.instance }}: The leader hears from too few followers to commit writes."
           runbook: docs/operate/troubleshooting.md#no-leader
 
+      - alert: RaftkvWritesStopped
+        expr: raftkv_condition{job=~"raftkv.*", condition="writes_stopped"} == 1
+        for: 10s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: Writes have stopped, because too few members store the leader's entries."
+          runbook: docs/operate/troubleshooting.md#requests-time-out
+
       - alert: RaftkvLeaderUnreachable
         expr: raftkv_condition{job=~"raftkv.*", condition="leader_unreachable"} == 1
         for: 1m

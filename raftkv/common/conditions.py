@@ -90,6 +90,11 @@ _ROWS: Final = (
         "no-leader", 60, reason="no quorum",
     ),
     Condition(
+        "writes_stopped", "critical", "Writes have stopped, because too few members store the leader's entries.",
+        "Run `raftkv status`. Start the members that are down, and check the disks and network of the others.",
+        "requests-time-out", 10, reason="cannot commit",
+    ),
+    Condition(
         "leader_unreachable", "warning", "The node hears the leader, but gets no replies from it.",
         "Check the firewalls and routes from this node to the leader's peer address in `raftkv member list`.",
         "a-member-is-away", 60, reason="leader unreachable",

@@ -27,6 +27,7 @@ from raftkv.server.environment import Environment
 from raftkv.server.freshness import Freshness
 from raftkv.server.health.read_probe import ReadProbe
 from raftkv.server.health.serving_status import ServingStatus
+from raftkv.server.health.verdict import Verdict
 from raftkv.server.observe.last_backup import LastBackup
 from raftkv.server.observe.measures import Measures
 from raftkv.server.peers.commit_notices import LocalReaders
@@ -156,10 +157,8 @@ class NodeApi:
         """Services report here that clients read or watch. The leader then announces each commit without delay."""
         self.on_applied: Callable[[], None] = lambda: None
         """Called after entries were applied or a snapshot has replaced the state, before any other task runs."""
-        self.out_of_service = ""
-        """Why this node must serve no data, such as "not a member". Normally "", and it may become "" again."""
-        self.on_out_of_service: Callable[[str], None] = lambda reason: None
-        """Called with the reason when `out_of_service` is set, to end the calls that are open."""
+        self.on_verdict: Callable[[Verdict], None] = lambda verdict: None
+        """Called when the verdict has changed, to end the open calls that it rules out."""
         self.conditions = conditions
         """Works out the states that need an operator."""
         self.propose, self.submit_with_waiter = consensus.propose, consensus.submit_with_waiter
@@ -193,9 +192,19 @@ class NodeApi:
         return self._tasks.stopping
 
     @property
+    def verdict(self) -> Verdict:
+        """Whether this node serves, and what it refuses."""
+        return self._serving_status.verdict
+
+    @property
+    def out_of_service(self) -> str:
+        """Why this node must serve no data, such as "not a member". Normally "", and it may become "" again."""
+        return self._serving_status.verdict.out_of_service
+
+    @property
     def not_serving_reasons(self) -> frozenset[str]:
         """The reasons why this node cannot serve requests; empty if it is healthy."""
-        return self._serving_status.reasons
+        return self._serving_status.verdict.reasons
 
     @property
     def is_applying_long(self) -> bool:

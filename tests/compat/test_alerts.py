@@ -286,6 +286,24 @@ def test_only_heartbeats_reach_the_followers_of_a_new_leader(virtual, fires, nam
     operator.sees_it_clear()
 
 
+@tries("writes_stopped")
+def test_only_heartbeats_reach_the_followers_of_an_established_leader(virtual, fires, name, operator):
+    async def cause():
+        leader, *followers = await start(virtual)
+        for follower in followers:
+            lose_entries(follower)
+        async with virtual.client(leader) as client:
+            await asyncio.gather(client.put("key", "value", timeout=1), return_exceptions=True)
+
+    fires(cause())
+    operator.find(name)
+    operator.run("status")
+    operator.is_told("check the disks and network")
+    for member in virtual.members:
+        vars(member.node.raft).pop("step", None)
+    operator.sees_it_clear()
+
+
 @tries("not_catching_up", "follower_behind")
 def test_only_heartbeats_reach_one_follower(virtual, fires, name, operator):
     async def cause():

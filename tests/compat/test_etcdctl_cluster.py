@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.clusters import Cluster, Etcdctl, running_cluster
 from tests.support.commands import run_raftkv
+from tests.support.nodes import Nodes, http
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
@@ -191,3 +192,25 @@ def test_check_perf(tmp_path: Path) -> None:
     verdict = (done.stdout + done.stderr).replace("\r", "\n")
     assert re.search(r"Throughput (is|too low:) [1-9]\d* writes/s", verdict), verdict
     assert "error" not in verdict.lower(), verdict
+
+
+def test_writes_pass_by_a_node_that_is_out_of_service(tmp_path: Path) -> None:
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name)
+        until(lambda: all(http(nodes.client[name], "/readyz")[0] == 200 for name in nodes.names))
+        etcdctl = Etcdctl(tuple(nodes.client[name] for name in nodes.names))
+        removed, status = next(
+            (name, each) for name, each in statuses(etcdctl).items() if each["leader"] != each["header"]["member_id"]
+        )
+        etcdctl("member", "remove", f"{status['header']['member_id']:x}")
+        until(lambda: "not a member" in http(removed, "/readyz")[1])
+        puts = []
+
+        def has_met_the_node() -> bool:
+            puts.append(etcdctl.run("put", "k", "v"))
+            return "code = Unavailable" in puts[-1].stderr
+
+        until(has_met_the_node)
+        assert not [put.stderr for put in puts if put.returncode]
+        assert etcdctl.json("get", "k")["kvs"][0]["version"] == len(puts)

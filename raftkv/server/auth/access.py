@@ -24,6 +24,7 @@ from raftkv._pb.kv_pb2 import TxnRequest
 from raftkv.rpc.methods import Context
 from raftkv.server.auth.tokens import TokenNewerThanState, Tokens
 from raftkv.server.errors import RequestError
+from raftkv.server.health.verdict import Needs
 from raftkv.server.node_api import NodeApi
 from raftkv.server.settings.jwt_settings import load_jwt_settings
 from raftkv.state.auth import IDENTITY, NODE_IDENTITY, WITHOUT_LOGIN
@@ -61,7 +62,7 @@ async def try_to_catch_up(node: NodeApi, deadline: float | None) -> bool:
     try:
         while not barrier.done():
             await asyncio.wait([barrier], timeout=LEADERLESS_AFTER_S)
-            if not barrier.done() and not node.leader and not node.out_of_service:
+            if not barrier.done() and not node.leader and node.verdict.offers >= Needs.LOG:
                 return False
         barrier.result()
         return True

@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
 
 from raftkv.replica.replica import Replica
-
-NO_STATE: Final = "no state yet"
 
 
 class FirstState:
@@ -28,12 +25,12 @@ class FirstState:
             self._received.add_done_callback(lambda _: on_received())
             replica.read(self._received)
 
-    def reason(self) -> str:
-        """Return `NO_STATE` or ""."""
+    def is_lacking(self) -> bool:
+        """Return whether the cluster has a state that this node has yet to receive."""
         if self._received.done():
-            return ""
+            return False
         raft = self._raft
         # The empty state of a founder is right as long as nothing shows that the cluster exists already.
         if raft.leader != raft.node_id and (raft.leader or raft.is_barred or not raft.conf.founders):
             self._is_known_to_lack = True
-        return NO_STATE if self._is_known_to_lack else ""
+        return self._is_known_to_lack

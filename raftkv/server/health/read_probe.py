@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.raft.types import Index, NodeId
+from raftkv.server.health.verdict import BEHIND, NO_QUORUM, UNREACHABLE
 from raftkv.server.pending_requests import Waiter
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.tasks import Clock
@@ -31,11 +32,17 @@ without progress."""
 UPDATE_GAP_MAX_S: Final = 0.2
 """A long gap between two `update` calls means that the process was not running. So when the probe measures a read,
 each gap counts for at most max(UPDATE_GAP_MAX_S, 2 * update interval) seconds."""
+LAG_FRACTION: Final = 0.5
+"""A follower lags if a read waits for this fraction of the stall timeout for entries that are not on its disk. A
+majority has those entries, so this singles out a slow follower, however slow the whole cluster is."""
+DEPOSED_S: Final = 0.3
+"""A leader may have been deposed because nobody hears it. So its successor must answer it within this time, or within
+the election timeout if that is longer."""
 
-# The values of `ReadProbe.reason`.
-UNREACHABLE: Final = "leader unreachable"
-NO_QUORUM: Final = "no quorum"
-BEHIND: Final = "not catching up"
+
+def stall_timeout_s(config: NodeConfig) -> float:
+    """Return how long a node may go without progress."""
+    return max(STALL_S, STALL_ELECTION_TIMEOUTS * config.election_ms / 1000)
 
 
 class ReadProbe:
@@ -60,7 +67,9 @@ class ReadProbe:
         self._node_id = node_id
         self._start_read = read
         self._update_gap_max_s = max(UPDATE_GAP_MAX_S, 2 * update_interval_s)
-        self._stall_timeout_s = max(STALL_S, STALL_ELECTION_TIMEOUTS * config.election_ms / 1000)
+        self._stall_timeout_s = stall_timeout_s(config)
+        self._lag_timeout_s = LAG_FRACTION * self._stall_timeout_s
+        self._deposed_timeout_s = max(DEPOSED_S, config.election_ms / 1000)
         # A read that has its read index but takes longer than this is reported as a problem, even if it makes progress.
         self._total_timeout_s = max(self._stall_timeout_s, config.request_timeout_s)
         self._updated_at = self._clock()
@@ -71,12 +80,26 @@ class ReadProbe:
         # applying entries does not advance the read, so -1 stands in for the applied index.
         self._progress: tuple[NodeId, Index] = (0, 0)
         self._applied: Index = 0  # at the last update
+        self._lagged_s = 0.0  # how long the current read has waited for entries to reach the disk
+        self._has_led = False  # since the last read that completed
+        self.passed_s = 0.0
+        """How long the process has run between the last two updates."""
         self.is_excused = False
         """Whether the node is still applying the same batch as at the last update. That time does not count."""
         self.reason = ""
         """The reason why requests are not completing, or "" if they are."""
+        self.delay = ""
+        """The reason why another node would serve clients sooner, or ""."""
 
-    def update(self, leader: NodeId, applied: Index, read_index: Index, is_applying: bool = False) -> None:
+    def update(
+        self,
+        leader: NodeId,
+        applied: Index,
+        read_index: Index,
+        is_applying: bool = False,
+        *,
+        lacks_entries: bool = False,
+    ) -> None:
         """Start a read if one is due, or set `reason` if the read in flight is taking too long.
 
         Args:
@@ -84,20 +107,25 @@ class ReadProbe:
             applied: the index up to which this node has applied the log.
             read_index: the read index of the read in flight, or 0 if the leader has not returned it yet.
             is_applying: whether the node is in the middle of a batch of entries.
+            lacks_entries: whether the log on this node's disk ends before `read_index`.
         """
         self.is_excused = is_applying and applied == self._applied
         self._applied = applied
         now = self._clock()
-        waited_s = now - self._updated_at
-        if self._is_reading:  # a pause counts in full, because an idle node updates less often
-            waited_s = min(waited_s, self._update_gap_max_s)
+        self.passed_s = min(now - self._updated_at, self._update_gap_max_s)
+        # A pause counts in full, because an idle node updates less often.
+        waited_s = self.passed_s if self._is_reading else now - self._updated_at
         self._updated_at = now
+        if leader == self._node_id:
+            self._has_led, self.delay = True, ""
+        follows = leader not in (0, self._node_id)
+        is_deposed = follows and self._has_led
         if self.is_excused and read_index:
             return
         self._elapsed_s += waited_s
         self._stalled_s += waited_s
         if not self._is_reading:
-            if self._elapsed_s >= PAUSE_S:
+            if self._elapsed_s >= PAUSE_S or is_deposed or self.delay:
                 self._is_reading = True
                 self._elapsed_s = self._stalled_s = 0.0
                 self._start_read(self)
@@ -109,6 +137,12 @@ class ReadProbe:
         if progress != self._progress:
             self._progress = progress
             self._stalled_s = 0.0
+        if follows and lacks_entries:
+            self._lagged_s += waited_s
+            if self._lagged_s >= self._lag_timeout_s:
+                self.delay = BEHIND
+        elif is_deposed and not read_index and self._stalled_s >= self._deposed_timeout_s:
+            self.delay = UNREACHABLE
         if read_index and (self._stalled_s >= self._stall_timeout_s or self._elapsed_s >= self._total_timeout_s):
             self.reason = BEHIND
         elif not read_index and self._stalled_s >= self._stall_timeout_s:
@@ -122,8 +156,10 @@ class ReadProbe:
 
     def set_result(self, _: object, /) -> None:
         """Record that the read has completed, which shows that the node can serve requests."""
-        self._is_reading = False
-        self._elapsed_s = self._stalled_s = 0.0
+        if self._lagged_s < self._lag_timeout_s / 2:  # a follower that has lagged stays unready until a read is quick
+            self.delay = ""
+        self._is_reading = self._has_led = False
+        self._elapsed_s = self._stalled_s = self._lagged_s = 0.0
         self.reason = ""
 
     def set_exception(self, _: Exception, /) -> None:

@@ -21,6 +21,7 @@ import msgspec
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, AlarmType
 from raftkv.server.errors import RequestError
+from raftkv.server.health.verdict import DIFFERS
 from raftkv.server.http.connection import JSON, Handler, HttpConnection, HttpRequest
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.maintenance import ETCD_VERSION, NO_LEADER_REASONS
@@ -94,7 +95,7 @@ class Probes:
 
     async def _data_corruption(self) -> str:
         # This node may know that its own state has diverged before an alarm is raised.
-        return "alarm activated: CORRUPT" if CORRUPT in self._alarms() or self._node.machine.is_diverged else ""
+        return "alarm activated: CORRUPT" if CORRUPT in self._alarms() or DIFFERS in self._node.verdict.reasons else ""
 
     async def _serializable_read(self) -> str:
         try:

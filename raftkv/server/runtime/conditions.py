@@ -14,7 +14,7 @@ from raftkv.replica.admission.gate import Gate
 from raftkv.replica.corruption_check import CorruptionCheck
 from raftkv.replica.levels import FEATURE_LEVEL
 from raftkv.rpc.server import Server
-from raftkv.server.health.serving_status import DISK_FULL
+from raftkv.server.health.verdict import DISK_FULL
 from raftkv.server.node_api import ActiveCondition, NodeApi
 from raftkv.server.process.tls import EXPIRY_WARNING_PERIOD, NodeTls
 

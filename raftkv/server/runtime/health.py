@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from dataclasses import replace
 
 import structlog
 
@@ -13,10 +14,12 @@ from raftkv.raft.types import NodeId
 from raftkv.replica.driver import Driver
 from raftkv.replica.replica import Replica
 from raftkv.server.disk.log_writer import RaftLogWriter
-from raftkv.server.health.first_state import NO_STATE, FirstState
+from raftkv.server.health.commit_watch import CommitWatch
+from raftkv.server.health.first_state import FirstState
 from raftkv.server.health.leader_probe import LeaderProbe
 from raftkv.server.health.read_probe import ReadProbe
-from raftkv.server.health.serving_status import DISK_FULL, ServingStatus
+from raftkv.server.health.serving_status import ServingStatus
+from raftkv.server.health.verdict import NO_STATE, Facts, judge
 from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.logs.slow import SlowLog
 from raftkv.server.members.gate_host import NodeGateHost
@@ -53,8 +56,10 @@ class NodeHealth:
         self._activity, self._slow_log = activity, slow_log
         self._log = structlog.get_logger().bind(node=node.config.name)
         self._first_state = FirstState(replica, node.machine.applied_index, self.update)
-        standing = gate_host.gate.standing  # clients may arrive before the first `update`
-        node.out_of_service = self._first_state.reason() if standing.serves else standing.reason
+        self._commit_watch = CommitWatch(node.config)
+        # Clients may arrive before the first `update`.
+        first = judge(Facts(standing=gate_host.gate.standing, lacks_state=self._first_state.is_lacking()))
+        serving_status.verdict = replace(first, reasons=serving_status.verdict.reasons)
         self.last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
         self._repeated_event_logs = {
             kind: RateLimitedLog(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
@@ -63,38 +68,42 @@ class NodeHealth:
 
     def update(self) -> None:
         """Work out whether the node serves, and tell those who need to know."""
-        node, driver = self._node, self._driver()
-        lag = self._raft.commit - node.machine.applied_index
-        # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
-        restoring = driver.is_installing or (lag > node.config.apply_lag_max and not self._read_probe.is_excused)
-        standing = self._gate_host.update()
-        is_left_out = self._raft.room.is_left_out
-        self._set_out_of_service((DISK_FULL if is_left_out else "") if standing.serves else standing.reason)
-        # `awaited_index` is the log index that must be applied before the next read can be served.
-        self._read_probe.update(
-            node.leader, node.machine.applied_index, self._replica.awaited_index, node.machine.is_applying
-        )
         self._slow_log.record_write(self._log_writer.pop_slowest_write_s())
-        # `is_diverged` means that the state is corrupt. `standing.reason` says why this node's votes are ignored.
-        reason = node.out_of_service or ("replica differs" if node.machine.is_diverged else standing.reason)
-        self._serving_status.update(
-            node.leader,
-            self._log_writer.late_since,  # the time at which the current disk write counts as overdue
-            stopping=node.stopping,
-            restoring=restoring,
-            replica_problem=reason,
-            read_probe_problem="" if is_left_out else self._read_probe.reason,  # why the health check's read is failing
-        )
+        verdict = judge(self._gather_facts())
+        previous = self._serving_status.verdict
+        if verdict == previous:
+            return
+        self._serving_status.update(verdict)
+        self._node.on_verdict(verdict)
+        # With NO_STATE, the requests get their results as soon as the state has arrived.
+        if verdict.out_of_service not in ("", NO_STATE, previous.out_of_service):
+            # After this turn, which may still deliver the results of the entries that it has applied.
+            asyncio.get_running_loop().call_soon(self._requests.fail_all, verdict.out_of_service)
 
-    def _set_out_of_service(self, reason: str) -> None:
-        node = self._node
-        reason = reason or self._first_state.reason()
-        has_changed, node.out_of_service = reason != node.out_of_service, reason
-        if reason and has_changed:
-            node.on_out_of_service(reason)
-            if reason != NO_STATE:  # otherwise the requests get their results as soon as the state has arrived
-                # After this turn, which may still deliver the results of the entries that it has applied.
-                asyncio.get_running_loop().call_soon(self._requests.fail_all, reason)
+    def _gather_facts(self) -> Facts:
+        node, raft, probe, status = self._node, self._raft, self._read_probe, self._serving_status
+        standing = self._gate_host.update()
+        machine, leader, awaited = node.machine, node.leader, self._replica.awaited_index
+        has_backlog = raft.commit - machine.applied_index > node.config.apply_lag_max and not probe.is_excused
+        probe.update(
+            leader, machine.applied_index, awaited, machine.is_applying, lacks_entries=awaited > raft.log.stable
+        )
+        awaits_commit = leader == node.node_id and raft.log.last > raft.commit and not probe.is_excused
+        self._commit_watch.update(raft.commit + 1 if awaits_commit else 0, probe.passed_s)
+        return Facts(
+            standing=standing,
+            is_stopping=node.stopping,
+            is_left_out=raft.room.is_left_out,
+            is_disk_stalled=status.is_disk_stalled(self._log_writer.late_since),
+            lacks_state=self._first_state.is_lacking(),
+            is_diverged=machine.is_diverged,
+            is_restoring=self._driver().is_installing or has_backlog,
+            lacks_leader=status.lacks_leader(leader),
+            follows_leader=leader not in (0, node.node_id),
+            cannot_commit=self._commit_watch.is_stalled,
+            read_failure=probe.reason,
+            read_delay=probe.delay,
+        )
 
     def report(self, event: RaftEvent) -> None:
         """Log a Raft event. If the leader has changed, update the health status."""

@@ -93,9 +93,8 @@ class SampleService:
                 if machine.is_applying:  # the leases in memory and the store do not agree now
                     yield INTERVAL_S / 10
                     continue
-                # `is_diverged`: this node's state differs from the majority's.
                 # `corrupt`: a cluster-wide CORRUPT alarm is active.
-                if machine.is_diverged or (machine.alarms and machine.corrupt):
+                if machine.alarms and machine.corrupt:
                     raise Corrupt
                 # `load_step` loads a small part of the sample's data. It returns False while parts are missing.
                 if not sampler.load_step():

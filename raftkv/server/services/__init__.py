@@ -17,6 +17,7 @@ from raftkv.rpc.buffers import Buffers
 from raftkv.rpc.methods import MethodServer
 from raftkv.server.auth.access import Access
 from raftkv.server.auth.passwords import Passwords
+from raftkv.server.health.verdict import Verdict
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.admission import Admission
 from raftkv.server.services.auth import AuthService
@@ -70,7 +71,7 @@ class Services:
         access = self._access = Access(node)
         self._passwords = Passwords(node.config.bcrypt_cost, node.environment)
         node.on_applied = self._on_applied
-        node.on_out_of_service = self._on_out_of_service
+        node.on_verdict = self._on_verdict
         registry = MethodRegistry(node, access, admission)
         self._streams = registry.streams
         self.counts: dict[str, MethodCounts] = registry.counts
@@ -120,9 +121,10 @@ class Services:
         self.watches.deliver_changes()
         self.watch_service.on_applied()
 
-    def _on_out_of_service(self, reason: str) -> None:
-        self._streams.end_data_streams(reason)
-        self._lock_queue.end_waiting(reason)
+    def _on_verdict(self, verdict: Verdict) -> None:
+        self._streams.enforce(verdict)
+        if verdict.out_of_service:
+            self._lock_queue.end_waiting(verdict.out_of_service)
 
     def end_streams(self) -> None:
         """Close all long-lived streams with a gRPC status and reject new ones, so that the server stops promptly."""

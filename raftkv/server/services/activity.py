@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Callable
 from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, LatencyBucket, NodeFacts, ScrubFacts
 from raftkv.raft.types import NodeId
 from raftkv.server.auth.access import Access
+from raftkv.server.health.verdict import Needs
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.observe.activity import Activity, Subscription
 from raftkv.server.observe.measures import Histogram, Measures
@@ -88,7 +89,7 @@ class ActivityService:
         # The stream never ends by itself, and is exempt from the limits on in-flight requests.
         return Service(
             ("raftkv.v1.Activity",),
-            (ServiceMethod("Follow", stream=self.follow, endless=True, inflight_limited=False, serves_data=False),),
+            (ServiceMethod("Follow", stream=self.follow, endless=True, inflight_limited=False, needs=Needs.NOTHING),),
         )
 
     async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:

@@ -16,7 +16,16 @@ from raftkv._pb import auth_pb2 as pb
 from raftkv._pb.state_pb2 import AuthChange, StoredUser
 from raftkv.server.auth.access import Access, Caller, RequiredLogin, refusal_error, try_to_catch_up
 from raftkv.server.auth.passwords import Passwords
-from raftkv.server.errors import AuthFailed, AuthNotEnabled, InvalidField, NoLeader, PermissionNotGiven, RoleNameEmpty
+from raftkv.server.errors import (
+    AuthFailed,
+    AuthNotEnabled,
+    InvalidField,
+    NoLeader,
+    PermissionNotGiven,
+    RequestError,
+    RoleNameEmpty,
+)
+from raftkv.server.health.verdict import Needs
 from raftkv.server.load.limits import request_limits
 from raftkv.server.node_api import NodeApi, encode_response
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
@@ -61,7 +70,13 @@ class AuthService:
         return Service(
             ("raftkv.v1.Auth", "etcdserverpb.Auth"),
             (
-                ServiceMethod("Authenticate", self.authenticate, inflight_limited=False, login=RequiredLogin.NONE),
+                ServiceMethod(
+                    "Authenticate",
+                    self.authenticate,
+                    inflight_limited=False,
+                    login=RequiredLogin.NONE,
+                    needs=Needs.MEMBERSHIP,
+                ),
                 ServiceMethod(
                     "AuthStatus",
                     self.status,
@@ -78,8 +93,20 @@ class AuthService:
         )
 
     async def authenticate(self, raw: bytes, context: Context) -> bytes:
-        """Exchange a name and a password for a token."""
-        request = pb.AuthenticateRequest.FromString(raw)
+        """Exchange a name and a password for a token.
+
+        A member that is out of service logs in only root, who must be able to examine and defragment it.
+        """
+        request, verdict = pb.AuthenticateRequest.FromString(raw), self._node.verdict
+        if request.name != ROOT:
+            verdict.check()
+        try:
+            return await self._log_in(request, context)
+        except RequestError:
+            verdict.check()  # only a node with sound and current data may reject a login
+            raise
+
+    async def _log_in(self, request: pb.AuthenticateRequest, context: Context) -> bytes:
         if self._node.machine.auth.enabled:
             password_hash = _copy_user(self._node.machine.auth, request.name).password_hash
             # Reject or delay password guessing before the costly linearizable read below. A `LoginAttempt` identifies
@@ -88,7 +115,10 @@ class AuthService:
                 self._passwords.attempt(context.peer_address, request.name, password_hash), request.password
             )
         is_current = True
-        if request.allow_stale and self._node.machine.auth.enabled:
+        if self._node.verdict.offers < Needs.LOG:
+            self._node.verdict.check(Needs.MEMBERSHIP)
+            is_current = False  # the other nodes reject the token if the password has changed since
+        elif request.allow_stale and self._node.machine.auth.enabled:
             is_current = await try_to_catch_up(self._node, deadline_of(context))
         else:
             await self._read_auth_state(context)

@@ -14,8 +14,9 @@ from collections.abc import Awaitable, Callable
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv.raft import errors as raft_errors
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
-from raftkv.server.errors import NoLeader, OutOfService, RequestError, RequestTimeout
+from raftkv.server.errors import NoLeader, RequestError, RequestTimeout
 from raftkv.server.grpc_errors import RelayedError
+from raftkv.server.health.verdict import Needs
 from raftkv.server.members.changes import MemberChanges, members_to_wire
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
@@ -55,7 +56,7 @@ class ClusterService:
                     inflight_limited=False,
                     login=RequiredLogin.NONE,
                     strict_login=RequiredLogin.ANY_USER,
-                    serves_data=False,
+                    needs=Needs.NOTHING,
                 ),
                 *(
                     ServiceMethod(name, self._make_handler(name), mutates=True, inflight_limited=False)
@@ -75,8 +76,7 @@ class ClusterService:
         """List the members. A linearizable request sees every change that was committed before the call."""
         request = MemberListRequest.FromString(raw)
         if request.linearizable:
-            if self._node.out_of_service:
-                raise OutOfService(self._node.out_of_service)
+            self._node.verdict.check(Needs.LOG)
             # Wait until this node has applied everything that is committed.
             await self._node.read_barrier(deadline_of(context))
         response = MemberListResponse(members=members_to_wire(self._node), history=self._node.history_id)
@@ -96,8 +96,7 @@ class ClusterService:
         if deadline is not None:
             retry_deadline = min(retry_deadline, deadline)
         while True:
-            if node.out_of_service:
-                raise OutOfService(node.out_of_service)
+            node.verdict.check()
             last_error: Exception = NoLeader()  # raised if there is no time left to retry
             try:
                 if node.leader == node.node_id:

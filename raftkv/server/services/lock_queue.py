@@ -320,8 +320,7 @@ class LockQueue:
     def _check_serving(self) -> None:
         if self._is_stopping:
             raise Stopping
-        if self._node.out_of_service:
-            raise OutOfService(self._node.out_of_service)
+        self._node.verdict.check()
 
     def begin_shutdown(self) -> None:
         """Make waiting calls fail because the node is stopping. Their keys are kept for retries on other nodes."""

@@ -37,8 +37,8 @@ from raftkv._pb.maintenance_pb2 import (
     StatusResponse,
 )
 from raftkv.server.auth.access import Access, RequiredLogin
-from raftkv.server.errors import InvalidField, NotLeader, NotSupported, OutOfService
-from raftkv.server.health.serving_status import DISK_FULL
+from raftkv.server.errors import InvalidField, NotLeader, NotSupported
+from raftkv.server.health.verdict import NO_LEADER, STARTING, Needs
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
@@ -49,7 +49,7 @@ from raftkv.state.results import Refusal, Refused
 ETCD_VERSION = "3.6.0"
 """The etcd version that raftkv imitates. Clients parse the version to decide which features to use."""
 
-NO_LEADER_REASONS = {"no leader", "starting"}
+NO_LEADER_REASONS = {NO_LEADER, STARTING}
 """Status reports why the node is not serving, but omits these reasons. "etcdserver: no leader" stands for them."""
 
 BLOB_BYTES = 32 * 1024
@@ -72,21 +72,29 @@ class MaintenanceService:
         return Service(
             ("raftkv.v1.Maintenance", "etcdserverpb.Maintenance"),
             (
-                ServiceMethod("Alarm", self.alarm, mutates=True, inflight_limited=False, login=RequiredLogin.ANY_USER),
+                ServiceMethod(
+                    "Alarm",
+                    self.alarm,
+                    mutates=True,
+                    inflight_limited=False,
+                    login=RequiredLogin.ANY_USER,
+                    needs=Needs.LOG,
+                ),
                 ServiceMethod(
                     "Status",
                     self.status,
                     inflight_limited=False,
                     login=RequiredLogin.NONE,
                     strict_login=RequiredLogin.ANY_USER,
-                    serves_data=False,
+                    needs=Needs.NOTHING,
                 ),
-                ServiceMethod("Defragment", self.defragment, inflight_limited=False, serves_data=False),
-                ServiceMethod("Hash", self.hash, inflight_limited=False),
-                ServiceMethod("HashKV", self.hash_kv, inflight_limited=False),
-                ServiceMethod("Snapshot", stream=self.snapshot, inflight_limited=False),
+                # A node with a full disk may have no other way back into service.
+                ServiceMethod("Defragment", self.defragment, inflight_limited=False, needs=Needs.MEMBERSHIP),
+                ServiceMethod("Hash", self.hash, inflight_limited=False, needs=Needs.LOG),
+                ServiceMethod("HashKV", self.hash_kv, inflight_limited=False, needs=Needs.LOG),
+                ServiceMethod("Snapshot", stream=self.snapshot, inflight_limited=False, needs=Needs.LOG),
                 ServiceMethod("ConfirmSnapshot", self.confirm_snapshot, inflight_limited=False),
-                ServiceMethod("MoveLeader", self.move_leader, mutates=True, inflight_limited=False),
+                ServiceMethod("MoveLeader", self.move_leader, mutates=True, inflight_limited=False, needs=Needs.LOG),
                 ServiceMethod("Downgrade", self.downgrade, inflight_limited=False),
             ),
         )
@@ -187,8 +195,6 @@ class MaintenanceService:
     async def defragment(self, raw: bytes, context: Context) -> bytes:
         """Reclaim the disk space of compacted and deleted data. Unlike in etcd, the node keeps serving meanwhile."""
         DefragmentRequest.FromString(raw)
-        if self._node.out_of_service not in ("", DISK_FULL):  # a full disk may have no other way back into service
-            raise OutOfService(self._node.out_of_service)
         self._node.measures.running_defragmentations += 1
         try:
             await self._node.space.defragment()

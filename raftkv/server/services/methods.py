@@ -26,10 +26,12 @@ from raftkv.rpc.server import OverloadCheck
 from raftkv.server.auth.access import Access, RequiredLogin, token_of
 from raftkv.server.errors import DeadlineExceeded, NoLeader, OutOfService
 from raftkv.server.grpc_errors import ErrorStatus, abort, status_for_error
+from raftkv.server.health.verdict import Needs
 from raftkv.server.load.limits import Inflight, unlimited_inflight
 from raftkv.server.node_api import NodeApi
 from raftkv.server.observe.measures import Histogram
 from raftkv.server.observe.tracing import RequestTrace, current_trace
+from raftkv.server.services import go_clients
 from raftkv.server.services.admission import Admission, RateLimiter, build_rejection
 from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.streams import Stream, Streams
@@ -102,7 +104,7 @@ class ServiceMethod:
             only root (ROOT). Rate limits apply only to ANY_USER methods.
         strict_login: replaces `login` on a node with --strict-auth.
         waits_for_others: the method may wait for other clients, as Lock does. The latency metrics exclude the method.
-        serves_data: the method is refused while the node is out of service. False if it concerns only the node.
+        needs: decides whether a node that is out of service refuses the method.
     """
 
     name: str
@@ -115,7 +117,7 @@ class ServiceMethod:
     login: RequiredLogin = RequiredLogin.ROOT
     strict_login: RequiredLogin | None = None
     waits_for_others: bool = False
-    serves_data: bool = True
+    needs: Needs = Needs.DATA
 
 
 @dataclass(slots=True)
@@ -230,12 +232,12 @@ class MethodRegistry:
             counts.started += 1
             started_at = node.clock()
             size = len(request)
-            has_succeeded = False
+            has_begun = has_succeeded = False
             try:
                 inflight.enter(size, is_unary=True)
                 try:
-                    if node.out_of_service and method.serves_data:
-                        raise OutOfService(node.out_of_service)
+                    if node.verdict.reasons:
+                        await self._check_verdict(method, request, context)
                     if not node.leader and requires_leader(context):
                         raise NoLeader
                     # A login token may mean that authentication is enabled, and this node has not applied that yet.
@@ -245,6 +247,7 @@ class MethodRegistry:
                         rate_limiter.charge_request(caller := self._access.caller(context), size)
                     if uses_budget and not budget.try_charge(CALL_COST):
                         await budget.wait(CALL_COST)
+                    has_begun = True
                     response = await call(request, context)
                     if rate_limiter:
                         rate_limiter.charge_response(caller, len(response))
@@ -255,7 +258,7 @@ class MethodRegistry:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
             except Exception as error:  # the client gets a status, never a traceback
-                await self._fail(error, method, counts, context, size)
+                await self._fail(error, method, counts, context, size, has_begun=has_begun)
                 raise AssertionError("abort does not return") from error
             finally:
                 duration_s = node.clock() - started_at
@@ -282,15 +285,14 @@ class MethodRegistry:
             try:
                 inflight.enter(size)
                 try:
-                    if self._node.out_of_service and method.serves_data:  # `_authorize` might wait for a leader
-                        raise OutOfService(self._node.out_of_service)
+                    self._node.verdict.check(method.needs)  # `_authorize` might wait for a leader
                     await self._authorize(method, context)
                     if rate_limiter:
                         rate_limiter.charge_request(caller := self._access.caller(context), size)
                     # `interrupt` ends an endless stream at shutdown. During a long leader outage, it also ends a stream
                     # that requires a leader.
                     with self.streams.open(
-                        requires_leader=requires_leader(context), endless=method.endless, serves_data=method.serves_data
+                        requires_leader=requires_leader(context), endless=method.endless, needs=method.needs
                     ) as interrupt:
                         async with (
                             interrupt.interruptible(),
@@ -317,7 +319,12 @@ class MethodRegistry:
         async def handle(_: object, context: Context) -> None:
             counts.started += 1
             try:
-                with self.streams.open(requires_leader=requires_leader(context), endless=True) as interrupt:
+                is_go_client = go_clients.is_go_client(context)
+                if is_go_client and self._node.verdict.stuck:
+                    await go_clients.refuse_if_still_stuck(self._node)
+                with self.streams.open(
+                    requires_leader=requires_leader(context), endless=True, ends_if_stuck=is_go_client
+                ) as interrupt:
                     stream = Stream(context, interrupt)
                     try:
                         await self._authorize(method, context)
@@ -347,6 +354,13 @@ class MethodRegistry:
     def _rate_limiter_for(self, method: ServiceMethod) -> RateLimiter | None:
         return self._admission.rate_limiter if method.login is RequiredLogin.ANY_USER else None
 
+    async def _check_verdict(self, method: ServiceMethod, request: bytes, context: Context) -> None:
+        """Raise `OutOfService` if this unary call belongs on another node."""
+        verdict = self._node.verdict
+        verdict.check(method.needs)
+        if verdict.stuck and go_clients.is_go_client(context) and go_clients.needs_leader(method.name, request):
+            await go_clients.refuse_if_still_stuck(self._node)
+
     async def _authorize(self, method: ServiceMethod, context: Context) -> None:
         """Raise `Refused` unless the caller has the login that `method` needs."""
         needs = method.strict_login if method.strict_login and self._node.config.strict_auth else method.login
@@ -357,12 +371,23 @@ class MethodRegistry:
             )
 
     async def _fail(
-        self, error: Exception, method: ServiceMethod, counts: MethodCounts, context: Context, size: int | None = None
+        self,
+        error: Exception,
+        method: ServiceMethod,
+        counts: MethodCounts,
+        context: Context,
+        size: int | None = None,
+        *,
+        has_begun: bool = True,
     ) -> None:
         """Fail the call with the status for `error`. Always raises, as gRPC's `abort` does."""
         if isinstance(error, NodeFatal | StateDamaged):
             self._node.exit_fatal(error)  # exits the process, except in tests
         error_status = status_for_error(error, method=method.name, mutates=method.mutates, request_bytes=size)
+        if isinstance(error, OutOfService) and method.call and go_clients.is_go_client(context):
+            error_status = go_clients.repeatable(
+                error_status, method.name, has_begun_write=has_begun and method.mutates
+            )
         error.__traceback__ = None  # avoids a cycle if a frame in the traceback holds the future that raised `error`
         counts.add_error(error_status)
         if (trace := current_trace.get()) is not None:

@@ -46,10 +46,12 @@ class StorageQuota:
         """Refuse the request if nodes disagree about the data.
 
         Raises:
-            Corrupt: a cluster-wide CORRUPT alarm is active, or this node's state differs from the majority's.
+            Corrupt: a cluster-wide CORRUPT alarm is active.
+            OutOfService: the node has gone out of service since it admitted the request.
         """
+        self._node.verdict.check()
         machine = self._node.machine  # the state machine
-        if machine.is_diverged or (machine.alarms and machine.corrupt):
+        if machine.alarms and machine.corrupt:
             raise Corrupt
 
     async def check_space(self, size: int = 0) -> None:
@@ -93,7 +95,7 @@ class StorageQuota:
         """
         node, inflight = self._node, self._inflight
         machine = node.machine
-        if machine.alarms or machine.is_diverged:
+        if machine.alarms or node.out_of_service:
             self._check_alarms()
         used_bytes = inflight.bytes + inflight.requests * OVERHEAD_BYTES
         if not machine.size.known or used_bytes + machine.size.bytes >= self._surely_fits_bytes:

@@ -21,6 +21,7 @@ from raftkv.common import time_limits
 from raftkv.rpc.buffers import Payload
 from raftkv.rpc.methods import Context  # like `grpc.aio.ServicerContext`
 from raftkv.server.errors import NoLeader, OutOfService, RequestError, Stopping
+from raftkv.server.health.verdict import Needs, Verdict
 from raftkv.server.node_api import NodeApi
 
 CHECKS_WITHOUT_LEADER_MAX = 3
@@ -128,13 +129,15 @@ class Streams:
         self._loop = asyncio.get_running_loop()
         self._interrupt_on_stop: dict[Interrupt, None] = {}  # one for each stream that never finishes by itself
         self._interrupt_without_leader: dict[Interrupt, None] = {}  # one for each stream that requires a leader
-        self._interrupt_out_of_service: dict[Interrupt, None] = {}  # one for each stream that serves data
+        self._open: dict[Interrupt, tuple[Needs, bool]] = {}  # with the `needs` and `ends_if_stuck` of each stream
         self._checks_without_leader = 0  # how many consecutive checks have found no leader
         self._check_scheduled = False
         self._stopping = False
 
     @contextlib.contextmanager
-    def open(self, *, requires_leader: bool, endless: bool, serves_data: bool = True) -> Iterator[Interrupt]:
+    def open(
+        self, *, requires_leader: bool, endless: bool, needs: Needs = Needs.DATA, ends_if_stuck: bool = False
+    ) -> Iterator[Interrupt]:
         """Register a stream for the duration of the block, and yield the `Interrupt` that can terminate it.
 
         The stream's handler must do its waiting inside `Interrupt.interruptible`.
@@ -142,22 +145,21 @@ class Streams:
         Args:
             requires_leader: the client would rather fail than wait for a leader.
             endless: the stream never finishes by itself, so it must be interrupted at shutdown.
-            serves_data: the stream must not be open while the node is out of service.
+            needs: the stream must not be open while the node offers less.
+            ends_if_stuck: the client would not leave a stuck node by itself.
         Raises:
             NoLeader: the client requires a leader, and there has been none for a whole check interval.
             Stopping: the node is shutting down, or out of service.
         """
         if self._stopping:
             raise Stopping
-        if self._node.out_of_service and serves_data:
-            raise OutOfService(self._node.out_of_service)
+        self._node.verdict.check(needs)
         if requires_leader and self._node.leaderless_s >= self._check_interval_s():
             raise NoLeader
         interrupt = Interrupt()
         if endless:
             self._interrupt_on_stop[interrupt] = None
-        if serves_data:
-            self._interrupt_out_of_service[interrupt] = None
+        self._open[interrupt] = needs, ends_if_stuck
         if requires_leader:
             self._interrupt_without_leader[interrupt] = None
             self._schedule_check()
@@ -166,12 +168,14 @@ class Streams:
         finally:
             self._interrupt_on_stop.pop(interrupt, None)
             self._interrupt_without_leader.pop(interrupt, None)
-            self._interrupt_out_of_service.pop(interrupt, None)
+            del self._open[interrupt]
 
-    def end_data_streams(self, reason: str) -> None:
-        """Interrupt all streams that serve data, because the node has gone out of service for `reason`."""
-        for interrupt in self._interrupt_out_of_service:
-            interrupt.set(OutOfService(reason))
+    def enforce(self, verdict: Verdict) -> None:
+        """Interrupt the streams that a new verdict rules out."""
+        if reason := verdict.out_of_service or verdict.stuck:
+            for interrupt, (needs, ends_if_stuck) in self._open.items():
+                if needs > verdict.offers or ends_if_stuck:
+                    interrupt.set(OutOfService(reason))
 
     def begin_shutdown(self) -> None:
         """Interrupt all endless streams and reject new streams, because the node is shutting down."""

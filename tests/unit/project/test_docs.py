@@ -19,8 +19,7 @@ import raftkv
 from raftkv.cli import cli
 from raftkv.cli.common import environment
 from raftkv.cli.node import etcd_flags
-from raftkv.replica.admission import standing
-from raftkv.server.health import read_probe
+from raftkv.common.conditions import BY_REASON
 from raftkv.server.settings.config import NodeConfig
 from tests.support import ROOT
 
@@ -78,12 +77,7 @@ def test_every_flag_of_etcd_is_listed() -> None:
 
 
 def test_every_reason_not_to_serve_is_explained() -> None:
-    source = "".join(path.read_text() for path in (ROOT / "raftkv" / "server" / "health").glob("*.py"))
-    reasons = {*re.findall(r'reasons\.add\("([^"]+)"\)', source), "replica differs"}
-    reasons |= {read_probe.UNREACHABLE, read_probe.NO_QUORUM, read_probe.BEHIND}
-    reasons |= {standing.NOT_ON_RECORD, standing.NOT_A_MEMBER, standing.OTHER_HISTORY, standing.LOST_WRITES}
-    assert len(reasons) > 8
-    assert not [reason for reason in reasons if f"`{reason}`" not in MONITORING]
+    assert not [reason for reason in BY_REASON if f"`{reason}`" not in MONITORING]
 
 
 def test_events_in_the_table_are_in_the_code() -> None:

@@ -15,9 +15,10 @@ from raftkv.server.settings.config import NodeConfig
 async def test_a_node_is_restoring_while_its_state_is_too_far_behind(commit: int, is_restoring: bool) -> None:
     node, replica, status = Mock(config=NodeConfig(name="n2", data_dir=Path("n2"), apply_lag_max=2)), Mock(), Mock()
     node.machine.applied_index, replica.raft.commit = 0, commit
+    replica.awaited_index = replica.raft.log.stable = 0
     driver, probe = Mock(is_installing=False), Mock(is_excused=False)
     others = {name: Mock() for name in ("log_writer", "requests", "gate_host", "leader_probe", "activity", "slow_log")}
     NodeHealth(
         node=node, replica=replica, driver=lambda: driver, serving_status=status, read_probe=probe, **others
     ).update()
-    assert status.update.call_args.kwargs["restoring"] == is_restoring
+    assert ("restoring" in status.update.call_args.args[0].reasons) == is_restoring

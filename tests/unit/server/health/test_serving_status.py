@@ -6,7 +6,9 @@ import time
 
 import pytest
 
+from raftkv.replica.admission.standing import UNRECORDED
 from raftkv.server.health.serving_status import DISK_STALLED_S, NO_LEADER_GRACE_FRACTION, ServingStatus
+from raftkv.server.health.verdict import Facts, judge
 
 ELECTION_S = 1.0
 
@@ -20,25 +22,11 @@ class Node:
         self.reported: list[frozenset[str]] = []
         self.status.on_change = self.reported.append
 
-    def update(
-        self,
-        leader: int,
-        *,
-        late_since: float | None = None,
-        stopping: bool = False,
-        restoring: bool = False,
-        replica_problem: str = "",
-        read_probe_problem: str = "",
-    ) -> set[str]:
-        self.status.update(
-            leader,
-            late_since,
-            stopping=stopping,
-            restoring=restoring,
-            replica_problem=replica_problem,
-            read_probe_problem=read_probe_problem,
-        )
-        return set(self.status.reasons)
+    def update(self, leader: int, *, late_since: float | None = None, **facts: object) -> set[str]:
+        status = self.status
+        facts |= {"lacks_leader": status.lacks_leader(leader), "is_disk_stalled": status.is_disk_stalled(late_since)}
+        status.update(judge(Facts(**facts)))
+        return set(status.verdict.reasons)
 
 
 @pytest.fixture
@@ -47,7 +35,7 @@ def node() -> Node:
 
 
 def test_a_node_serves_once_it_has_a_leader(node: Node) -> None:
-    assert node.status.reasons == {"starting"}
+    assert node.status.verdict.reasons == {"starting"}
     assert node.update(0) == {"no leader"}
     assert node.update(2) == set()
     assert node.reported == [{"no leader"}, set()]
@@ -72,8 +60,8 @@ def test_every_reason_is_named(node: Node) -> None:
     assert node.update(
         2,
         late_since=late_since,
-        stopping=True,
-        restoring=True,
-        replica_problem="no vote",
-        read_probe_problem="no quorum",
-    ) == {"disk stalled", "stopping", "restoring", "no vote", "no quorum"}
+        is_stopping=True,
+        is_restoring=True,
+        standing=UNRECORDED,
+        read_failure="no quorum",
+    ) == {"disk stalled", "stopping", "restoring", "store not on record", "no quorum"}

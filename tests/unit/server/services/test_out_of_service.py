@@ -70,3 +70,14 @@ async def test_open_streams_and_waiting_locks_end(served: Served) -> None:
     await assert_refused(waiter, executed="unknown")
     assert len(keys(served, b"l/")) == 2  # a retry at another node keeps its place
     await eventually(lambda: not len(served.services.watches))
+
+
+async def test_the_go_client_is_told_to_repeat_what_it_would_not(served: Served) -> None:
+    go_out_of_service(served)
+    metadata = (("client-api-version", "3.6"),)
+    for name in ("KV/Put", "KV/Txn", "KV/Compact", "Lock/Lock", "Election/Leader", "Auth/Authenticate", "Auth/UserAdd"):
+        error = await failure(served.raw(f"/raftkv.v1.{name}", b"", metadata=metadata))
+        assert (error.code(), error.details()) == (grpc.StatusCode.UNAVAILABLE, "there is no connection available")
+        assert REASON in trailers(error)["raftkv-reason"]
+    for name in ("KV/Range", "Maintenance/Defragment", "Watch/Watch"):
+        await assert_refused(served.raw(f"/raftkv.v1.{name}", b"", metadata=metadata))

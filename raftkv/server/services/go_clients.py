@@ -1,0 +1,67 @@
+"""Sends etcd's Go client on to another node.
+
+That client uses its endpoints in turn, and ignores their health. After UNAVAILABLE it repeats most reads and reopens
+its streams. It repeats any other call only if the message is one of two that mean that nothing was sent. So a node that
+is out of service gives it such a message, and a stuck one refuses the calls that would only time out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Final
+
+from raftkv._pb.cluster_pb2 import MemberListRequest
+from raftkv._pb.kv_pb2 import RangeRequest, TxnRequest
+from raftkv.rpc.methods import Context
+from raftkv.rpc.trailers import REASON_TRAILER
+from raftkv.server.errors import OutOfService
+from raftkv.server.grpc_errors import ErrorStatus
+from raftkv.server.node_api import NodeApi
+
+NOT_SENT: Final = "there is no connection available"
+ATTEMPTS: Final = 100
+"""The client gives up after this many."""
+
+_LOCAL: Final = frozenset(("Status", "Defragment", "Hash", "HashKV", "MoveLeader", "Downgrade"))
+"""These are meant for one node."""
+_REPEATED_ANYWAY: Final = frozenset(("Range", "MemberList", "Alarm"))
+"""These keep the message with the reason, for `etcdctl endpoint health` and the like."""
+_KNOW_THEIR_OUTCOME: Final = frozenset(("Put", "DeleteRange", "Txn", "Lock", "Campaign"))
+"""Other writes may have several steps, of which an error describes only the last."""
+
+
+def is_go_client(context: Context) -> bool:
+    """Return whether the call has the header that etcd's Go client adds to every call."""
+    return bool(context.header("client-api-version"))
+
+
+def repeatable(status: ErrorStatus, method: str, *, has_begun_write: bool) -> ErrorStatus:
+    """Reword the `OutOfService` of a unary call so that the client repeats it, if it certainly was not proposed."""
+    is_certain = status.executed == "no" and (not has_begun_write or method in _KNOW_THEIR_OUTCOME)
+    if not is_certain or method in _LOCAL or method in _REPEATED_ANYWAY:
+        return status
+    return replace(status, text=NOT_SENT, details=(*status.details, (REASON_TRAILER, status.text)))
+
+
+def needs_leader(method: str, request: bytes) -> bool:
+    """Return whether a unary call waits for the leader."""
+    if method == "Range":
+        return not RangeRequest.FromString(request).serializable
+    if method == "Txn":
+        txn = TxnRequest.FromString(request)
+        return not all(each.request_range.serializable for each in (*txn.success, *txn.failure))
+    if method == "MemberList":
+        return MemberListRequest.FromString(request).linearizable
+    return method not in _LOCAL
+
+
+async def refuse_if_still_stuck(node: NodeApi) -> None:
+    """Refuse after a pause, so that a client without another node keeps trying as long as its call would have waited.
+
+    Raises:
+        OutOfService: the node has not recovered meanwhile.
+    """
+    await asyncio.sleep(node.config.request_timeout_s / ATTEMPTS)
+    if reason := node.verdict.stuck or node.verdict.out_of_service:
+        raise OutOfService(reason)

@@ -1,0 +1,201 @@
+"""What the callers of a sick node see, on whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+from raftkv._pb import auth_pb2, kv_pb2, maintenance_pb2, watch_pb2
+from raftkv.raft.messages import Append
+from raftkv.raft.room import Room
+from raftkv.server.services.go_clients import NOT_SENT
+from tests.support.waiting import eventually
+from tests.unit.server.served import failure, serve_three, stub, trailers
+
+GO = (("client-api-version", "3.5"),)
+PUT = kv_pb2.PutRequest(key=b"k")
+LAG_S = 1.5
+
+
+def lose_entries(served):
+    step = served.parts.raft.step
+    served.parts.raft.step = lambda sender, message, *rest: isinstance(message, Append) or step(sender, message, *rest)
+
+
+def slow_disk(served, seconds):
+    writer = served.parts.log_writer
+    enqueue = writer._enqueue
+    writer.can_write_now = lambda _: False
+    writer._enqueue = lambda job: served.member.loop.call_later(seconds, enqueue, job)
+
+
+async def diverge(served):
+    served.node.machine.is_diverged = served.node.machine.is_suspect = True
+    served.parts._corruption_check.receive = lambda *_: None  # or the leader would clear it
+    await eventually(lambda: served.node.not_serving_reasons)
+
+
+async def open_watch(served, metadata=()):
+    stream = served.channel.stream_stream("/raftkv.v1.Watch/Watch", bytes, bytes)(metadata=metadata)
+    await stream.write(watch_pb2.WatchRequest(create_request={"key": b"k"}).SerializeToString())
+    await stream.read()
+    return stream
+
+
+async def http_status(served, path):
+    reader, writer = await asyncio.open_connection(served.address.split(":")[0], 2379)
+    with contextlib.closing(writer):
+        writer.write(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+        return int((await reader.readline()).split()[1])
+
+
+async def test_a_node_that_differs_serves_no_data_and_can_be_examined(virtual):
+    _, sick, _ = await serve_three(virtual)
+    watch = await open_watch(sick)
+    await diverge(sick)
+    for call in (watch.read, lambda: sick.kv.Range(kv_pb2.RangeRequest(key=b"k", serializable=True), metadata=GO)):
+        error = await failure(asyncio.wait_for(call(), 1))
+        assert error.details() == "raftkv: this node is out of service: replica differs"
+    assert (await failure(sick.kv.Put(PUT, metadata=GO))).details() == NOT_SENT
+    assert not sick.proposed
+    await sick.maintenance.HashKV(maintenance_pb2.HashKVRequest())
+    await sick.maintenance.Alarm(maintenance_pb2.AlarmRequest())
+    assert [await http_status(sick, path) for path in ("/readyz", "/livez")] == [503, 200]
+
+
+async def test_a_write_that_was_proposed_is_not_offered_for_repetition(virtual):
+    leader, sick, _ = await serve_three(virtual)
+    lose_entries(sick)
+    put = asyncio.ensure_future(failure(sick.kv.Put(PUT, metadata=GO)))
+    await eventually(lambda: leader.proposed)
+    await diverge(sick)
+    assert trailers(await put)["raftkv-executed"] == "unknown"
+    assert "out of service" in (await put).details()
+
+
+@pytest.mark.parametrize("fault", ["differs", "full"])
+async def test_only_root_logs_in_at_a_member_that_is_out_of_service(virtual, monkeypatch, fault):
+    leader, sick, _ = await serve_three(virtual)
+    auth = stub(auth_pb2, leader.channel)
+    for name in ("root", "app"):
+        await auth.UserAdd(auth_pb2.AuthUserAddRequest(name=name, password="old"))
+    await auth.UserGrantRole(auth_pb2.AuthUserGrantRoleRequest(user="root", role="root"))
+    await auth.AuthEnable(auth_pb2.AuthEnableRequest())
+    await eventually(lambda: sick.node.machine.auth.enabled)
+    if fault == "differs":
+        await diverge(sick)
+    else:
+        lose_entries(sick)
+        monkeypatch.setattr(Room, "is_left_out", property(lambda room: room is sick.parts.raft.room))
+        await eventually(lambda: sick.node.out_of_service)
+
+    async def log_in(name, password):
+        request = auth_pb2.AuthenticateRequest(name=name, password=password)
+        return (("token", (await stub(auth_pb2, sick.channel).Authenticate(request, metadata=GO)).token),)
+
+    for name, password in (("app", "old"), ("root", "new")):
+        assert (await failure(log_in(name, password))).details() == NOT_SENT
+    change = auth_pb2.AuthUserChangePasswordRequest(name="root", password="new")
+    await auth.UserChangePassword(change, metadata=await log_in("root", "old"))
+    if fault == "full":
+        error = await failure(leader.kv.Put(PUT, metadata=await log_in("root", "old")))
+        assert error.details() == "etcdserver: invalid auth token"
+
+
+async def test_a_leader_that_cannot_commit_is_unready_and_still_reads(virtual):
+    leader, *followers = await serve_three(virtual)
+    for follower in followers:
+        lose_entries(follower)
+    await failure(leader.kv.Put(PUT, timeout=4))
+    assert leader.parts.health_service.reasons == {"cannot commit"}
+    assert [await http_status(leader, path) for path in ("/readyz", "/health", "/livez")] == [503, 503, 200]
+    await leader.kv.Range(kv_pb2.RangeRequest(key=b"k"), metadata=GO)
+    del followers[0].parts.raft.step
+    await eventually(lambda: not leader.node.not_serving_reasons)
+
+
+async def test_a_stuck_follower_sends_only_go_clients_on(virtual):
+    leader, sick, _ = await serve_three(virtual)
+    go_watch, other_watch = await open_watch(sick, GO), await open_watch(sick)
+    lose_entries(sick)
+    await leader.kv.Put(PUT)
+    assert "not catching up" in (await failure(asyncio.wait_for(go_watch.read(), 4))).details()
+    await failure(open_watch(sick, GO))
+    assert (await failure(sick.kv.Put(PUT, metadata=GO, timeout=0.2))).details() == NOT_SENT
+    assert len(leader.proposed) == 1
+    stale = kv_pb2.RangeRequest(key=b"k", serializable=True)
+    await sick.kv.Range(stale, metadata=GO)
+    await sick.kv.Txn(kv_pb2.TxnRequest(success=[{"request_range": stale}]), metadata=GO)
+    await sick.maintenance.Status(maintenance_pb2.StatusRequest(), metadata=GO)
+    del sick.parts.raft.step
+    await sick.kv.Put(PUT)
+    assert await other_watch.read()
+    await eventually(lambda: not sick.node.not_serving_reasons)
+    await sick.kv.Put(PUT, metadata=GO)
+
+
+async def test_a_deposed_leader_that_only_receives_is_soon_unready(virtual):
+    mute, *_ = await serve_three(virtual)
+    virtual.network.dropped |= {("n1", "n2"), ("n1", "n3")}
+    await eventually(lambda: mute.node.leader not in (0, mute.node.node_id))
+    await asyncio.sleep(0.7)
+    assert mute.node.not_serving_reasons == {"leader unreachable"}
+
+
+async def test_a_leader_that_hands_over_stays_ready(virtual):
+    old, new, _ = await serve_three(virtual)
+    changes = []
+    old.parts.on_health = changes.append
+    await old.member.call(old.node.transfer_leadership(new.node.node_id, None))
+    await asyncio.sleep(3)
+    assert not changes
+
+
+@pytest.mark.parametrize("fault", ["disk", "link"])
+async def test_a_watch_leaves_a_follower_that_lags(virtual, fault):
+    leader, *followers = await serve_three(virtual)
+    delays = []
+
+    async def follow(watch):
+        async for event in watch:
+            delays.append(virtual.scheduler.now - float(event.value))  # noqa: PERF401 - it is cancelled
+
+    async with virtual.client() as client:
+        await client.put("other", "")
+        await asyncio.sleep(1)
+        await client.get("other")
+        async with client.watch("k") as watch:
+            task = asyncio.ensure_future(follow(watch))
+            await asyncio.sleep(1)
+            [sick] = [each for each in (leader, *followers) if len(each.services.watches)]
+            if sick is leader:
+                leader = followers[0]
+                await sick.member.call(sick.node.transfer_leadership(leader.node.node_id, None))
+                await asyncio.sleep(1)
+            began_at, arrival = virtual.scheduler.now, virtual.network.arrival
+            if fault == "disk":
+                slow_disk(sick, LAG_S)
+            else:  # a queue that builds up slowly, so that no heartbeat is missed
+                slow = (leader.member.name, sick.member.name)
+                virtual.network.arrival = lambda *link: (
+                    arrival(*link) + (link == slow) * min(LAG_S, (virtual.scheduler.now - began_at) / 2)
+                )
+            for _ in range(100):
+                await leader.kv.Put(kv_pb2.PutRequest(key=b"k", value=b"%f" % virtual.scheduler.now))
+                await asyncio.sleep(0.1)
+            task.cancel()
+    assert len(delays) == 100
+    assert max(delays[-30:]) < 0.2
+
+
+async def test_a_cluster_that_is_slow_as_a_whole_stays_ready(virtual):
+    three, changes = await serve_three(virtual), []
+    for seconds in (0.1, 0.2, 0.4, 0.8):  # which add up
+        for served in three:
+            slow_disk(served, seconds)
+            served.parts.on_health = changes.append
+        for served in three * 3:
+            await served.kv.Put(PUT, metadata=GO)
+    assert not changes
