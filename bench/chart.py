@@ -11,42 +11,41 @@ from pathlib import Path
 from bench.kit import growth_charts, growth_results
 
 PAGE = Path(__file__).parents[1] / "docs" / "start" / "performance.md"
-SYSTEMS = {"raftkv": "#0f9488", "etcd": "#64748b", "etcd, tuned": "#b4bfcd"}
-PANELS = [  # title, the table's rows, and the number of systems in them
-    ("Time without a write, ms (lower is better)", ["Leader killed", "Leader frozen", "Leader partitioned"], 3),
+SYSTEMS = {"raftkv": "#0f9488", "etcd": "#64748b"}
+PANELS = [  # title, and the table's rows
+    ("Time without a write, ms (lower is better)", ["Leader killed", "Leader frozen", "Leader cut off"]),
     (
         "Operations per second (higher is better)",
         ["Puts, 16 processes", "Reads, 16 processes", "Lists of 1,000 keys", "Puts, one Python caller"],
-        2,
     ),
 ]
 PANEL_WIDTH, BAR_WIDTH, PLOT_HEIGHT = 430, 210, 220
 
 
-def figures(row: str, count: int) -> list[int]:
-    """The first number in each of the first cells of a row."""
+def figures(row: str) -> list[int]:
+    """The first figure of each system in a row. They have a cell each, or share one."""
     [cells] = re.findall(rf"^\| {re.escape(row)} \|(.*)", PAGE.read_text(), re.MULTILINE)
-    return [int(cell.split()[0].replace(",", "")) for cell in cells.split("|")[:count]]
+    return [int(cell.replace(",", "")) for cell in re.split("[|/]", cells)[: len(SYSTEMS)]]
 
 
 def draw() -> str:
     """The chart as SVG."""
     parts = ['<rect width="880" height="300" rx="8" fill="#fff"/>']
-    for panel, (title, rows, count) in enumerate(PANELS):
+    for panel, (title, rows) in enumerate(PANELS):
         left = 170 + panel * PANEL_WIDTH
-        values = {row: figures(row, count) for row in rows}
+        values = {row: figures(row) for row in rows}
         scale = BAR_WIDTH / max(map(max, values.values()))
         parts.append(f'<text x="{left - 150}" y="28" font-weight="bold" font-size="14">{title}</text>')
         for number, row in enumerate(rows):
             top = 48 + number * PLOT_HEIGHT // len(rows)
-            parts.append(f'<text x="{left - 8}" y="{top + count * 9 + 4}" text-anchor="end">{row}</text>')
-            for line, (value, color) in enumerate(zip(values[row], SYSTEMS.values(), strict=False)):
+            parts.append(f'<text x="{left - 8}" y="{top + len(SYSTEMS) * 9 + 4}" text-anchor="end">{row}</text>')
+            for line, (value, color) in enumerate(zip(values[row], SYSTEMS.values(), strict=True)):
                 y, width = top + line * 18, round(value * scale)
                 parts.append(f'<rect x="{left}" y="{y}" width="{width}" height="16" fill="{color}"/>')
                 parts.append(f'<text x="{left + width + 5}" y="{y + 13}">{value:,}</text>')
     for number, (name, color) in enumerate(SYSTEMS.items()):
-        parts.append(f'<rect x="{310 + number * 90}" y="274" width="12" height="12" fill="{color}"/>')
-        parts.append(f'<text x="{327 + number * 90}" y="285">{name}</text>')
+        parts.append(f'<rect x="{365 + number * 90}" y="274" width="12" height="12" fill="{color}"/>')
+        parts.append(f'<text x="{382 + number * 90}" y="285">{name}</text>')
     head = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 880 300" font-family="sans-serif" font-size="12.5">'
     return "\n".join([head, *parts, "</svg>"])
 

@@ -99,8 +99,6 @@ class Load:
         self._unconfirmed_writes: dict[str, bytes] = {}  # key -> value, for writes in flight or with an unknown outcome
         self._tasks: list[asyncio.Task[None]] = []
         self._write_acknowledged = asyncio.Event()
-        self._may_write = asyncio.Event()
-        self._may_write.set()
         self._random = random.Random(1)  # chooses the keys to read
 
     async def __aenter__(self) -> Self:
@@ -126,14 +124,6 @@ class Load:
         for outcome in outcomes:
             if isinstance(outcome, Exception):
                 raise outcome
-
-    def pause_writers(self) -> None:
-        """Start no more writes until `resume_writers`."""
-        self._may_write.clear()
-
-    def resume_writers(self) -> None:
-        """Let paused writers go on."""
-        self._may_write.set()
 
     async def wait_writes(self, count: int, *, timeout_s: float = 10.0) -> None:
         """Wait until `count` more writes are acknowledged. Raise TimeoutError after `timeout_s`."""
@@ -187,7 +177,6 @@ class Load:
         await asyncio.sleep(self._pause_s * task_index / max(1, self._writer_count))  # stagger the writers
         sequence_number = 0
         while True:
-            await self._may_write.wait()
             sequence_number += 1
             key = f"{self.prefix}{task_index:02d}/{sequence_number:06d}"
             value = f"{task_index}.{sequence_number}.".encode().ljust(self._value_bytes, b"x")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import subprocess
@@ -37,6 +38,7 @@ def test_the_list_has_every_benchmark_of_the_manual() -> None:
     page = (Path(__file__).parents[2] / "docs" / "start" / "performance.md").read_text()
     named = set(re.findall(r"(?:\| |`, )`(\w+)[^`|]*`(?= \|$|, `)", page, re.MULTILINE))
     named |= set(re.findall(r"`(\w+)`", page.partition("no figures for")[2].partition("\n\n")[0]))
+    named |= set(re.findall(r"^## .*\n\n`(\w+)", page, re.MULTILINE))
     assert {"failover", "etcd", "endurance"} <= named <= set(NAMES)
 
 
@@ -67,6 +69,28 @@ def test_age_finds_its_history_whole_in_a_later_run(tmp_path: Path) -> None:
         results = json.loads(file.read_text())
         assert not results["history"]["is_compacted"]
         assert results["100 keys"]["live_keys"]["old"] == results["100 keys"]["live_keys"]["new"]
+
+
+@pytest.mark.system
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give each node a group for the packet filter")
+def test_failover_cuts_off_both_leaders_and_prints_the_table_of_the_manual(tmp_path: Path) -> None:
+    file = tmp_path / "results.json"
+    result = bench("failover", "--quick", "--only=cut", f"--json={file}")
+    assert result.returncode == 0, result.stdout + result.stderr
+    for [trial] in json.loads(file.read_text())["cut"].values():
+        assert trial["has_new_leader"]
+        assert not trial["exited"]
+    heading, _, row = re.findall(r"^\|.*", result.stdout, re.MULTILINE)
+    assert heading in (Path(__file__).parents[2] / "docs" / "start" / "performance.md").read_text()
+    assert re.fullmatch(r"\| Leader cut off \|( >?[\d,]+ / >?[\d,]+ \|){6}", row)
+
+
+def test_failover_names_a_missing_program_before_any_trial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("git", "unshare", "ip"):
+        (tmp_path / name).symlink_to(str(shutil.which("true")))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    result = bench("failover", "--only", "killed", "slow-syncs")
+    assert result.stderr == "the row slow-syncs needs the program `strace`, which is not on the PATH\n"
 
 
 def test_fleet_takes_both_clients_through_every_step(tmp_path: Path) -> None:
