@@ -9,6 +9,8 @@ The leader runs a *round* periodically:
     3. After the last reply or a timeout, the leader judges the replies (`raftkv.replica.comparison`). It sends a
        StateHashVerdict to each wrong member, and asks for a pass of the scrub if one is due.
 
+A member that finds damage sends a reply of no round, so that the leader begins the next one at once.
+
 Late and repeated messages accuse nobody:
 
 - Each reply carries the term and the round number. A process starts at a random round number, so a restarted leader
@@ -244,6 +246,9 @@ class CorruptionCheck:
         self._round: Round | None = None  # the round in progress; only set on the leader
         self._last_reply: tuple[StateMachine, int, int] | None = None  # the state that has replied, term and round
         self._last_reported: tuple[StateMachine, Sentence] | None = None  # the last verdict, and the state concerned
+        self._asked_by: NodeId | None = None  # the last leader that has asked for a hash
+        self._has_announced_damage = False
+        self._is_round_wanted = False
         self._round_deadline = 0.0
         self._next_round_at = 0.0
         self._next_pass_at, self._pass_gap_s = -math.inf, PASS_GAP_S
@@ -256,13 +261,15 @@ class CorruptionCheck:
         """Handle a message from a peer."""
         if isinstance(message, StateHashRequest):
             if message.format == HASH_FORMAT:
-                self._pending_request = (sender, message)
+                self._pending_request, self._asked_by = (sender, message), sender
                 if message.scrubs:
                     self.scrub.led_at = self._clock()
                     self._host.machine.set_disputed(message.is_disputed)
                 self.applied()
         elif isinstance(message, StateHashReply):
-            if self._round is not None:
+            if not message.round:
+                self._is_round_wanted = True
+            elif self._round is not None:
                 self._round.add(sender, message)
         elif isinstance(message, ScrubRequest):
             self.scrub.on_request(message)
@@ -314,13 +321,16 @@ class CorruptionCheck:
         """Start or conclude a round if that is due. Call this several times a second."""
         host, now = self._host, self._clock()
         self.scrub.work()
+        if host.machine.damage and not self._has_announced_damage and self._asked_by is not None:
+            self._send(self._asked_by, StateHashReply(host.term, round=0, index=0, hash=0))
+        self._has_announced_damage = bool(host.machine.damage)
         if not host.is_leader:
             self._round, self._was_leading = None, False
             return
         if not self._was_leading:
             self._was_leading, self._next_round_at = True, now + SHORT_PAUSE_S
         if self._round is None:
-            if now >= self._next_round_at:
+            if now >= self._next_round_at or self._is_round_wanted:
                 self._begin_round(now)
         elif self._round.request.term != host.term:
             self._round = None
@@ -335,6 +345,7 @@ class CorruptionCheck:
 
     def _begin_round(self, now: float) -> None:
         host = self._host
+        self._is_round_wanted = False
         self._round_number = self._round_number % (1 << 63) + 1
         machine = host.machine
         request = StateHashRequest(

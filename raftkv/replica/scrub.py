@@ -14,6 +14,7 @@ import math
 from collections.abc import Callable, Collection, Generator
 from dataclasses import dataclass
 
+from raftkv.common.unreadable import Unreadable
 from raftkv.state.consistency import DIGEST_FORMAT, StateInconsistent, digest_steps
 from raftkv.state.index.check import agrees_with_store
 from raftkv.state.index.live_index import LiveIndex
@@ -87,6 +88,8 @@ class ScrubPass:
             self.digest = stop.value
         except StateInconsistent as error:
             self.problem = str(error)
+        except Unreadable:  # its message may quote a key
+            self.problem = "a part of the state cannot be read"
         else:
             return True
         return False
@@ -176,5 +179,5 @@ class Scrub:
         """Take the result of the running pass, if it has one."""
         ended, self.running, self._ended_at = self.running, None, self._clock()
         if ended is not None and (ended.digest or ended.problem):
-            ended.machine.damage = ended.problem or ended.machine.damage
+            ended.machine.damage = ended.machine.damage or ended.problem
             self._last, self.finished_at = ended, self._ended_at

@@ -17,6 +17,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from grpc import StatusCode
 
+from raftkv.common.unreadable import Unreadable
 from raftkv.raft import errors as raft_errors
 from raftkv.rpc.methods import Context
 from raftkv.rpc.trailers import (
@@ -342,6 +343,9 @@ def _status_for_known_error(error: Exception, method: str) -> ErrorStatus | None
             details.append((LIMIT_TRAILER, str(error.limit)))
         code = StatusCode.OUT_OF_RANGE if error.code in OUT_OF_RANGE_CODES else StatusCode.INVALID_ARGUMENT
         return ErrorStatus(code, INVALID_REQUEST_NAMES[error.code], error.text, details=tuple(details))
+    if isinstance(error, Unreadable):  # another node may have the data; a write may have failed only in its response
+        text = "raftkv: the requested data is damaged on this node; run `raftkv doctor`"
+        return ErrorStatus(_UNAVAILABLE, "OUT_OF_SERVICE", text, executed="unknown")
     if isinstance(error, DecodeError):
         return ErrorStatus(MALFORMED.code, MALFORMED.name, f"raftkv: the message is not a valid {method} request")
     template = EXCEPTIONS.get(type(error))

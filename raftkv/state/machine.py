@@ -58,6 +58,7 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
     SessionOpened,
 )
+from raftkv.common.unreadable import Unreadable
 from raftkv.state import hashing, leases, simple_txns, txn, unfinished
 from raftkv.state.auth import AuthState
 from raftkv.state.commands import JUMP_SIZE, CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
@@ -219,7 +220,7 @@ class StateMachine:
         self.is_disputed = store.get(DISPUTED_KEY) is not None
         """Whether the voters differ, and nothing shows which is right. A snapshot would then give one a second vote."""
         self.damage = ""
-        """How this replica has failed its own check (`raftkv.state.consistency`), if it has. The node sets this."""
+        """How this replica has failed a read or its own check (`raftkv.state.consistency`). The node sets this."""
         self._members: dict[int, bytes] = {}  # member id -> serialized `MemberAttributes` (name and URLs)
         self.index = LiveIndex(index_bytes_max)
         """The live keys. Read it through `reader`, because it may hold a part of a batch."""
@@ -236,6 +237,8 @@ class StateMachine:
         self._entry_index = self._entry_term = 0  # index and term of the entry that is being applied
         # The next change to sweep, as a packed (revision, position in the revision). None if the sweep is done.
         self._sweep_position: bytes | None = store.get(SWEEP_KEY)
+        self.is_sweep_stuck = False
+        """Whether the sweep has met damage, so that compactions free no space."""
         encoded_header = store.get(STATE_KEY)
         if encoded_header is not None:
             (
@@ -788,7 +791,11 @@ class StateMachine:
     def load_index(self, loads_max: int = 1) -> None:
         """Run loads that the index wants, in this thread and between two batches."""
         while loads_max and (load := self.index.begin_load()):
-            load.read(self.store)
+            try:
+                load.read(self.store)
+            except Unreadable:
+                self.index.abandon_load()
+                return
             self.index.finish_load(load)
             loads_max -= 1
 
@@ -878,13 +885,13 @@ class StateMachine:
 
     @property
     def sweeping(self) -> bool:
-        """Whether any compacted data is left to remove. A `physical` compaction request waits until this is False."""
-        return self._sweep_position is not None
+        """Whether compacted data is being removed. A `physical` compaction request waits until this is False."""
+        return self._sweep_position is not None and not self.is_sweep_stuck
 
     @property
     def sweep_position(self) -> tuple[int, int] | None:
         """The revision at which the sweep continues, and the change within it. None unless `sweeping`."""
-        return None if self._sweep_position is None else CHANGE_ID.unpack(self._sweep_position)
+        return None if self._sweep_position is None or self.is_sweep_stuck else CHANGE_ID.unpack(self._sweep_position)
 
     def sweep(self, budget: int) -> bool:
         """Examine up to `budget` stored changes, and remove their compacted data in one small write.
@@ -892,8 +899,12 @@ class StateMachine:
         Returns:
             Whether there is more to remove. Nothing is removed while `is_applying`.
         """
-        if self._sweep_position is not None and not self.is_applying:
-            step = sweep_step(self.store, self._sweep_position, self.compact_revision, budget)
+        if self._sweep_position is not None and not self.is_applying and not self.is_sweep_stuck:
+            try:
+                step = sweep_step(self.store, self._sweep_position, self.compact_revision, budget)
+            except Unreadable:
+                self.is_sweep_stuck = True
+                return False
             self.size.free(step.bytes)
             puts, deletes = [(SIZE_KEY, self.size.encode(self.applied_index))], step.deletes
             if step.next_change is None:
@@ -902,7 +913,7 @@ class StateMachine:
                 puts.append((SWEEP_KEY, step.next_change))
             self.store.write(puts, deletes)
             self._sweep_position = step.next_change
-        return self._sweep_position is not None
+        return self.sweeping
 
     # Comparing replicas
 

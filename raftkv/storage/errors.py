@@ -4,13 +4,15 @@ There are three base classes, with different consequences:
 - `StoreUnusable` is raised while opening a data directory, or a database in it. The node has not started yet, so the
   command prints the error and exits.
 - `NodeFatal` is raised while the node is running. The process must exit immediately, with code 70, without responding
-  to any request. Clients never see this error.
+  to any request. Clients never see this error. Only `CorruptState` may be survived.
 - `SnapshotFailed` aborts the transfer or reading of one snapshot. The node keeps running.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
+
+from raftkv.common.unreadable import Unreadable
 
 REPLACE_NODE_ADVICE = (
     "check the disk, move the contents of the data directory aside, restart the node, and run "
@@ -94,6 +96,10 @@ class CorruptRecord(NodeFatal):
         self.key = key
         self.index = index
         self.fault = fault
+
+
+class CorruptState(CorruptRecord, Unreadable):
+    """A corrupt record of the state, as opposed to the log."""
 
 
 class WriteFailed(NodeFatal):

@@ -39,7 +39,6 @@ from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.storage.checksum import crc32c
-from raftkv.storage.errors import CorruptRecord
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import (
     AFTER_EVERY_KEY,
@@ -56,6 +55,7 @@ from raftkv.storage.leveldb.missing_tables import confirm_miss
 from raftkv.storage.leveldb.split_keys import protect_split_keys
 from raftkv.storage.log.keys import CRC_RESIDUE
 from raftkv.storage.recent_writes import RecentWrites
+from raftkv.storage.state_damage import StateDamage, has_merge_met_damage
 from raftkv.storage.state_view import StateView
 
 STATE_OPTIONS = EngineOptions(
@@ -96,6 +96,7 @@ class StateStore:
         self._engine = engine  # the LevelDB wrapper, which rejects all writes after a failed write
         self._handle = handle
         self.path = engine.path
+        self.damage = StateDamage(engine.path)
         # This lock keeps `sync` from running during `compact`. While `compact` runs, there can be an empty log file
         # that is followed by a newer log. After a crash, `open` would mistake the empty file for lost writes and
         # discard the newer log. A `sync` at that time would wrongly report the writes in the newer log as durable.
@@ -140,7 +141,7 @@ class StateStore:
             StoreDamaged: the database cannot be opened.
             CorruptRecord: the stored data is corrupt.
         """
-        repaired = None
+        repaired, is_damaged = None, has_merge_met_damage(path)
         try:
             if has_database(path) and not is_locked(path):
                 repair_manifest(path)
@@ -159,6 +160,8 @@ class StateStore:
             raise explain_open_failure(path, error) from error
         store = cls(engine, engine.handle)
         store.repaired = repaired
+        if is_damaged:
+            store.damage.fault = "a merge has met a corrupt table"
         return store
 
     def get(self, key: bytes) -> bytes | None:
@@ -173,9 +176,9 @@ class StateStore:
             if value is None and (value := confirm_miss(self._handle, key)) is None:
                 return None
         except leveldb.Error as error:
-            raise CorruptRecord(self.path, key, error_text(error)) from error
+            raise self.damage.found(key, error_text(error)) from error
         if crc32c(key + value) != CRC_RESIDUE:
-            raise CorruptRecord(self.path, key, "checksum does not match")
+            raise self.damage.found(key, "checksum does not match")
         return value[:-4]
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -185,8 +188,8 @@ class StateStore:
         try:
             pairs = verified_records(self._handle, start, stop, reverse=reverse, fill_cache=True)
         except leveldb.Error as error:  # a table cannot be opened
-            raise CorruptRecord(self.path, start, error_text(error)) from error
-        return _verify_checksums(pairs, self.path, start)
+            raise self.damage.found(start, error_text(error)) from error
+        return _verify_checksums(pairs, self.damage, start)
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
         """Write all puts and deletes as one atomic batch, without a sync. No key may be in both.
@@ -219,8 +222,10 @@ class StateStore:
             try:
                 cursor = self._handle.raw_iterator(verify_checksums=True, fill_cache=False)
             except leveldb.Error as error:
-                raise CorruptRecord(self.path, b"", error_text(error)) from error
-            return StateView(self._engine, cursor, self._add_reader(), self._recent_writes, self._reader_closed)
+                raise self.damage.found(b"", error_text(error)) from error
+            return StateView(
+                self._engine, self.damage, cursor, self._add_reader(), self._recent_writes, self._reader_closed
+            )
 
     def hold_tables(self) -> HeldTables:
         """Keep the current tables on disk until the returned object is closed. Even `retire` waits for that.
@@ -234,7 +239,7 @@ class StateStore:
                 try:
                     iterator = stack.enter_context(contextlib.closing(self._handle.raw_iterator()))
                 except leveldb.Error as error:  # a table cannot be opened
-                    raise CorruptRecord(self.path, b"", error_text(error)) from error
+                    raise self.damage.found(b"", error_text(error)) from error
                 if version == self._engine.version():
                     stack.pop_all()
                     break
@@ -265,7 +270,12 @@ class StateStore:
         """Reclaim the disk space of a range from `next_part`, or of everything.
 
         This blocks the calling thread and `sync`, but not reads and writes.
+
+        Raises:
+            CorruptState: the state is known to be damaged. After a merge that meets damage, LevelDB accepts no writes.
         """
+        if self.damage.fault:
+            raise self.damage.found(b"", self.damage.fault)
         with self._maintenance_lock:
             if not self._retired:
                 with self._write_lock:
@@ -283,7 +293,7 @@ class StateStore:
         """Drop the deleted keys that begin with one of `prefixes`. This blocks like `compact`."""
         for prefix in prefixes:
             with self._maintenance_lock:
-                if self._retired:
+                if self._retired or self.damage.fault:
                     return
                 self._engine.compact(prefix, prefix + AFTER_EVERY_KEY)
 
@@ -302,7 +312,7 @@ class StateStore:
         Returns:
             The thread that waits for the views.
         """
-        self._retired = True
+        self._retired, self.damage.on_found = True, None
         thread = threading.Thread(target=self._remove, name="raftkv-retired-state", daemon=True)
         thread.start()
         return thread
@@ -345,7 +355,7 @@ class StateStore:
 
         This waits for a running `sync` or `compact`. No other method may be running in another thread.
         """
-        self._retired = True
+        self._retired, self.damage.on_found = True, None
         with self._maintenance_lock:
             self._engine.close()
 
@@ -394,12 +404,14 @@ def _sync_file(path: Path) -> None:
         os.close(descriptor)
 
 
-def _verify_checksums(pairs: Iterator[tuple[bytes, bytes]], path: Path, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _verify_checksums(
+    pairs: Iterator[tuple[bytes, bytes]], damage: StateDamage, start: bytes
+) -> Iterator[tuple[bytes, bytes]]:
     key = start
     try:
         for key, value in pairs:
             if crc32c(key + value) != CRC_RESIDUE:
-                raise CorruptRecord(path, key, "checksum does not match")
+                raise damage.found(key, "checksum does not match")
             yield key, value[:-4]
     except leveldb.Error as error:
-        raise CorruptRecord(path, key, f"the record at or after it: {error_text(error)}") from error
+        raise damage.found(key, f"the record at or after it: {error_text(error)}") from error

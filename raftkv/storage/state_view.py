@@ -23,6 +23,7 @@ from raftkv.storage.leveldb.engine import Engine, error_text, seek_before
 from raftkv.storage.leveldb.missing_tables import confirm_miss
 from raftkv.storage.log.keys import CRC_RESIDUE
 from raftkv.storage.recent_writes import RecentWrites
+from raftkv.storage.state_damage import StateDamage
 
 READ_BATCH_SIZE = 200
 READ_BATCH_BYTES = 128 << 10
@@ -46,12 +47,13 @@ class StateView:
     def __init__(
         self,
         engine: Engine,
+        damage: StateDamage,
         cursor: leveldb.RawIterator,
         number: int,
         recent_writes: RecentWrites,
         on_close: Callable[[int], None],
     ) -> None:
-        self._path = engine.path
+        self._damage = damage
         self._live = engine.handle
         self._cursor = cursor
         self._number = number  # 0 once closed, so that every key appears to have been written
@@ -87,11 +89,11 @@ class StateView:
                 ) or not self._number:
                     value = self._get_with_cursor(key)
         except leveldb.Error as error:
-            raise CorruptRecord(self._path, key, error_text(error)) from error
+            raise self._damage.found(key, error_text(error)) from error
         if value is None:
             return None
         if crc32c(key + value) != CRC_RESIDUE:
-            raise CorruptRecord(self._path, key, "checksum does not match")
+            raise self._damage.found(key, "checksum does not match")
         return value[:-4]
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
@@ -165,7 +167,7 @@ class StateView:
                         return False
                     value = get_value()
                     if crc32c(record := key + value) != CRC_RESIDUE:
-                        raise CorruptRecord(self._path, key, "checksum does not match")
+                        raise self._damage.found(key, "checksum does not match")
                     pairs.append((key, value[:-4]))
                     size -= 1
                     if not size or (bytes_left := bytes_left - len(record)) < 0:
@@ -195,4 +197,4 @@ class StateView:
             raise RuntimeError("the view is closed")
 
     def _unreadable(self, key: bytes, error: leveldb.Error) -> CorruptRecord:
-        return CorruptRecord(self._path, key, f"the record at or after it: {error_text(error)}")
+        return self._damage.found(key, f"the record at or after it: {error_text(error)}")

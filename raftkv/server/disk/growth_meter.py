@@ -13,6 +13,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
+from raftkv.common.unreadable import Unreadable
 from raftkv.server.disk import growth
 from raftkv.server.disk.growth import NEARLY_FULL, Growth, Sample
 from raftkv.server.disk.node_storage import NodeStorage
@@ -93,7 +94,7 @@ class GrowthMeter:
     def work(self) -> None:
         """Start a measurement if one is due. Call this several times a second while the state is up to date."""
         machine = self._storage.machine
-        if not self._is_measuring and machine.size.known and self._is_due(machine):
+        if not self._is_measuring and machine.size.known and not machine.damage and self._is_due(machine):
             self._is_measuring = True
             self._spawn(self._measure(machine), "measure-growth")
 
@@ -129,6 +130,8 @@ class GrowthMeter:
                 text = growth.encode(self._growth.samples)
                 with contextlib.suppress(OSError):  # the next sample tries again
                     await asyncio.wrap_future(self._executor.submit(self._storage.write_growth, text))
+        except Unreadable:
+            pass  # `work` leaves a damaged state alone
         except Exception as error:  # noqa: BLE001 - the state could not be read
             self._storage.exit_fatal(error)
         finally:

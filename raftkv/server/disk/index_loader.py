@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 
+from raftkv.common.unreadable import Unreadable
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.tasks import Spawn, to_thread_uncancellable
 from raftkv.state.machine import StateMachine
@@ -32,6 +33,8 @@ class IndexLoader:
                 with contextlib.closing(machine.view()) as view:
                     await to_thread_uncancellable(load.read, view)
                 machine.index.finish_load(load)
+        except Unreadable:
+            machine.index.abandon_load()
         except Exception as error:  # noqa: BLE001 - the state could not be read
             self._storage.exit_fatal(error)
         finally:

@@ -28,6 +28,7 @@ from raftkv.common import journal
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
 from raftkv.server.disk.budget import DiskBudget
+from raftkv.server.disk.damage import report_failed_reads
 from raftkv.server.logs.exceptions import location_of, safe_message_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.server.process.open_files import extra_tables_max, pinned_files_max
@@ -154,6 +155,7 @@ class NodeStorage:
         self.state = self._open_state(create=True)
         self._replaced_states: list[StateStore] = []  # replaced states that are still open
         self.machine = StateMachine(self.state, self._config.index_bytes_max)
+        report_failed_reads(self.state, self.machine)
         self._check_state()
 
     def _expect(self, join_info: JoinInfo | None) -> Identity:
@@ -326,6 +328,7 @@ class NodeStorage:
         self._replaced_states.append(self.state)
         self.state = self._open_state(create=False)
         self.machine = StateMachine(self.state, self._config.index_bytes_max)
+        report_failed_reads(self.state, self.machine)
         return self.machine
 
     def close_replaced_states(self) -> None:

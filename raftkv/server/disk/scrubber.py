@@ -11,12 +11,12 @@ from typing import Final
 import structlog
 
 from raftkv.replica.scrub import Scrub, ScrubPass
+from raftkv.server.disk.damage import note_damage
 from raftkv.server.disk.long_reads import SCRUBBING
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoRoom
 from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.tasks import Clock, NewExecutor, Spawn
-from raftkv.state.machine import StateMachine
 
 PAUSE_FACTOR: Final = 80
 """Each pause lasts this many times the processor time of its step. With the wake-ups, that is 2% of a core."""
@@ -65,16 +65,3 @@ class Scrubber:
     def _step(self, scrub_pass: ScrubPass) -> tuple[bool, float]:
         started_s = self._thread_clock()
         return scrub_pass.step(), self._thread_clock() - started_s
-
-
-def note_damage(machine: StateMachine, problem: str) -> None:
-    """Record and log that a state has failed its own check."""
-    if machine.damage == problem:
-        return
-    machine.damage = problem
-    structlog.get_logger().error(
-        "replica_damaged",
-        reason=problem,
-        detail="this node's stored data contradicts itself, so the node gives no snapshots or backups",
-        way_out="a sound majority of the voters repairs it; without one, run `raftkv doctor`",
-    )

@@ -25,6 +25,7 @@ from typing import Final
 import structlog
 
 from raftkv._pb.kv_pb2 import CompactionRequest
+from raftkv.common.unreadable import Unreadable
 from raftkv.raft.room import Room
 from raftkv.server.disk import revision_ages
 from raftkv.server.disk.budget import reserve_bytes
@@ -244,6 +245,8 @@ class SpaceManager:
             while True:
                 await self._finish_sweep()
                 machine = self._storage.machine
+                if machine.is_sweep_stuck or (machine.damage and not machine.size.known):
+                    break  # this node would see no gain, and drop the whole cluster's history
                 if not machine.size.known:
                     await asyncio.sleep(MEASURE_PAUSE_S * 10)
                     continue
@@ -333,6 +336,8 @@ class SpaceManager:
         async def count_in_thread() -> None:
             try:
                 size = await asyncio.wrap_future(self._executor.submit(count))
+            except Unreadable:
+                return  # the size stays unknown
             except Exception as error:  # noqa: BLE001 - the state could not be read
                 self._storage.exit_fatal(error)
                 return
@@ -431,6 +436,8 @@ class SpaceManager:
         except NoRoom as error:
             structlog.get_logger().warning("defragmentation_postponed", reason=str(error))
             await self._wait_for_more_room()
+        except Unreadable:
+            await asyncio.sleep(NO_ROOM_PAUSE_S)  # a snapshot may replace the state
         except Stopping:
             pass
         except Exception as error:  # noqa: BLE001 - the state could not be written
@@ -454,6 +461,7 @@ class SpaceManager:
 
         Raises:
             NoRoom: even the smallest part does not fit. The space of the parts before it was reclaimed.
+            Unreadable: the state is damaged.
             Stopping: the node stops.
         """
         failures: list[Exception] = []
@@ -462,7 +470,7 @@ class SpaceManager:
             try:
                 async with self._defragment_lock:
                     await self._rewrite_in_parts(is_urgent)
-            except NoRoom as error:
+            except (NoRoom, Unreadable) as error:
                 failures.append(error)
             except Exception as error:  # noqa: BLE001 - the state could not be written
                 self._storage.exit_fatal(error)

@@ -20,6 +20,7 @@ import msgspec
 
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, AlarmType
+from raftkv.common.unreadable import Unreadable
 from raftkv.server.errors import RequestError
 from raftkv.server.health.verdict import DIFFERS
 from raftkv.server.http.connection import JSON, Handler, HttpConnection, HttpRequest
@@ -100,6 +101,8 @@ class Probes:
     async def _serializable_read(self) -> str:
         try:
             self._node.machine.range(RangeRequest(key=b"\0", keys_only=True))
+        except Unreadable:
+            return "the state cannot be read"
         except (NodeFatal, StateDamaged) as error:
             self._node.exit_fatal(error)  # exits the process, so the next line is normally not reached
             return "the state cannot be read"

@@ -18,6 +18,7 @@ from pathlib import Path
 import structlog
 
 from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
+from raftkv.common.unreadable import Unreadable
 from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server.errors import NoRoom, RequestError
 from raftkv.server.node_api import NodeApi
@@ -92,7 +93,7 @@ async def _compare(node: NodeApi, directory: Path) -> LostWrites:
         async with node.disk_budget.reserve("comparing the preserved data", preserved.copy_bytes(directory)):
             with contextlib.closing(node.machine.view()) as view:
                 return await in_stoppable_thread(stopped.set, compare, node.machine.reader(view))
-    except (NoRoom, OSError) as error:
+    except (NoRoom, OSError, Unreadable) as error:
         return unknown(error)
 
 

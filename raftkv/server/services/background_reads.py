@@ -22,6 +22,7 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse
+from raftkv.common.unreadable import Unreadable
 from raftkv.rpc.buffers import SMALL_BYTES_MAX, HeldBytes, Payload, payload_of
 from raftkv.rpc.methods import Context
 from raftkv.server.errors import (
@@ -349,7 +350,7 @@ class BackgroundReads:
         reader = self._view_reader()
         try:
             finish_count(await self._run(reader.count(b"", None, reader.now)))
-        except Stopping:
+        except (Stopping, Unreadable):
             pass
         except (NodeFatal, StateDamaged) as error:
             self._node.exit_fatal(error)

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 
 import grpc
 
+from raftkv.common.unreadable import Unreadable
 from raftkv.rpc.buffers import Payload
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
@@ -381,7 +382,7 @@ class MethodRegistry:
         has_begun: bool = True,
     ) -> None:
         """Fail the call with the status for `error`. Always raises, as gRPC's `abort` does."""
-        if isinstance(error, NodeFatal | StateDamaged):
+        if isinstance(error, NodeFatal | StateDamaged) and not isinstance(error, Unreadable):
             self._node.exit_fatal(error)  # exits the process, except in tests
         error_status = status_for_error(error, method=method.name, mutates=method.mutates, request_bytes=size)
         if isinstance(error, OutOfService) and method.call and go_clients.is_go_client(context):

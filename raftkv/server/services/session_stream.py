@@ -33,6 +33,7 @@ import grpc
 
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import RangeRequest
+from raftkv.common.unreadable import Unreadable
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.buffers import Payload, Pieces
 from raftkv.rpc.call import FREE_STREAM_BYTES
@@ -580,7 +581,7 @@ class SessionStreamHandler:
 
     def _queue_error(self, request: StreamRequest, error: Exception) -> None:
         """Count the error and queue it as the response."""
-        if isinstance(error, NodeFatal | StateDamaged):
+        if isinstance(error, NodeFatal | StateDamaged) and not isinstance(error, Unreadable):
             self._node.exit_fatal(error)  # exits the process
         # `executed` says whether the request took effect: "no" or "unknown".
         if isinstance(error, TooManyRequests) and error.executed == "no":

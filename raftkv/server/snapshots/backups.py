@@ -16,9 +16,10 @@ import structlog
 
 from raftkv._pb.activity_pb2 import RunningBackup
 from raftkv.common.shield import shield
+from raftkv.common.unreadable import Unreadable
 from raftkv.raft.core import Raft
+from raftkv.server.disk.damage import note_damage
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.disk.scrubber import note_damage
 from raftkv.server.errors import NoBackup, NoRoom, Stopping
 from raftkv.server.snapshots.backup_format import SIZE, write_backup
 from raftkv.server.snapshots.sources import StoppableRecords, copy_bytes, copy_of_state, current_meta
@@ -142,6 +143,8 @@ class Backups:
                         await self._produce_in_thread(theirs, portable, compact)
             except StateInconsistent as error:
                 note_damage(machine, str(error))
+                failure = NoBackup(_UNSOUND)
+            except Unreadable:
                 failure = NoBackup(_UNSOUND)
             except Exception as error:  # noqa: BLE001 - the call raises it
                 failure = error

@@ -15,11 +15,12 @@ from typing import Protocol
 
 import structlog
 
+from raftkv.common.unreadable import Unreadable
 from raftkv.raft.core import Raft
 from raftkv.raft.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.rpc.call import CallStatus
+from raftkv.server.disk.damage import note_damage
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.disk.scrubber import note_damage
 from raftkv.server.errors import NoRoom
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, SNAPSHOT_PATH, Peers
 from raftkv.server.snapshots.checked import CheckedRecords
@@ -167,6 +168,8 @@ class SnapshotSender:
             log.warning("snapshot_failed", index=snapshot_index, reason=reason or type(error).__name__)
         except StateInconsistent as error:
             note_damage(machine, str(error))
+        except Unreadable:
+            log.warning("snapshot_failed", index=snapshot_index, reason=machine.damage)
         except NoRoom as error:
             log.warning("snapshot_failed", index=snapshot_index, reason=str(error))
             self._raft.room.cannot_send_snapshot()

@@ -159,7 +159,7 @@ class StreamBuffer:
         self.respond(self._hub.revision, watch_id=watch_id, canceled=True, compact_revision=compact_revision)
         self.on_cancelled(watch_id)
 
-    def on_too_large(self, watch: Watcher, reason: str) -> None:
+    def on_undeliverable(self, watch: Watcher, reason: str) -> None:
         """Tell the client that the watch is cancelled, and why."""
         watch_id = self.forget(watch)
         self.respond(self._hub.revision, watch_id=watch_id, canceled=True, cancel_reason=reason)
@@ -284,7 +284,7 @@ class StreamBuffer:
 
 
 class HistoryGone(Exception):
-    """The changes that a listener needs next were compacted, or are too many. Read the current state instead."""
+    """The changes that a listener needs next are compacted, damaged or too many. Read the current state instead."""
 
 
 class Listener:
@@ -367,7 +367,7 @@ class Listener:
         self._error = HistoryGone(compact_revision)
         self._changed.set()
 
-    def on_too_large(self, watch: Watcher, reason: str) -> None:
+    def on_undeliverable(self, watch: Watcher, reason: str) -> None:
         self.fail(HistoryGone(reason))
 
     def on_shutdown(self) -> None:

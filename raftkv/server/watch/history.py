@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftkv.common.unreadable import Unreadable
 from raftkv.server.watch.change import PackedChanges, WatchChange
 from raftkv.server.watch.matcher import Matcher
 from raftkv.state.keys import CHANGE_ID
@@ -199,7 +200,7 @@ class ChunkPlan:
                 remaining_revisions -= 1
                 if not remaining_revisions or matched_bytes > CHUNK_BYTES_MAX:
                     return HistoryChunk(last_revision, changes)
-        except TooMuchWork:
+        except (TooMuchWork, Unreadable):
             if not last_revision:
                 raise
             return HistoryChunk(last_revision, changes)

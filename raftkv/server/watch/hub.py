@@ -5,6 +5,7 @@ Each watch delivers into a bounded buffer, called its *sink*. A watch is in one 
     SYNCED     It is up to date. If its sink fills up, it becomes BLOCKED.
     BLOCKED    It waits for its sink to drain, and then becomes UNSYNCED.
     UNSYNCED   It catches up, and then becomes SYNCED. If its next revision was compacted, it is cancelled instead.
+    STUCK      Its next revision cannot be read. It is cancelled after `STUCK_S`.
 
 After entries are applied, the hub reads the new changes from the state once and delivers them to all synced watches. If
 that is too much for one turn, it only *sorts out* the watches that the changes concern, in steps, and makes them
@@ -36,6 +37,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from raftkv._pb.common_pb2 import Event
+from raftkv.common.unreadable import Unreadable
 from raftkv.rpc.buffers import ROOM_POLL_S, SMALL_BYTES_MAX
 from raftkv.server.errors import Stopping
 from raftkv.server.watch.change import WatchChange
@@ -65,6 +67,9 @@ READ_COST_MAX = 6_000
 """The most work in reading the changes for that delivery, in the units of `raftkv.state.steps`."""
 WATCH_COST = 4
 SORTING_STEP_COST = 4_000
+STUCK_S = 8.0
+"""Clients take a cancellation as final. If a sound peer can serve instead, this node ends their streams within this
+time, and they resume there."""
 
 
 class State(enum.Enum):
@@ -73,6 +78,7 @@ class State(enum.Enum):
     SYNCED = enum.auto()
     UNSYNCED = enum.auto()
     BLOCKED = enum.auto()
+    STUCK = enum.auto()
     GONE = enum.auto()
 
 
@@ -94,8 +100,8 @@ class Sink(Protocol):
         """Handle the cancellation of a watch whose next revision has been compacted."""
         ...
 
-    def on_too_large(self, watch: Watcher, reason: str) -> None:
-        """Handle the cancellation of a watch whose next revision does not fit into a response."""
+    def on_undeliverable(self, watch: Watcher, reason: str) -> None:
+        """Handle the cancellation of a watch whose next revision is damaged, or does not fit into a response."""
         ...
 
     def on_shutdown(self) -> None:
@@ -188,6 +194,7 @@ class WatchHub:
         self._synced = Matcher()  # the synced watches, indexed by key range
         self._prev_kv_watch_count = 0  # how many synced watches want previous values
         self._unsynced: dict[Watcher, None] = {}
+        self._read_alone: set[Watcher] = set()  # unsynced watches whose shared chunk has met damage
         self._blocked: dict[Sink, dict[Watcher, None]] = {}  # blocked watches, grouped by their full sink
         self._pacer = HistoryPacer(loop.time)  # rate-limits the deliveries to unsynced watches
         self._delivery: ChunkDelivery | None = None  # the chunk that is currently being delivered
@@ -286,7 +293,7 @@ class WatchHub:
             self._begin_sorting(machine.reader(machine.view()), first_revision, revision)
 
     def _deliver_at_once(self, first_revision: int, revision: int) -> bool:
-        """Deliver these revisions to the synced watches. If that is too much work, do nothing and return False."""
+        """Deliver these revisions to the synced watches. If that is slow or fails, do nothing and return False."""
         reader = self._machine.reader()
         # One batch of applied entries may write revisions 10 to 12 and then compact to 12. The watches still need 10
         # and 11, so lower the reader's compact revision. Those revisions are still in the database: this batch's
@@ -309,7 +316,7 @@ class WatchHub:
                         is_unfiltered = not (watch.no_put or watch.no_delete)
                         if change_revision >= watch.next_revision and (is_unfiltered or watch.wants(event)):
                             changes_by_watch.setdefault(watch, []).append(change)
-        except TooMuchWork:
+        except (TooMuchWork, Unreadable):
             return False
         for watch, changes in changes_by_watch.items():
             self._deliver(watch, changes, revision)
@@ -351,6 +358,8 @@ class WatchHub:
                 self._begin_sorting(reader, first_revision, last_revision)
             elif first_revision <= self.revision and not self._deliver_at_once(first_revision, self.revision):
                 self._begin_sorting(self._machine.reader(self._machine.view()), first_revision, self.revision)
+        except Unreadable:
+            self._switch_machine(self._machine)  # any watch may be concerned, so each must read for itself
         except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
             self._fatal(error)
         finally:
@@ -391,6 +400,7 @@ class WatchHub:
             self._prev_kv_watch_count -= watch.prev_kv
         elif watch.state is State.UNSYNCED:
             del self._unsynced[watch]
+            self._read_alone.discard(watch)
         elif watch.state is State.BLOCKED:
             remove_from_group(self._blocked, watch.sink, watch)
 
@@ -522,6 +532,8 @@ class WatchHub:
                 (index for index, watch in enumerate(lagging) if self.revision - watch.next_revision < chunk_revisions),
                 0,
             )
+        if lagging and lagging[chosen_index] in self._read_alone:
+            return [lagging[chosen_index]]
         return [
             watch
             for watch in lagging[chosen_index:]
@@ -541,7 +553,7 @@ class WatchHub:
         # Each read has a fixed cost, even if the chunk has no matching changes.
         self._pacer.count_delivered(READ_COST_BYTES)
         if self.revision - plan.first_revision < self._loop_revisions_max:
-            with contextlib.suppress(TooMuchWork):
+            with contextlib.suppress(TooMuchWork, Unreadable):
                 self._delivery = ChunkDelivery(plan, plan.read_small(self._machine.reader(), LOOP_COST_MAX))
                 return
         plan = ChunkPlan(watches, THREAD_REVISIONS_MAX, self._revision_bytes_max)
@@ -561,10 +573,34 @@ class WatchHub:
             self._delivery = ChunkDelivery(plan, job.result())
         except Stopping:
             return
+        except Unreadable:
+            self._on_unreadable(plan)
         except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
             self._fatal(error)
             return
         self._schedule_step()
+
+    def _on_unreadable(self, plan: ChunkPlan) -> None:
+        """Handle damage in the first revision of a chunk, or in a previous value that only some watches need."""
+        for watch in plan.watches:
+            if watch.state is not State.UNSYNCED or watch.next_revision != plan.first_revision:
+                continue
+            if len(plan.watches) > 1:
+                self._read_alone.add(watch)
+            else:
+                self._detach(watch)
+                watch.state = State.STUCK
+                self._loop.call_later(STUCK_S, self._end_stuck, watch, self._machine)
+
+    def _end_stuck(self, watch: Watcher, damaged: StateMachine) -> None:
+        if watch.state is not State.STUCK or self._closed:
+            return
+        if damaged is not self._machine:  # a snapshot has replaced it
+            self._insert(watch)
+        else:
+            self.remove(watch)
+            reason = f"raftkv: revision {watch.next_revision} is damaged on this node; run `raftkv doctor`"
+            watch.sink.on_undeliverable(watch, reason)
 
     def _deliver_chunk(self, delivery: ChunkDelivery) -> None:
         """Deliver a chunk to its waiting watches, until the pacer's byte budget (a *slice*) is used up.
@@ -581,7 +617,9 @@ class WatchHub:
             if chunk.is_too_large_for(watch, self._revision_bytes_max // watch.sink.response_cost):
                 self.remove(watch)
                 limit = f"{self._revision_bytes_max // watch.sink.response_cost} bytes (--max-response-bytes)"
-                watch.sink.on_too_large(watch, f"raftkv: the events of revision {chunk.last_revision} exceed {limit}")
+                watch.sink.on_undeliverable(
+                    watch, f"raftkv: the events of revision {chunk.last_revision} exceed {limit}"
+                )
                 continue
             changes = chunk.changes_for(watch)
             pacer.count_delivered(chunk.candidates_for(watch))  # the work counts even if nothing is delivered

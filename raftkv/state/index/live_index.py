@@ -393,6 +393,10 @@ class LiveIndex:
                 self._load = Load(start, stop)
         return self._load
 
+    def abandon_load(self) -> None:
+        """Give up the running load. Its keys go on being read from the store."""
+        self._load = None
+
     def finish_load(self, load: Load) -> None:
         """Take the keys that `load` has read."""
         assert load is self._load, "the load has missed changes"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -21,6 +22,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY
+from raftkv.storage.state_damage import StateDamage
 
 
 class Log(SimLog):
@@ -49,7 +51,7 @@ class State(MemoryStore):
     def __init__(self, pairs: Iterable[tuple[bytes, bytes]] = (), random: Random | None = None) -> None:
         super().__init__()
         super().write(pairs, ())
-        self.random = random
+        self.random, self.damage = random, StateDamage(Path())
         self.sync()
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:

@@ -338,3 +338,15 @@ def test_a_round_waits_for_a_silent_member_but_not_forever(cluster):
     cluster["now"] += 0.02
     leader.check.work()
     assert leader.log == [("disagree", 1)]
+
+
+@pytest.mark.parametrize("damaged", VOTERS)
+def test_damage_that_a_read_finds_does_not_wait_for_the_next_round(cluster, damaged):
+    for node in VOTERS:
+        cluster[node].apply(CommandKind.PUT, put(b"same"))
+    assert not compare(cluster)
+    cluster[1].check.work()
+    cluster[damaged].machine.damage = "a block cannot be read"
+    for node in VOTERS * 3:  # no time passes
+        cluster[node].check.work()
+    assert [node for node in VOTERS if cluster[node].machine.is_diverged] == [damaged]

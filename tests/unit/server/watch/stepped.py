@@ -9,6 +9,7 @@ from typing import Any
 from raftkv._pb.common_pb2 import Event
 from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
 from raftkv._pb.watch_pb2 import WatchResponse
+from raftkv.common.unreadable import Unreadable
 from raftkv.server.watch.buffers import StreamBuffer
 from raftkv.server.watch.history import (
     HistoryChunk,
@@ -103,7 +104,10 @@ class Node:
     def run_job(self) -> None:
         if self.jobs:
             job, read, reader = self.jobs.pop(0)
-            job.set_result(read(reader))
+            try:
+                job.set_result(read(reader))
+            except Unreadable as error:
+                job.set_exception(error)
 
     def install(self) -> None:
         """Install a snapshot of the node itself: the same state in a new state machine."""

@@ -1,0 +1,32 @@
+"""Marks a replica as damaged, which raises the alert and lets `raftkv.replica.corruption_check` repair it."""
+
+from __future__ import annotations
+
+import structlog
+
+from raftkv.state.machine import StateMachine
+from raftkv.storage.state_store import StateStore
+
+
+def note_damage(machine: StateMachine, problem: str) -> None:
+    """Record and log the first sign that a state is damaged. Callable from any thread."""
+    if machine.damage:
+        return
+    machine.damage = problem
+    structlog.get_logger().error(
+        "replica_damaged",
+        reason=problem,
+        detail="this node's stored data is damaged, so the node gives no snapshots or backups",
+        way_out="a sound majority of the voters repairs it; without one, run `raftkv doctor`",
+    )
+
+
+def report_failed_reads(state: StateStore, machine: StateMachine) -> None:
+    """Mark `machine` as damaged once a read of its `state` fails, or now if one has."""
+
+    def on_found(fault: str) -> None:
+        note_damage(machine, f"a part of {state.path.name} cannot be read ({fault})")
+
+    state.damage.on_found = on_found
+    if state.damage.fault:
+        on_found(state.damage.fault)

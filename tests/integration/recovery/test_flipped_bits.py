@@ -1,0 +1,165 @@
+"""A bit flips in a table of a node's state. Sound peers repair the node, and without them it serves what is intact."""
+
+from __future__ import annotations
+
+import base64
+from itertools import islice
+
+import pytest
+
+import raftkv
+from tests.support.commands import ask_raftkv
+from tests.support.nodes import Nodes, facts, http, metric, wait_voters
+from tests.support.remedies import Operator
+from tests.support.tables import flip_bit
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+VALUES = [b"<value %d>" % number + b"x" * 9000 for number in range(20)]  # each fills a block
+OLD = VALUES[10]
+
+
+def client_of(nodes, name, timeout=60):
+    return raftkv.Client(nodes.client[name], discover="none", timeout=timeout)
+
+
+def start_with_history(nodes):
+    """Return the revisions of `VALUES`, which are in tables on every node."""
+    for name in nodes.names:
+        nodes.start(name)
+    with raftkv.Client(nodes.endpoints, timeout=60) as client:
+        wait_voters(client, len(nodes.names))
+        revisions = [client.put("config", value).revision for value in VALUES]
+    for name in nodes.names:
+        nodes.wait_logged(name, "scrub_finished")
+        with client_of(nodes, name) as client:
+            client.get("config")
+        assert ask_raftkv(nodes.client[name], "defrag")[0] == 0
+    return revisions
+
+
+def damage(nodes, name, value=OLD):
+    (state,) = (nodes.directory / name).glob("state-*")
+    flip_bit(state, value)
+
+
+def assert_repaired(nodes, name, revisions):
+    nodes.wait_logged(name, "snapshot_installed")
+    with client_of(nodes, name) as client:
+        assert [client.get("config", revision=revision).value for revision in revisions] == VALUES
+    assert [each for each in nodes.names if facts(nodes, each, "replica_set_aside")] == [name]
+    assert all(process.poll() is None for process in nodes.processes.values())
+
+
+def assert_serves_the_rest(nodes, name, revisions):
+    with client_of(nodes, name) as client:
+        with pytest.raises(raftkv.RaftkvError, match="damaged on this node"):
+            client.get("config", revision=revisions[10], timeout=2)
+        assert client.get("config", revision=revisions[3]).value == VALUES[3]
+        client.put("other", name)
+        assert client.get("other").value == name.encode()
+
+
+def test_a_watch_meets_damage_on_the_leader_and_misses_nothing(tmp_path):
+    with Nodes(tmp_path, 3) as nodes:
+        revisions = start_with_history(nodes)
+        leader = until(lambda: [n for n in nodes.names if metric(nodes.client[n], "etcd_server_is_leader")])[0]
+        damage(nodes, leader)
+        with client_of(nodes, leader) as client, client.watch("config", start_revision=revisions[0]) as watch:
+            assert [event.value for event in islice(watch, len(VALUES))] == VALUES
+        assert_repaired(nodes, leader, revisions)
+
+
+@pytest.mark.full
+def test_the_scrub_finds_damage_and_the_repair_waits_for_an_absent_peer(tmp_path):
+    with Nodes(tmp_path, 3) as nodes:
+        revisions = start_with_history(nodes)
+        nodes.stop("n2")
+        nodes.stop("n3")
+        damage(nodes, "n3")
+        nodes.start("n3")
+        nodes.wait_logged("n3", "replica_differs")
+        with client_of(nodes, "n1") as client:
+            client.put("other", "n3 still votes")
+        assert not facts(nodes, "n3", "replica_set_aside")
+        nodes.start("n2")
+        assert_repaired(nodes, "n3", revisions)
+
+
+@pytest.mark.full
+def test_nodes_that_are_all_damaged_keep_their_data_and_serve(tmp_path):
+    with Nodes(tmp_path, 2) as nodes:
+        revisions = start_with_history(nodes)
+        for name, value in zip(nodes.names, (OLD, VALUES[15]), strict=True):
+            nodes.stop(name)
+            damage(nodes, name, value)
+        for name in nodes.names:
+            nodes.start(name)
+        for name in nodes.names:
+            nodes.wait_logged(name, "replica_damaged")
+        assert_serves_the_rest(nodes, "n1", revisions)
+        with client_of(nodes, "n2") as client:
+            assert client.get("config", revision=revisions[10]).value == OLD
+
+
+def test_a_single_node_survives_every_reader_and_raises_the_alert(tmp_path):
+    with Nodes(tmp_path, 1) as nodes:
+        revisions = start_with_history(nodes)
+        damage(nodes, "n1")
+        operator = Operator(nodes.endpoints)
+        for command in (("snapshot", "save", str(tmp_path / "backup")), ("endpoint", "hashkv"), ("defrag",)):
+            code, output, error = operator.ask(*command, "--command-timeout=2s")
+            assert (code != 0, "damaged" in output + error) == (True, True), (command, output, error)
+        assert not (tmp_path / "backup").exists()
+        operator.find("replica_damaged")
+        assert_serves_the_rest(nodes, "n1", revisions)
+        with client_of(nodes, "n1") as client:
+            client.compact(revisions[-1], physical=True)
+            client.put("config", "new")
+        assert len(facts(nodes, "n1", "replica_damaged")) == 1
+
+
+@pytest.mark.full
+def test_a_command_that_needs_the_damaged_record_stops_the_node(tmp_path):
+    with Nodes(tmp_path, 1) as nodes:
+        start_with_history(nodes)
+        with client_of(nodes, "n1") as client:
+            client.put("compared", value := b"<compared>" * 900)
+            client.maintenance.defragment()
+        damage(nodes, "n1", value)
+        key = base64.b64encode(b"compared").decode()
+        txn = {"compare": [{"key": key, "target": "VALUE", "value": key}], "failure": [{"request_put": {"key": key}}]}
+        assert http(nodes.client["n1"], "/v3/kv/txn", txn)[0] == 0
+        assert nodes.processes["n1"].wait(60) == 70
+
+
+@pytest.mark.full
+def test_a_snapshot_meets_the_damage_first_and_does_not_spread_it(tmp_path):
+    with Nodes(tmp_path, 1) as nodes:
+        revisions = start_with_history(nodes)
+        damage(nodes, "n1")
+        nodes.start("n2", "--join", nodes.peer["n1"])
+        nodes.wait_logged("n1", "snapshot_failed")
+        assert_serves_the_rest(nodes, "n1", revisions)
+        assert not facts(nodes, "n2", "snapshot_installed")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("number", [2000, 22000], ids=["at the start", "in the background"])
+def test_loading_the_index_meets_the_damage(tmp_path, number):
+    with Nodes(tmp_path, 1) as nodes:
+        with nodes.running("n1") as client:
+            client.put("first", "")
+            for first in range(0, 23000, 125):
+                keys = (b"key/%05d%s" % (each, b"-mark" * (each == number)) for each in range(first, first + 125))
+                puts = [{"request_put": {"key": base64.b64encode(key).decode()}} for key in keys]
+                assert http(nodes.client["n1"], "/v3/kv/txn", {"success": puts})[0] == 200
+            client.maintenance.defragment()
+        damage(nodes, "n1", b"-mark")  # the live keys come before the records
+        with nodes.running("n1") as client:
+            nodes.wait_logged("n1", "replica_damaged")
+            with pytest.raises(raftkv.RaftkvError, match="damaged on this node"):
+                client.range("key/", prefix=True, keys_only=True, timeout=3)
+            assert client.get("key/10000") is not None
+            client.put("first", "again")
