@@ -52,10 +52,19 @@ def assert_repaired(nodes, name, revisions):
     assert all(process.poll() is None for process in nodes.processes.values())
 
 
+def encoded(key):
+    return base64.b64encode(key).decode()
+
+
+def assert_refused(nodes, name, method, **request):
+    status, text = http(nodes.client[name], f"/v3/{method}", request)
+    assert (status, "damaged on this node" in text) == (503, True), text
+
+
 def assert_serves_the_rest(nodes, name, revisions):
     with client_of(nodes, name) as client:
-        with pytest.raises(raftkv.RaftkvError, match="damaged on this node"):
-            client.get("config", revision=revisions[10], timeout=2)
+        client.get("config")
+        assert_refused(nodes, name, "kv/range", key=encoded(b"config"), revision=revisions[10])
         assert client.get("config", revision=revisions[3]).value == VALUES[3]
         client.put("other", name)
         assert client.get("other").value == name.encode()
@@ -108,10 +117,10 @@ def test_a_single_node_survives_every_reader_and_raises_the_alert(tmp_path):
         revisions = start_with_history(nodes)
         damage(nodes, "n1")
         operator = Operator(nodes.endpoints)
-        for command in (("snapshot", "save", str(tmp_path / "backup")), ("endpoint", "hashkv"), ("defrag",)):
-            code, output, error = operator.ask(*command, "--command-timeout=2s")
-            assert (code != 0, "damaged" in output + error) == (True, True), (command, output, error)
-        assert not (tmp_path / "backup").exists()
+        code, _, error = operator.ask("snapshot", "save", str(tmp_path / "backup"))
+        assert (code != 0, "damaged" in error, (tmp_path / "backup").exists()) == (True, True, False)
+        assert_refused(nodes, "n1", "maintenance/hashkv")
+        assert_refused(nodes, "n1", "maintenance/defragment")
         operator.find("replica_damaged")
         assert_serves_the_rest(nodes, "n1", revisions)
         with client_of(nodes, "n1") as client:
@@ -128,7 +137,7 @@ def test_a_command_that_needs_the_damaged_record_stops_the_node(tmp_path):
             client.put("compared", value := b"<compared>" * 900)
             client.maintenance.defragment()
         damage(nodes, "n1", value)
-        key = base64.b64encode(b"compared").decode()
+        key = encoded(b"compared")
         txn = {"compare": [{"key": key, "target": "VALUE", "value": key}], "failure": [{"request_put": {"key": key}}]}
         assert http(nodes.client["n1"], "/v3/kv/txn", txn)[0] == 0
         assert nodes.processes["n1"].wait(60) == 70
@@ -153,13 +162,12 @@ def test_loading_the_index_meets_the_damage(tmp_path, number):
             client.put("first", "")
             for first in range(0, 23000, 125):
                 keys = (b"key/%05d%s" % (each, b"-mark" * (each == number)) for each in range(first, first + 125))
-                puts = [{"request_put": {"key": base64.b64encode(key).decode()}} for key in keys]
+                puts = [{"request_put": {"key": encoded(key)}} for key in keys]
                 assert http(nodes.client["n1"], "/v3/kv/txn", {"success": puts})[0] == 200
             client.maintenance.defragment()
         damage(nodes, "n1", b"-mark")  # the live keys come before the records
         with nodes.running("n1") as client:
             nodes.wait_logged("n1", "replica_damaged")
-            with pytest.raises(raftkv.RaftkvError, match="damaged on this node"):
-                client.range("key/", prefix=True, keys_only=True, timeout=3)
             assert client.get("key/10000") is not None
+            assert_refused(nodes, "n1", "kv/range", key=encoded(b"key/"), range_end=encoded(b"key0"), count_only=True)
             client.put("first", "again")
