@@ -292,7 +292,7 @@ groups:
         expr: raftkv_condition{job=~"raftkv.*", condition="replica_damaged"} == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: The node's data contradicts itself, so it gives no snapshots or backups."
+          summary: "{{ $labels.instance }}: The node's data is damaged, so it gives no snapshots or backups."
           runbook: docs/operate/troubleshooting.md#stored-data-is-damaged
 
       - alert: RaftkvScrubOverdue

@@ -147,9 +147,10 @@ _ROWS: Final = (
         "replicas-differ",
     ),
     Condition(
-        "replica_damaged", "critical", "The node's data contradicts itself, so it gives no snapshots or backups.",
+        "replica_damaged", "critical", "The node's data is damaged, so it gives no snapshots or backups.",
         "The node repairs itself if a majority of the voters is sound, up and upgraded. Otherwise stop all nodes and "
-        f"run {RECOVER}, on a sound member if there is one. That drops keys which had been deleted.",
+        f"run {RECOVER}, on a sound member if there is one. That drops keys which had been deleted. If it cannot "
+        "read the data, restore a backup.",
         "stored-data-is-damaged",
     ),
     Condition(
