@@ -17,65 +17,65 @@ from . import common_pb2 as raftkv_dot_v1_dot_common__pb2
 
 from .common_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftkv/v1/maintenance.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"m\n\nLostWrites\x12\x11\n\tdirectory\x18\x01 \x01(\t\x12\x16\n\x0e\x66irst_revision\x18\x02 \x01(\x03\x12\x15\n\rlast_revision\x18\x03 \x01(\x03\x12\r\n\x05\x65xact\x18\x04 \x01(\x08\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\"\xef\x01\n\x0c\x41larmRequest\x12\x33\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32#.raftkv.v1.AlarmRequest.AlarmAction\x12\x10\n\x08memberID\x18\x02 \x01(\x04\x12#\n\x05\x61larm\x18\x03 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\x12\x11\n\tall_types\x18\x64 \x01(\x08\x12*\n\x0blost_writes\x18\x65 \x01(\x0b\x32\x15.raftkv.v1.LostWrites\"4\n\x0b\x41larmAction\x12\x07\n\x03GET\x10\x00\x12\x0c\n\x08\x41\x43TIVATE\x10\x01\x12\x0e\n\nDEACTIVATE\x10\x02\"p\n\x0b\x41larmMember\x12\x10\n\x08memberID\x18\x01 \x01(\x04\x12#\n\x05\x61larm\x18\x02 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\x12*\n\x0blost_writes\x18\x64 \x03(\x0b\x32\x15.raftkv.v1.LostWrites\"b\n\rAlarmResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06\x61larms\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.AlarmMember\"\x0f\n\rStatusRequest\"\xcd\x03\n\x0eStatusResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x62Size\x18\x03 \x01(\x03\x12\x0e\n\x06leader\x18\x04 \x01(\x04\x12\x11\n\traftIndex\x18\x05 \x01(\x04\x12\x10\n\x08raftTerm\x18\x06 \x01(\x04\x12\x18\n\x10raftAppliedIndex\x18\x07 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x03(\t\x12\x13\n\x0b\x64\x62SizeInUse\x18\t \x01(\x03\x12\x11\n\tisLearner\x18\n \x01(\x08\x12\x16\n\x0estorageVersion\x18\x0b \x01(\t\x12\x13\n\x0b\x64\x62SizeQuota\x18\x0c \x01(\x03\x12/\n\rdowngradeInfo\x18\r \x01(\x0b\x32\x18.raftkv.v1.DowngradeInfo\x12\x10\n\x08\x65xposure\x18\x64 \x01(\t\x12\x16\n\x0eraftkv_version\x18\x65 \x01(\t\x12.\n\nconditions\x18\x66 \x03(\x0b\x32\x1a.raftkv.v1.ActiveCondition\x12\x30\n\x08progress\x18g \x01(\x0b\x32\x1e.raftkv.v1.MaintenanceProgress\"\xb7\x01\n\x13MaintenanceProgress\x12\x1c\n\x14sweep_revisions_left\x18\x01 \x01(\x03\x12\x1a\n\x12sweep_changes_done\x18\x02 \x01(\x04\x12\x1d\n\x15\x64\x65\x66ragment_bytes_left\x18\x03 \x01(\x04\x12\x16\n\x0ehashed_records\x18\x04 \x01(\x04\x12\x1a\n\x12quota_keys_counted\x18\x05 \x01(\x04\x12\x13\n\x0b\x61pply_steps\x18\x06 \x01(\x04\"?\n\x0f\x41\x63tiveCondition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\x12\x0e\n\x06member\x18\x03 \x01(\x04\"7\n\rDowngradeInfo\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x15\n\rtargetVersion\x18\x02 \x01(\t\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\r\n\x0bHashRequest\"G\n\x0cHashResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\"!\n\rHashKVRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\"z\n\x0eHashKVResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\x12\x18\n\x10\x63ompact_revision\x18\x03 \x01(\x03\x12\x15\n\rhash_revision\x18\x04 \x01(\x03\"8\n\x0fSnapshotRequest\x12\x14\n\x0cwill_confirm\x18\x64 \x01(\x08\x12\x0f\n\x07\x63ompact\x18\x65 \x01(\x08\"\x18\n\x16\x43onfirmSnapshotRequest\"D\n\x17\x43onfirmSnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"u\n\x10SnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x17\n\x0fremaining_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x62lob\x18\x03 \x01(\x0c\x12\x0f\n\x07version\x18\x04 \x01(\t\"%\n\x11MoveLeaderRequest\x12\x10\n\x08targetID\x18\x01 \x01(\x04\"?\n\x12MoveLeaderResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\x99\x01\n\x10\x44owngradeRequest\x12;\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32+.raftkv.v1.DowngradeRequest.DowngradeAction\x12\x0f\n\x07version\x18\x02 \x01(\t\"7\n\x0f\x44owngradeAction\x12\x0c\n\x08VALIDATE\x10\x00\x12\n\n\x06\x45NABLE\x10\x01\x12\n\n\x06\x43\x41NCEL\x10\x02\"O\n\x11\x44owngradeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t*@\n\tAlarmType\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07NOSPACE\x10\x01\x12\x0b\n\x07\x43ORRUPT\x10\x02\x12\x0f\n\x0bLOST_WRITES\x10\x64\x32\xff\x04\n\x0bMaintenance\x12:\n\x05\x41larm\x12\x17.raftkv.v1.AlarmRequest\x1a\x18.raftkv.v1.AlarmResponse\x12=\n\x06Status\x12\x18.raftkv.v1.StatusRequest\x1a\x19.raftkv.v1.StatusResponse\x12I\n\nDefragment\x12\x1c.raftkv.v1.DefragmentRequest\x1a\x1d.raftkv.v1.DefragmentResponse\x12\x37\n\x04Hash\x12\x16.raftkv.v1.HashRequest\x1a\x17.raftkv.v1.HashResponse\x12=\n\x06HashKV\x12\x18.raftkv.v1.HashKVRequest\x1a\x19.raftkv.v1.HashKVResponse\x12\x45\n\x08Snapshot\x12\x1a.raftkv.v1.SnapshotRequest\x1a\x1b.raftkv.v1.SnapshotResponse0\x01\x12X\n\x0f\x43onfirmSnapshot\x12!.raftkv.v1.ConfirmSnapshotRequest\x1a\".raftkv.v1.ConfirmSnapshotResponse\x12I\n\nMoveLeader\x12\x1c.raftkv.v1.MoveLeaderRequest\x1a\x1d.raftkv.v1.MoveLeaderResponse\x12\x46\n\tDowngrade\x12\x1b.raftkv.v1.DowngradeRequest\x1a\x1c.raftkv.v1.DowngradeResponseP\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftkv/v1/maintenance.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"m\n\nLostWrites\x12\x11\n\tdirectory\x18\x01 \x01(\t\x12\x16\n\x0e\x66irst_revision\x18\x02 \x01(\x03\x12\x15\n\rlast_revision\x18\x03 \x01(\x03\x12\r\n\x05\x65xact\x18\x04 \x01(\x08\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t\"\x82\x02\n\x0c\x41larmRequest\x12\x33\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32#.raftkv.v1.AlarmRequest.AlarmAction\x12\x10\n\x08memberID\x18\x02 \x01(\x04\x12#\n\x05\x61larm\x18\x03 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\x12\x11\n\tall_types\x18\x64 \x01(\x08\x12*\n\x0blost_writes\x18\x65 \x01(\x0b\x32\x15.raftkv.v1.LostWrites\x12\x11\n\tfor_disks\x18\x66 \x01(\x08\"4\n\x0b\x41larmAction\x12\x07\n\x03GET\x10\x00\x12\x0c\n\x08\x41\x43TIVATE\x10\x01\x12\x0e\n\nDEACTIVATE\x10\x02\"p\n\x0b\x41larmMember\x12\x10\n\x08memberID\x18\x01 \x01(\x04\x12#\n\x05\x61larm\x18\x02 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\x12*\n\x0blost_writes\x18\x64 \x03(\x0b\x32\x15.raftkv.v1.LostWrites\"b\n\rAlarmResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06\x61larms\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.AlarmMember\"\x0f\n\rStatusRequest\"\xcd\x03\n\x0eStatusResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x62Size\x18\x03 \x01(\x03\x12\x0e\n\x06leader\x18\x04 \x01(\x04\x12\x11\n\traftIndex\x18\x05 \x01(\x04\x12\x10\n\x08raftTerm\x18\x06 \x01(\x04\x12\x18\n\x10raftAppliedIndex\x18\x07 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x03(\t\x12\x13\n\x0b\x64\x62SizeInUse\x18\t \x01(\x03\x12\x11\n\tisLearner\x18\n \x01(\x08\x12\x16\n\x0estorageVersion\x18\x0b \x01(\t\x12\x13\n\x0b\x64\x62SizeQuota\x18\x0c \x01(\x03\x12/\n\rdowngradeInfo\x18\r \x01(\x0b\x32\x18.raftkv.v1.DowngradeInfo\x12\x10\n\x08\x65xposure\x18\x64 \x01(\t\x12\x16\n\x0eraftkv_version\x18\x65 \x01(\t\x12.\n\nconditions\x18\x66 \x03(\x0b\x32\x1a.raftkv.v1.ActiveCondition\x12\x30\n\x08progress\x18g \x01(\x0b\x32\x1e.raftkv.v1.MaintenanceProgress\"\xb7\x01\n\x13MaintenanceProgress\x12\x1c\n\x14sweep_revisions_left\x18\x01 \x01(\x03\x12\x1a\n\x12sweep_changes_done\x18\x02 \x01(\x04\x12\x1d\n\x15\x64\x65\x66ragment_bytes_left\x18\x03 \x01(\x04\x12\x16\n\x0ehashed_records\x18\x04 \x01(\x04\x12\x1a\n\x12quota_keys_counted\x18\x05 \x01(\x04\x12\x13\n\x0b\x61pply_steps\x18\x06 \x01(\x04\"?\n\x0f\x41\x63tiveCondition\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\x12\x0e\n\x06member\x18\x03 \x01(\x04\"7\n\rDowngradeInfo\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x15\n\rtargetVersion\x18\x02 \x01(\t\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\r\n\x0bHashRequest\"G\n\x0cHashResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\"!\n\rHashKVRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\"z\n\x0eHashKVResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\x12\x18\n\x10\x63ompact_revision\x18\x03 \x01(\x03\x12\x15\n\rhash_revision\x18\x04 \x01(\x03\"8\n\x0fSnapshotRequest\x12\x14\n\x0cwill_confirm\x18\x64 \x01(\x08\x12\x0f\n\x07\x63ompact\x18\x65 \x01(\x08\"\x18\n\x16\x43onfirmSnapshotRequest\"D\n\x17\x43onfirmSnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"u\n\x10SnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x17\n\x0fremaining_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x62lob\x18\x03 \x01(\x0c\x12\x0f\n\x07version\x18\x04 \x01(\t\"%\n\x11MoveLeaderRequest\x12\x10\n\x08targetID\x18\x01 \x01(\x04\"?\n\x12MoveLeaderResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\x99\x01\n\x10\x44owngradeRequest\x12;\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32+.raftkv.v1.DowngradeRequest.DowngradeAction\x12\x0f\n\x07version\x18\x02 \x01(\t\"7\n\x0f\x44owngradeAction\x12\x0c\n\x08VALIDATE\x10\x00\x12\n\n\x06\x45NABLE\x10\x01\x12\n\n\x06\x43\x41NCEL\x10\x02\"O\n\x11\x44owngradeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t*@\n\tAlarmType\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07NOSPACE\x10\x01\x12\x0b\n\x07\x43ORRUPT\x10\x02\x12\x0f\n\x0bLOST_WRITES\x10\x64\x32\xff\x04\n\x0bMaintenance\x12:\n\x05\x41larm\x12\x17.raftkv.v1.AlarmRequest\x1a\x18.raftkv.v1.AlarmResponse\x12=\n\x06Status\x12\x18.raftkv.v1.StatusRequest\x1a\x19.raftkv.v1.StatusResponse\x12I\n\nDefragment\x12\x1c.raftkv.v1.DefragmentRequest\x1a\x1d.raftkv.v1.DefragmentResponse\x12\x37\n\x04Hash\x12\x16.raftkv.v1.HashRequest\x1a\x17.raftkv.v1.HashResponse\x12=\n\x06HashKV\x12\x18.raftkv.v1.HashKVRequest\x1a\x19.raftkv.v1.HashKVResponse\x12\x45\n\x08Snapshot\x12\x1a.raftkv.v1.SnapshotRequest\x1a\x1b.raftkv.v1.SnapshotResponse0\x01\x12X\n\x0f\x43onfirmSnapshot\x12!.raftkv.v1.ConfirmSnapshotRequest\x1a\".raftkv.v1.ConfirmSnapshotResponse\x12I\n\nMoveLeader\x12\x1c.raftkv.v1.MoveLeaderRequest\x1a\x1d.raftkv.v1.MoveLeaderResponse\x12\x46\n\tDowngrade\x12\x1b.raftkv.v1.DowngradeRequest\x1a\x1c.raftkv.v1.DowngradeResponseP\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftkv.v1.maintenance_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ALARMTYPE']._serialized_start=2369
-  _globals['_ALARMTYPE']._serialized_end=2433
+  _globals['_ALARMTYPE']._serialized_start=2388
+  _globals['_ALARMTYPE']._serialized_end=2452
   _globals['_LOSTWRITES']._serialized_start=66
   _globals['_LOSTWRITES']._serialized_end=175
   _globals['_ALARMREQUEST']._serialized_start=178
-  _globals['_ALARMREQUEST']._serialized_end=417
-  _globals['_ALARMREQUEST_ALARMACTION']._serialized_start=365
-  _globals['_ALARMREQUEST_ALARMACTION']._serialized_end=417
-  _globals['_ALARMMEMBER']._serialized_start=419
-  _globals['_ALARMMEMBER']._serialized_end=531
-  _globals['_ALARMRESPONSE']._serialized_start=533
-  _globals['_ALARMRESPONSE']._serialized_end=631
-  _globals['_STATUSREQUEST']._serialized_start=633
-  _globals['_STATUSREQUEST']._serialized_end=648
-  _globals['_STATUSRESPONSE']._serialized_start=651
-  _globals['_STATUSRESPONSE']._serialized_end=1112
-  _globals['_MAINTENANCEPROGRESS']._serialized_start=1115
-  _globals['_MAINTENANCEPROGRESS']._serialized_end=1298
-  _globals['_ACTIVECONDITION']._serialized_start=1300
-  _globals['_ACTIVECONDITION']._serialized_end=1363
-  _globals['_DOWNGRADEINFO']._serialized_start=1365
-  _globals['_DOWNGRADEINFO']._serialized_end=1420
-  _globals['_DEFRAGMENTREQUEST']._serialized_start=1422
-  _globals['_DEFRAGMENTREQUEST']._serialized_end=1441
-  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1443
-  _globals['_DEFRAGMENTRESPONSE']._serialized_end=1506
-  _globals['_HASHREQUEST']._serialized_start=1508
-  _globals['_HASHREQUEST']._serialized_end=1521
-  _globals['_HASHRESPONSE']._serialized_start=1523
-  _globals['_HASHRESPONSE']._serialized_end=1594
-  _globals['_HASHKVREQUEST']._serialized_start=1596
-  _globals['_HASHKVREQUEST']._serialized_end=1629
-  _globals['_HASHKVRESPONSE']._serialized_start=1631
-  _globals['_HASHKVRESPONSE']._serialized_end=1753
-  _globals['_SNAPSHOTREQUEST']._serialized_start=1755
-  _globals['_SNAPSHOTREQUEST']._serialized_end=1811
-  _globals['_CONFIRMSNAPSHOTREQUEST']._serialized_start=1813
-  _globals['_CONFIRMSNAPSHOTREQUEST']._serialized_end=1837
-  _globals['_CONFIRMSNAPSHOTRESPONSE']._serialized_start=1839
-  _globals['_CONFIRMSNAPSHOTRESPONSE']._serialized_end=1907
-  _globals['_SNAPSHOTRESPONSE']._serialized_start=1909
-  _globals['_SNAPSHOTRESPONSE']._serialized_end=2026
-  _globals['_MOVELEADERREQUEST']._serialized_start=2028
-  _globals['_MOVELEADERREQUEST']._serialized_end=2065
-  _globals['_MOVELEADERRESPONSE']._serialized_start=2067
-  _globals['_MOVELEADERRESPONSE']._serialized_end=2130
-  _globals['_DOWNGRADEREQUEST']._serialized_start=2133
-  _globals['_DOWNGRADEREQUEST']._serialized_end=2286
-  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_start=2231
-  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_end=2286
-  _globals['_DOWNGRADERESPONSE']._serialized_start=2288
-  _globals['_DOWNGRADERESPONSE']._serialized_end=2367
-  _globals['_MAINTENANCE']._serialized_start=2436
-  _globals['_MAINTENANCE']._serialized_end=3075
+  _globals['_ALARMREQUEST']._serialized_end=436
+  _globals['_ALARMREQUEST_ALARMACTION']._serialized_start=384
+  _globals['_ALARMREQUEST_ALARMACTION']._serialized_end=436
+  _globals['_ALARMMEMBER']._serialized_start=438
+  _globals['_ALARMMEMBER']._serialized_end=550
+  _globals['_ALARMRESPONSE']._serialized_start=552
+  _globals['_ALARMRESPONSE']._serialized_end=650
+  _globals['_STATUSREQUEST']._serialized_start=652
+  _globals['_STATUSREQUEST']._serialized_end=667
+  _globals['_STATUSRESPONSE']._serialized_start=670
+  _globals['_STATUSRESPONSE']._serialized_end=1131
+  _globals['_MAINTENANCEPROGRESS']._serialized_start=1134
+  _globals['_MAINTENANCEPROGRESS']._serialized_end=1317
+  _globals['_ACTIVECONDITION']._serialized_start=1319
+  _globals['_ACTIVECONDITION']._serialized_end=1382
+  _globals['_DOWNGRADEINFO']._serialized_start=1384
+  _globals['_DOWNGRADEINFO']._serialized_end=1439
+  _globals['_DEFRAGMENTREQUEST']._serialized_start=1441
+  _globals['_DEFRAGMENTREQUEST']._serialized_end=1460
+  _globals['_DEFRAGMENTRESPONSE']._serialized_start=1462
+  _globals['_DEFRAGMENTRESPONSE']._serialized_end=1525
+  _globals['_HASHREQUEST']._serialized_start=1527
+  _globals['_HASHREQUEST']._serialized_end=1540
+  _globals['_HASHRESPONSE']._serialized_start=1542
+  _globals['_HASHRESPONSE']._serialized_end=1613
+  _globals['_HASHKVREQUEST']._serialized_start=1615
+  _globals['_HASHKVREQUEST']._serialized_end=1648
+  _globals['_HASHKVRESPONSE']._serialized_start=1650
+  _globals['_HASHKVRESPONSE']._serialized_end=1772
+  _globals['_SNAPSHOTREQUEST']._serialized_start=1774
+  _globals['_SNAPSHOTREQUEST']._serialized_end=1830
+  _globals['_CONFIRMSNAPSHOTREQUEST']._serialized_start=1832
+  _globals['_CONFIRMSNAPSHOTREQUEST']._serialized_end=1856
+  _globals['_CONFIRMSNAPSHOTRESPONSE']._serialized_start=1858
+  _globals['_CONFIRMSNAPSHOTRESPONSE']._serialized_end=1926
+  _globals['_SNAPSHOTRESPONSE']._serialized_start=1928
+  _globals['_SNAPSHOTRESPONSE']._serialized_end=2045
+  _globals['_MOVELEADERREQUEST']._serialized_start=2047
+  _globals['_MOVELEADERREQUEST']._serialized_end=2084
+  _globals['_MOVELEADERRESPONSE']._serialized_start=2086
+  _globals['_MOVELEADERRESPONSE']._serialized_end=2149
+  _globals['_DOWNGRADEREQUEST']._serialized_start=2152
+  _globals['_DOWNGRADEREQUEST']._serialized_end=2305
+  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_start=2250
+  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_end=2305
+  _globals['_DOWNGRADERESPONSE']._serialized_start=2307
+  _globals['_DOWNGRADERESPONSE']._serialized_end=2386
+  _globals['_MAINTENANCE']._serialized_start=2455
+  _globals['_MAINTENANCE']._serialized_end=3094
 # @@protoc_insertion_point(module_scope)

@@ -110,12 +110,15 @@ class AlarmRequest(_message.Message):
     ALARM_FIELD_NUMBER: _builtins.int
     ALL_TYPES_FIELD_NUMBER: _builtins.int
     LOST_WRITES_FIELD_NUMBER: _builtins.int
+    FOR_DISKS_FIELD_NUMBER: _builtins.int
     action: Global___AlarmRequest.AlarmAction.ValueType
     memberID: _builtins.int
     """0 means all members."""
     alarm: Global___AlarmType.ValueType
     all_types: _builtins.bool
     """Whether NONE stands for LOST_WRITES too. etcd's tools take a cluster with any listed alarm for unhealthy."""
+    for_disks: _builtins.bool
+    """With ACTIVATE of NOSPACE: the alarm ends by itself once a majority of the disks has room."""
     @_builtins.property
     def lost_writes(self) -> Global___LostWrites:
         """With ACTIVATE of LOST_WRITES."""
@@ -128,10 +131,11 @@ class AlarmRequest(_message.Message):
         alarm: Global___AlarmType.ValueType = ...,
         all_types: _builtins.bool = ...,
         lost_writes: Global___LostWrites | None = ...,
+        for_disks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lost_writes", b"lost_writes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "alarm", b"alarm", "all_types", b"all_types", "lost_writes", b"lost_writes", "memberID", b"memberID"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "alarm", b"alarm", "all_types", b"all_types", "for_disks", b"for_disks", "lost_writes", b"lost_writes", "memberID", b"memberID"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

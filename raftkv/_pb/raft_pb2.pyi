@@ -714,7 +714,9 @@ class RaftHeartbeat(_message.Message):
     token: _builtins.int
     """0 is a mere notice of the commit index; any other is to be sent back."""
     verdict: _builtins.int
-    """1: the receiver's disk is full, but a majority has room. 2: so it gets no entries. 3: writes must stop."""
+    """1: the receiver's disk is full, but a majority has room. 2: so it gets no entries. 3: writes must stop.
+    4: writes must wait.
+    """
     def __init__(
         self,
         *,
@@ -740,6 +742,9 @@ class RaftHeartbeatReply(_message.Message):
     EAGER_FIELD_NUMBER: _builtins.int
     DISK_TICKS_FIELD_NUMBER: _builtins.int
     SPACE_FIELD_NUMBER: _builtins.int
+    BACKLOG_MIB_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_MIB_FIELD_NUMBER: _builtins.int
+    DATA_MIB_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     token: _builtins.int
     """0 answers nothing: somebody at the sender has just begun to wait, or `space` has changed."""
@@ -749,6 +754,11 @@ class RaftHeartbeatReply(_message.Message):
     """How many ticks a write takes at the sender."""
     space: _builtins.int
     """The sender's disk has no room for 1: a snapshot to send, 2: writes, 3: a backlog of entries."""
+    backlog_mib: _builtins.int
+    """With a full disk: the largest backlog and the largest snapshot that still fit. A backlog of 0 is no report."""
+    snapshot_mib: _builtins.int
+    data_mib: _builtins.int
+    """With a full disk: the sender would have room again if its data were smaller than this."""
     def __init__(
         self,
         *,
@@ -757,10 +767,13 @@ class RaftHeartbeatReply(_message.Message):
         eager: _builtins.bool = ...,
         disk_ticks: _builtins.int = ...,
         space: _builtins.int = ...,
+        backlog_mib: _builtins.int = ...,
+        snapshot_mib: _builtins.int = ...,
+        data_mib: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_ticks", b"disk_ticks", "eager", b"eager", "space", b"space", "term", b"term", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_mib", b"backlog_mib", "data_mib", b"data_mib", "disk_ticks", b"disk_ticks", "eager", b"eager", "snapshot_mib", b"snapshot_mib", "space", b"space", "term", b"term", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -161,8 +161,10 @@ _ROWS: Final = (
     ),
     Condition(
         "disk_full", "critical", "The node's disk is full, so writes depend on a majority of the others.",
-        "Free space on the disk or enlarge it, and the node resumes by itself. If NOSPACE is active, you can also "
-        f"delete keys and run {_COMPACT}, then `raftkv defrag --cluster`.",
+        "Free space on the disk or enlarge it, and the node resumes by itself. If the data has filled it, "
+        f"delete keys and run {_COMPACT}, then `raftkv defrag --cluster`. If only this node stays full, the others "
+        "take writes, and the data now fits twice, restart it with an empty data directory and "
+        "run `raftkv member replace NAME`.",
         "out-of-space", reason="disk full",
     ),
     Condition(

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from raftkv.raft.room import Room, Space
+from raftkv.raft.room import UNREPORTED, Capacity, Room, Space
 from raftkv.storage.leveldb.engine import Engine
 
 _SLEEP_STEP_S = 0.02  # short steps let a delayed sync finish soon after the fault is removed
@@ -44,9 +44,9 @@ class Disk:
             real_usage = disk_usage(path)
             return real_usage._replace(used=real_usage.total, free=0) if self._is_full else real_usage
 
-        def set_space(room: Room, space: Space) -> None:
+        def set_space(room: Room, space: Space, capacity: Capacity = UNREPORTED) -> None:
             # The fault is there to raise the alarm, so the other nodes must not go on without this one.
-            set_own(room, Space.AMPLE if self._is_full else space)
+            set_own(room, Space.AMPLE if self._is_full else space, capacity)
 
         Room.set_own = set_space  # type: ignore[method-assign, assignment]
         Engine.write = write  # type: ignore[method-assign, assignment]

@@ -148,7 +148,7 @@ class HeartbeatReply:
     """The response to a `Heartbeat`. It proves that the follower still accepted this leader during round `token`.
 
     `wants_commit_notice` is set while a client of the follower is waiting for commits. `disk_ticks` is the follower's
-    disk write latency, and `space` is a `raftkv.raft.room.Space`.
+    disk write latency, and `space` is a `raftkv.raft.room.Space`. The sizes are a `raftkv.raft.room.Capacity`.
 
     A follower may also send this message without having received a heartbeat. The token is then 0, and the message
     reports a change of `space`, or asks the leader for an immediate commit notice.
@@ -159,6 +159,9 @@ class HeartbeatReply:
     wants_commit_notice: bool = False
     disk_ticks: int = 0
     space: int = 0
+    backlog_mib: int = 0
+    snapshot_mib: int = 0
+    data_mib: int = 0
 
 
 @value_class

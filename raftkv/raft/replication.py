@@ -105,13 +105,15 @@ def send_append(
 
 
 def _send_snapshot(raft: Raft, peer: NodeId, progress: Progress) -> bool:
+    return peer not in raft.room.left_out and request_snapshot(raft, peer, progress, raft.log.first - 1)
+
+
+def request_snapshot(raft: Raft, peer: NodeId, progress: Progress, index_min: Index) -> bool:
     """Request a snapshot transfer to `peer` in the next Ready. Return whether the transfer was requested."""
     if raft.now - progress.last_reply_tick >= raft.config.election_ticks:
         return False  # the follower is unresponsive
-    if peer in raft.room.left_out:
-        return False
     # The snapshot must include the latest conf change. An older snapshot might not list this follower as a member.
-    index = max(raft.log.first - 1, raft.conf_history.latest_index)
+    index = max(index_min, raft.conf_history.latest_index)
     progress.become_snapshot(index)
     raft.ready_builder.send_snapshots.append((peer, index))
     raft.event("snapshot_needed", peer=peer)
@@ -237,7 +239,7 @@ def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> N
         return
     progress.last_reply_tick = raft.now
     progress.wants_commit_notice = message.wants_commit_notice
-    raft.room.record_peer(sender, message.space)
+    raft.room.record_peer(sender, message)
     if message.wants_commit_notice and not message.token:
         # Without a token, the message answers no heartbeat. The follower sent it because one of its clients, such as a
         # watcher, has just started waiting for commits.

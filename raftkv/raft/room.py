@@ -6,8 +6,10 @@ Followers report their `Space` in heartbeat replies, and the leader answers with
   They still vote, confirm reads, and acknowledge what they have stored.
 - Without such a majority, writes that need space must stop. The short followers then get entries again, because deletes
   and compactions are what frees their disks. One that has no room for a backlog stays out, unless a commit needs it
-  and the backlog is small.
+  and the backlog or a snapshot is within the `Capacity` that it reports.
 - If that majority only lacks a voter that is briefly away, those writes wait instead of failing.
+- A follower that is left out misses the deletes that would free its disk. So once the data has shrunk enough, the
+  leader brings it up to date, if that is within its capacity.
 - A short leader transfers its leadership to a voter with room.
 
 This only changes when the leader sends and when it transfers, so no rule of Raft's safety depends on it. A node of an
@@ -17,10 +19,12 @@ older version reports nothing and counts as having room. As a leader it leaves n
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Collection
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.raft import quorum, stores, transfer
+from raftkv.raft import quorum, replication, stores, transfer
 from raftkv.raft.log import entry_bytes
 from raftkv.raft.messages import HeartbeatReply
 from raftkv.raft.progress import ProgressState
@@ -33,8 +37,10 @@ TRANSFER_PAUSE_FACTOR = 5
 """Transfers begin at least this many election timeouts apart, because no command is proposed during one."""
 ABSENCE_FACTOR = 25
 """Writes wait this many election timeouts for a voter that has room, which is enough for a restart."""
+SNAPSHOT_PAUSE_FACTOR = 25
+"""Snapshots for a full follower are this many election timeouts apart, in which it frees its old data."""
 SMALL_BACKLOG_BYTES = 8 << 20
-"""More could stop an exhausted follower, whose vote and confirmations of reads the cluster would then lose too."""
+"""What a full follower is taken to have room for, if it reports no capacity."""
 
 
 class Space(enum.IntEnum):
@@ -47,6 +53,18 @@ class Space(enum.IntEnum):
     """No room for writes, except those that make room."""
     EXHAUSTED = 3
     """No room for a backlog of entries either."""
+
+
+class Capacity(NamedTuple):
+    """What a full disk can still take. More could stop the node, whose vote the cluster would then lose too."""
+
+    backlog_mib: int = 0
+    snapshot_mib: int = 0
+    data_mib: int = 0
+    """The disk would have room again if the data were smaller than this."""
+
+
+UNREPORTED = Capacity()
 
 
 class Verdict(enum.IntEnum):
@@ -68,15 +86,28 @@ class _Backlog:
     def __init__(self, raft: Raft, after: Index) -> None:
         self._raft = raft
         self.after = self._measured_to = after
-        self._bytes = 0
+        self._bytes: float = 0
 
-    def fits(self, end: Index, bytes_max: int) -> bool:
-        """Return whether the entries up to `end` are known to be within `bytes_max`."""
+    def fits(self, end: Index, bytes_max: int) -> bool | None:
+        """Return whether the log has the entries up to `end` within `bytes_max`, or None if that takes another call."""
         if self._bytes <= bytes_max:
-            entries = self._raft.log.slice(self._measured_to + 1, end + 1, SMALL_BACKLOG_BYTES) or ()
-            self._measured_to += len(entries)
-            self._bytes += sum(map(entry_bytes, entries))
-        return self._measured_to >= end and self._bytes <= bytes_max
+            entries = self._raft.log.slice(self._measured_to + 1, end + 1, SMALL_BACKLOG_BYTES)
+            self._measured_to += len(entries or ())
+            self._bytes += math.inf if entries is None else sum(map(entry_bytes, entries))
+        if self._bytes > bytes_max:
+            return False
+        return True if self._measured_to >= end else None
+
+
+@dataclass(slots=True)
+class _CatchUp:
+    """How a leader brings one full follower up to date."""
+
+    capacity: Capacity = UNREPORTED
+    backlog: _Backlog | None = None
+    fits_to: Index = 0  # the end of the backlog that was found to fit
+    relieved_bytes: float = math.inf  # the size of the data when a backlog was last sent to free the disk
+    next_snapshot_at: int = 0
 
 
 class Room:
@@ -89,15 +120,17 @@ class Room:
         """The latest verdict on this node. A leader's own is LACKING, WAITING or NONE."""
         self.has_alarm = False
         """Whether an alarm stops the writes that need space. The driver keeps this current."""
+        self.snapshot_bytes = 0
+        """The size of a snapshot of this node's data. The driver keeps this current."""
+        self._capacity = UNREPORTED
         self._reported_at = 0  # the tick at which this follower last had news for its leader
 
         # Used only by a leader.
         self.left_out: frozenset[NodeId] = frozenset()
         self._peers: dict[NodeId, int] = {}  # the reports other than AMPLE
         self._stopped_at: Index | None = None  # the end of the log when writes stopped
-        self._backlogs: dict[
-            NodeId, tuple[Index, bool]
-        ] = {}  # since then: a follower's match, and if the rest is small
+        self._catch_ups: dict[NodeId, _CatchUp] = {}  # for each short follower
+        self._relieved: frozenset[NodeId] = frozenset()  # those that get a backlog, but stay out of service
         self._wait: tuple[int, _Backlog] | None = None  # the tick at which writes stopped, and the entries since
         # The end of the log one to two election timeouts ago, and the sample that will replace it.
         self._due_index: Index = 0
@@ -136,24 +169,25 @@ class Room:
         """Return the verdict for the next heartbeat to `peer`."""
         if not self._peers:
             return self.verdict
-        if peer in self.left_out:
+        if peer in self.left_out or peer in self._relieved:
             return Verdict.LEFT_OUT
         return self.verdict or (Verdict.ENOUGH if self._peers.get(peer, 0) >= Space.SHORT else Verdict.NONE)
 
     # Inputs.
 
-    def set_own(self, space: Space) -> None:
+    def set_own(self, space: Space, capacity: Capacity = UNREPORTED) -> None:
         """Record the state of this node's disk."""
-        if space != self.own:
+        if (space, capacity) != (self.own, self._capacity):
             if self.own < Space.SHORT:
                 self._reported_at = self._raft.now
-            self.own = space
+            self.own, self._capacity = space, capacity
             self._announce()
 
     def leader_changed(self) -> None:
         """Start afresh as a leader, or report to a new leader before it sends a backlog."""
         raft = self._raft
         self.left_out, self._peers, self._stopped_at, self._wait = frozenset(), {}, None, None
+        self._catch_ups, self._relieved = {}, frozenset()
         self._due_index = self._next_due_index = self._next_sample_at = self._next_transfer_at = 0
         self._reported_at = raft.now
         if raft.role is Role.LEADER:
@@ -161,8 +195,14 @@ class Room:
         elif self.own:
             self._announce()
 
-    def record_peer(self, peer: NodeId, space: int) -> None:
+    def record_peer(self, peer: NodeId, reply: HeartbeatReply) -> None:
         """Record a follower's report."""
+        space = reply.space
+        if space >= Space.SHORT:
+            capacity = Capacity(reply.backlog_mib, reply.snapshot_mib, reply.data_mib)
+            self._catch_ups.setdefault(peer, _CatchUp()).capacity = capacity
+        elif self._catch_ups:
+            self._catch_ups.pop(peer, None)
         if space != self._peers.get(peer, 0):
             if space:
                 self._peers[peer] = space
@@ -195,7 +235,9 @@ class Room:
     def heartbeat_reply(self, token: int) -> HeartbeatReply:
         """Return this follower's reply to a heartbeat. With the token 0, it answers none."""
         raft = self._raft
-        return HeartbeatReply(raft.term, token, raft.wants_commit_notice, raft.disk_latencies.write_ticks, self.own)
+        return HeartbeatReply(
+            raft.term, token, raft.wants_commit_notice, raft.disk_latencies.write_ticks, self.own, *self._capacity
+        )
 
     # The leader's decisions.
 
@@ -206,29 +248,32 @@ class Room:
         counted = frozenset(peer for peer in short if raft.conf.is_voter(peer) or raft.conf.copies_needed)
         is_lacking = (is_short or bool(counted)) and not self._can_commit_without(short, counts_itself=not is_short)
         is_lacking |= is_short and not raft.lead_transferee and not self._awaits_reports()
-        left_out = short
+        left_out, needed = short, frozenset[NodeId]()
         if is_lacking or self.has_alarm:
             if self._stopped_at is None:
-                self._stopped_at, self._backlogs = raft.log.last, {}
+                self._stopped_at = raft.log.last
             left_out = frozenset(
                 peer
                 for peer in short
                 if self._peers[peer] >= Space.EXHAUSTED and raft.progress[peer].next <= self._stopped_at
             )
             if left_out and not self._can_commit_without(left_out, counts_itself=True):
-                left_out -= {peer for peer in left_out & counted if self._has_small_backlog(peer, self._stopped_at)}
+                needed = left_out & counted
+                left_out -= {peer for peer in sorted(needed) if self._stand_in(peer, self._stopped_at)}
         else:
             self._stopped_at = None
+        relieved = frozenset(peer for peer in sorted(left_out - needed) if self._relieve(peer))
+        left_out -= relieved
         if is_lacking:
             verdict = Verdict.WAITING if self._expects_majority(short) else Verdict.LACKING
         else:
             verdict, self._wait = Verdict.NONE, None
-        if (left_out, verdict) != (self.left_out, self.verdict):
+        if (left_out, relieved, verdict) != (self.left_out, self._relieved, self.verdict):
             self._tell_followers()
         for peer in sorted(left_out ^ self.left_out):
             raft.event("follower_left_out" if peer in left_out else "follower_included", peer=peer)
             raft.append_due = True
-        self.left_out, self.verdict = left_out, verdict
+        self.left_out, self._relieved, self.verdict = left_out, relieved, verdict
 
     def _expects_majority(self, short: Collection[NodeId]) -> bool:
         """Return whether a majority has room, counting the voters that have not been away for long."""
@@ -239,7 +284,7 @@ class Room:
         return (
             began_at > long_ago
             and quorum.has_quorum(raft.conf, {**has_room, raft.node_id: self.own < Space.SHORT})
-            and written.fits(raft.log.last, SMALL_BACKLOG_BYTES)  # a node of an older version holds no writes back
+            and written.fits(raft.log.last, SMALL_BACKLOG_BYTES) is True  # an older node holds no writes back
         )
 
     def _tell_followers(self) -> None:
@@ -250,14 +295,57 @@ class Room:
         progress = self._raft.progress
         return frozenset(peer for peer, space in self._peers.items() if space >= Space.SHORT and peer in progress)
 
-    def _has_small_backlog(self, peer: NodeId, end: Index) -> bool:
-        match = self._raft.progress[peer].match
-        measured_at, is_small = self._backlogs.get(peer, (None, False))
-        if not is_small and measured_at != match:  # measuring may read the disk
-            entries = self._raft.log.slice(match + 1, end + 1, SMALL_BACKLOG_BYTES)
-            is_small = entries is not None and match + len(entries) >= end
-            self._backlogs[peer] = (match, is_small)
-        return is_small
+    def _stand_in(self, peer: NodeId, end: Index) -> bool:
+        """Return whether a follower that the quorum needs gets the entries up to `end`. If not, try a snapshot."""
+        fits = self._catch_ups[peer].fits_to >= end or self._backlog_fits(peer, end)
+        if fits is False:
+            self._offer_snapshot(peer)
+        return bool(fits)
+
+    def _relieve(self, peer: NodeId) -> bool:
+        """Bring a follower up to date if that would free its disk. Return whether it gets entries for that."""
+        raft, catch_up = self._raft, self._catch_ups[peer]
+        progress = raft.progress[peer]
+        if peer in self._relieved:
+            is_replying = raft.now - progress.last_reply_tick < raft.config.election_ticks
+            return is_replying and progress.match < catch_up.fits_to
+        if self.snapshot_bytes >= catch_up.capacity.data_mib << 20 or self._offer_snapshot(peer):
+            return False
+        # Unlike a snapshot, a backlog keeps its space if it does not help, so another needs data that has shrunk again.
+        is_due = self._peers[peer] == Space.SHORT and self.snapshot_bytes < catch_up.relieved_bytes
+        if is_due and self._backlog_fits(peer, raft.log.last):
+            catch_up.relieved_bytes = self.snapshot_bytes
+            return True
+        return False
+
+    def _backlog_fits(self, peer: NodeId, end: Index) -> bool | None:
+        """Return whether a follower has room for the entries up to `end`, or None if that is not known yet."""
+        raft, catch_up = self._raft, self._catch_ups[peer]
+        progress = raft.progress[peer]
+        if raft.log.term(progress.next - 1) is None:
+            return False
+        if raft.now - progress.last_reply_tick >= raft.config.election_ticks:
+            return None  # its report may be outdated
+        if catch_up.backlog is None or catch_up.backlog.after != progress.match:
+            catch_up.backlog = _Backlog(raft, progress.match)
+        if fits := catch_up.backlog.fits(end, catch_up.capacity.backlog_mib << 20 or SMALL_BACKLOG_BYTES):
+            catch_up.fits_to = end
+        return fits
+
+    def _offer_snapshot(self, peer: NodeId) -> bool:
+        """Return whether a follower has room for a snapshot, and send one if that is due."""
+        raft, catch_up = self._raft, self._catch_ups[peer]
+        progress = raft.progress[peer]
+        if progress.state is not ProgressState.SNAPSHOT:
+            if self.snapshot_bytes >= catch_up.capacity.snapshot_mib << 20:
+                return False
+            is_probing = progress.state is ProgressState.PROBE and raft.log.term(progress.next - 1) is not None
+            if is_probing or progress.next > raft.log.applied or raft.now < catch_up.next_snapshot_at:
+                return True
+            if not replication.request_snapshot(raft, peer, progress, raft.log.applied):
+                return True
+        catch_up.next_snapshot_at = raft.now + SNAPSHOT_PAUSE_FACTOR * raft.config.election_ticks
+        return True
 
     def _keeps_up(self, peer: NodeId) -> bool:
         """Return whether a follower replies, and stores entries. A stalled disk does not keep it from replying."""

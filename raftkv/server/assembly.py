@@ -171,6 +171,7 @@ class Node:
             storage=storage,
             room=raft.room,
             is_leader=consensus.is_leader,
+            read_barrier=consensus.read_barrier,
             propose=consensus.propose,
             submit_as_leader=consensus.submit_as_leader,
             spawn=tasks.spawn,

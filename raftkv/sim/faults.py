@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from raftkv.raft.conf_changes import history_from
 from raftkv.raft.describe import conf_change as describe_change
 from raftkv.raft.errors import RaftRefused
-from raftkv.raft.room import Space
+from raftkv.raft.room import Capacity, Space
 from raftkv.raft.types import ConfChange, ConfChangeKind, EntryKind, NodeId, Role
 from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.network import SNAPSHOT_TICKS, Link, NetworkConditions
@@ -337,7 +337,8 @@ class Faults:
     def _set_space(self, node_id: NodeId, space: Space) -> None:
         node = self._cluster.nodes[node_id]
         self._trace(f"the space of {node_id} is {space.name.lower()}")
-        node.post_event(lambda: node.raft.room.set_own(space))
+        capacity = Capacity(1, node_id % 2, node_id % 3) if space >= Space.SHORT else Capacity()
+        node.post_event(lambda: node.raft.room.set_own(space, capacity))
 
     def _break_stream(self) -> None:
         nodes = sorted(self._cluster.nodes)

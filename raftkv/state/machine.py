@@ -187,6 +187,8 @@ class StateMachine:
         """The simulator lowers these two, so that small commands pause and spill too."""
         self.spilled_batches = 0
         """How many batches were too large for one write. `write_observers` are not told about these."""
+        self.nospace_changes: dict[int, bool] = {}
+        """The members whose NOSPACE alarm was set or cleared, and whether it is now one for the disks. Not stored."""
         self.deleted_keys = 0
         """How many keys this object has deleted."""
         self._before_spill: KeyValueView | None = None  # what readers see while the database has a part of a batch
@@ -683,6 +685,8 @@ class StateMachine:
             alarms = self.alarms | {(member, int(alarm_type))}
             if alarm_type == CORRUPT:
                 diverged -= {member}  # an operator's alarm takes precedence
+            else:
+                self.nospace_changes[member] = request.for_disks
         elif request.action == REPLICA_DIFFERS and member and alarm_type == CORRUPT:
             if (member, CORRUPT) in self.alarms:
                 return Done(overlay.revision)
@@ -698,7 +702,9 @@ class StateMachine:
         elif request.action == AlarmRequest.DEACTIVATE:
             alarms = frozenset(alarm for alarm in self.alarms if not alarm_matches(request, *alarm))
             for cleared_member, cleared_type in sorted(self.alarms - alarms):
-                if cleared_type == LOST_WRITES:
+                if cleared_type == NOSPACE:
+                    self.nospace_changes[cleared_member] = False
+                elif cleared_type == LOST_WRITES:
                     prefix = _lost_writes_prefix(cleared_member)
                     for key, _ in list(overlay.iterate(prefix, prefix_end(prefix))):
                         overlay.set_internal_entry(key, b"")

@@ -13,6 +13,7 @@ The *state* is the state machine's data. A node's data directory contains:
     state-<n>/      StateStore       A LevelDB with the state, synced periodically.
                                      Each received snapshot gets a new number <n>. log/ records which one is current.
     disk-alarm      DiskAlarm        An empty file while a NOSPACE alarm lasts that this node has raised for full disks.
+    disk-alarm-ID   DiskAlarm        The same for one that another member has raised.
     last-backup     LastBackup       When the last backup was taken from this node, in seconds since 1970. Optional.
     revision-ages   revision_ages    How old some revisions are at least, for automatic compaction. Optional.
     growth-samples  GrowthMeter      The size of the keys in each hour of the last weeks. Optional.

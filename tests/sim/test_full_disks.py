@@ -236,3 +236,38 @@ async def test_a_restart_beside_a_full_disk_only_delays_puts(cluster, place):
             await put
             assert await client.maintenance.alarms() == ()
             await asyncio.sleep(5)
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"snapshot_entries": 5, "snapshot_catchup_entries": 1}], ids=["log", "compacted"]
+)
+@in_virtual_time
+async def test_an_exhausted_node_stands_in_if_its_backlog_fits(cluster, settings):
+    leader, other, short = await start(cluster, **settings)
+    await leave_free(55, short)
+    async with cluster.client(leader) as client:
+        for _ in range(20):
+            await client.put("bulk", bytes(MIB // 2))
+        await other.crash()
+        assert (await client.delete("bulk")).deleted == 1
+
+
+@pytest.mark.parametrize("then", ["nothing", "restart", "operator"])
+@in_virtual_time
+async def test_the_others_end_the_alarm_of_a_node_that_is_gone(cluster, then):
+    gone, *others = await start(cluster)
+    await leave_free(100, *others)
+    async with cluster.client(gone) as client:
+        assert await is_refused(client)
+    await gone.crash()
+    await asyncio.sleep(5)
+    async with cluster.client(*others) as client:
+        [alarm] = await client.maintenance.alarms()
+        if then == "operator":
+            await client.maintenance.arm(alarm)
+        for member in others if then == "restart" else ():
+            await member.stop()
+            member.start()
+        await leave_free(AMPLE_MIB, *others)
+        assert await is_refused(client) == (then == "operator")
+    assert not [path for member in others for path in member.node.storage.directory.glob("disk-alarm*")]

@@ -3,7 +3,8 @@
 Such work reserves its bytes first, and is refused if they would come out of the *reserve*, the free space below which
 the node rejects writes. If other writes use the space up afterwards, the work is interrupted and its files are deleted.
 A defragmentation may draw on the reserve, because it is the way to make room. A snapshot may borrow half of it,
-because the quorum may depend on its receiver, and nobody can delete keys without a quorum.
+because the quorum may depend on its receiver, and nobody can delete keys without a quorum. A full
+follower whose leader holds the writes back lends seven eighths.
 
 While the files of interrupted work go, writes may use half of the reserve, for `RELEASE_S`. They stop sooner if
 LevelDB's next merge of levels 0 and 1, which nothing can postpone, would no longer fit. A defragmentation is never
@@ -24,6 +25,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.common import time_limits
+from raftkv.raft.room import SMALL_BACKLOG_BYTES, Capacity
 from raftkv.server.disk.long_reads import LongReads
 from raftkv.server.errors import NoRoom
 
@@ -34,6 +36,8 @@ LAST_BYTES: Final = 4 << 20
 """What a defragmentation leaves free on a full disk, for the deletes and the alarms that the node still writes."""
 MERGE_MARGIN_BYTES: Final = 16 << 20
 """What writes leave free beyond the merge that they have made due, for the Raft log and the writes in flight."""
+BACKLOG_COPIES: Final = 3
+"""An entry takes space in the log, in the state, and in the output of a merge."""
 RETRY_S: Final = 30.0
 """How long the files of an interrupted transfer wait for the next attempt."""
 RELEASE_S: Final = 5.0
@@ -45,11 +49,16 @@ def reserve_bytes(total_bytes: int) -> int:
     return min(RESERVE_BYTES, total_bytes // 4)
 
 
+def _unlent_bytes(reserve: int, is_shielded: bool) -> int:
+    return reserve // (8 if is_shielded else 2)
+
+
 @dataclass(eq=False, slots=True)
 class _Claim:
     size_bytes: int
     interrupt: asyncio.Timeout | None  # None if the work cannot be interrupted, or already was
     borrows: bool  # whether the work goes on when the free space falls below the reserve
+    is_shielded: bool  # `DiskBudget.is_shielded` when the work began
 
 
 class DiskBudget:
@@ -69,12 +78,14 @@ class DiskBudget:
         self.long_reads = LongReads()
         self.is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
+        self.is_shielded = False
+        """True while this disk is full and a leader that knows it holds the writes back."""
         self.free_bytes = self.total_bytes = 0
         """As of the last `check`."""
 
     @property
     def lendable_bytes(self) -> int:
-        """What was free at the last `check`, beyond the half of the reserve that nobody may borrow."""
+        """What was free at the last `check`, beyond the half of the reserve that is kept for writes."""
         return self.free_bytes - reserve_bytes(self.total_bytes) // 2
 
     def room(self, *, makes_room: bool = False, may_borrow: bool = False) -> int:
@@ -82,13 +93,33 @@ class DiskBudget:
         free_bytes, total_bytes = self._disk_space()
         kept_bytes = reserve_bytes(total_bytes)
         if may_borrow:  # the other claims give way first
-            return free_bytes - kept_bytes // 2 - sum(claim.size_bytes for claim in self._claims if claim.borrows)
+            kept_bytes = _unlent_bytes(kept_bytes, self.is_shielded)
+            return free_bytes - kept_bytes - sum(claim.size_bytes for claim in self._claims if claim.borrows)
         if makes_room:
             kept_bytes //= 2  # see `check`
             if self.is_full or free_bytes < kept_bytes:
                 kept_bytes = min(LAST_BYTES, kept_bytes)
         # What running work has already written counts twice, which errs on the safe side.
         return free_bytes - kept_bytes - sum(claim.size_bytes for claim in self._claims)
+
+    def capacity(self, *, file_bytes: int, snapshot_bytes: int, due_bytes: int) -> Capacity:
+        """Return what this disk can take although it is full.
+
+        Args:
+            file_bytes: the size of the state's files.
+            snapshot_bytes: the size of a snapshot of the state, which is not compressed.
+            due_bytes: the space that LevelDB may take for its next merge.
+        """
+        room = self.room(makes_room=True)
+        # Without a small backlog nobody could delete keys, which is worth the risk that it sets off that merge.
+        backlog_bytes = max((room - due_bytes) // BACKLOG_COPIES, min(room // BACKLOG_COPIES, SMALL_BACKLOG_BYTES))
+        missing_bytes = reserve_bytes(self.total_bytes) * 5 // 4 - self.free_bytes  # so as not to be full again at once
+        data_bytes = (file_bytes - missing_bytes) * max(file_bytes, snapshot_bytes) // max(1, file_bytes)
+        return Capacity(
+            backlog_mib=max(1, backlog_bytes >> 20),
+            snapshot_mib=max(0, self.room(may_borrow=True) // 2 >> 20),  # the file, and the state that is built from it
+            data_mib=max(0, data_bytes >> 20),
+        )
 
     @contextlib.asynccontextmanager
     async def reserve(
@@ -115,7 +146,8 @@ class DiskBudget:
             )
         try:
             async with time_limits.timeout(None) as interrupt:
-                self._claims.add(claim := _Claim(size_bytes, None if makes_room else interrupt, borrows or makes_room))
+                claim = _Claim(size_bytes, None if makes_room else interrupt, borrows or makes_room, self.is_shielded)
+                self._claims.add(claim)
                 try:
                     yield
                 finally:
@@ -167,7 +199,8 @@ class DiskBudget:
         if self._claims or self._kept or self._was_used:
             self._released_at, self._was_used = now + RELEASE_S, False
         for claim in self._claims:
-            if claim.interrupt is not None and self.free_bytes < (reserve // 2 if claim.borrows else reserve):
+            kept_bytes = _unlent_bytes(reserve, claim.is_shielded) if claim.borrows else reserve
+            if claim.interrupt is not None and self.free_bytes < kept_bytes:
                 claim.interrupt.reschedule(0.0)  # a deadline in the past fires immediately
                 claim.interrupt = None
                 if claim.borrows:

@@ -1,7 +1,8 @@
 """Raises the NOSPACE alarm when the cluster's disks lack room (`raftkv.raft.room`), and ends it when they have room.
 
-The replicated alarm does not say why it was raised, and that of the quota must last until somebody disarms it. So the
-node that raises it for the disks remembers this in an empty file, and ends only its own.
+The replicated alarm does not say why it was raised, and that of the quota must last until somebody disarms it. Only the
+command says so. Each node that applies it remembers this in an empty file, and ends the alarm if the node that raised
+it does not.
 """
 
 from __future__ import annotations
@@ -10,14 +11,16 @@ import asyncio
 import contextlib
 import math
 import os
+import re
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Final
 
 import structlog
 
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv.common.conditions import CONDITIONS
-from raftkv.raft.room import Room, Space
+from raftkv.raft.room import Room, Space, Verdict
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoSpace, OutOfService, RequestError
 from raftkv.server.tasks import Spawn
@@ -27,34 +30,60 @@ from raftkv.state.results import Result
 FILE_NAME: Final = "disk-alarm"
 SETTLE_S: Final = 2.0
 """How long the disks must have had room before the alarm ends, so that the end of one merge does not end it."""
+TAKE_OVER_S: Final = 3.0
+"""The same for another member's alarm, which that member normally ends first."""
 RETRY_S: Final = 10.0
 VERDICT_POLL_S: Final = 0.01
 
 Propose = Callable[[CommandKind, bytes, float | None], Awaitable[Result]]
+ReadBarrier = Callable[[float | None], Awaitable[object]]
 
 
 class DiskAlarm:
     """One node's part in the alarm. Use it only on the event loop."""
 
-    def __init__(self, storage: NodeStorage, room: Room, propose: Propose, spawn: Spawn) -> None:
+    def __init__(
+        self,
+        storage: NodeStorage,
+        room: Room,
+        is_leader: Callable[[], bool],
+        propose: Propose,
+        read_barrier: ReadBarrier,
+        spawn: Spawn,
+    ) -> None:
         self._storage, self._room, self._propose, self._spawn = storage, room, propose, spawn
+        self._is_leader, self._read_barrier = is_leader, read_barrier
         self._path = storage.directory / FILE_NAME
         self._has_raised = os.path.lexists(self._path)
         self._raises = 0  # tells `_end` whether the alarm was raised again meanwhile
         self._end_at = math.inf
         self._is_ending = False
+        self._machine = storage.machine
+        names = (re.fullmatch(rf"{FILE_NAME}-([0-9a-f]+)", each.name) for each in storage.directory.glob("*"))
+        self._others = {int(name[1], 16) for name in names if name}  # the other members with an alarm for the disks
+        self._take_over_at = math.inf
         self.may_refuse = False
         """Whether a write that needs space must call `check` first."""
 
-    def update(self, now: float) -> None:
-        """Tell Raft what the budget's last check has found, and start ending the alarm if that is due."""
+    def update(self, now: float, file_bytes: int) -> None:
+        """Tell Raft what the budget's last check has found, and start ending the alarm if that is due.
+
+        `file_bytes` is the size of the state's files.
+        """
         storage, room, budget = self._storage, self._room, self._storage.budget
         room.has_alarm = any(kind == NOSPACE for _, kind in storage.machine.alarms)
+        room.snapshot_bytes = storage.snapshot_bytes()
+        budget.is_shielded = budget.is_full and room.verdict != Verdict.NONE and not self._is_leader()
         if budget.is_full:
-            room.set_own(Space.SHORT if budget.lendable_bytes > 0 else Space.EXHAUSTED)
+            capacity = budget.capacity(
+                file_bytes=file_bytes, snapshot_bytes=room.snapshot_bytes, due_bytes=storage.state.due_merge_bytes()
+            )
+            room.set_own(Space.SHORT if budget.lendable_bytes > 0 else Space.EXHAUSTED, capacity)
         else:
-            room.set_own(Space.LOW if budget.lendable_bytes < storage.snapshot_bytes() else Space.AMPLE)
+            room.set_own(Space.LOW if budget.lendable_bytes < room.snapshot_bytes else Space.AMPLE)
         self.may_refuse = budget.is_full or room.is_lacking or room.is_waiting
+        self._note_others()
+        self._take_over(now)
         if not self._has_raised or not room.is_enough or self._is_full_in_secret:
             self._end_at = math.inf
         elif now < self._end_at:
@@ -62,6 +91,35 @@ class DiskAlarm:
         elif not self._is_ending:
             self._is_ending, self._end_at = True, now + RETRY_S
             self._spawn(self._end(), "end-disk-alarm")
+
+    def _note_others(self) -> None:
+        machine = self._storage.machine
+        changes, machine.nospace_changes = machine.nospace_changes, {}
+        if machine is not self._machine:  # an alarm in a snapshot may have been raised again, for another reason
+            self._machine, changes = machine, dict.fromkeys(self._others, False) | changes
+        for member, for_disks in changes.items():
+            if member != self._storage.identity.node_id:
+                self._others = self._others | {member} if for_disks else self._others - {member}
+                _set_note(self._path.with_name(f"{FILE_NAME}-{member:x}"), for_disks)
+
+    def _take_over(self, now: float) -> None:
+        if not self._others or not self._room.is_enough or self._room.is_left_out:
+            self._take_over_at = math.inf
+        elif now < self._take_over_at:
+            self._take_over_at = min(self._take_over_at, now + TAKE_OVER_S)
+        elif not self._is_ending:
+            self._is_ending, self._take_over_at = True, math.inf
+            self._spawn(self._end_others(), "end-disk-alarm")
+
+    async def _end_others(self) -> None:
+        with contextlib.suppress(RequestError):  # `update` tries again
+            await self._read_barrier(None)  # a node that lags may not know that the quota has raised the alarm since
+            self._note_others()
+            for member in sorted(self._others):
+                await self._set(AlarmRequest.DEACTIVATE, member)
+                self._storage.machine.nospace_changes.setdefault(member, False)  # in case it had ended already
+                structlog.get_logger().info("disk_alarm_ended", detail="enough disks have room again")
+        self._is_ending = False
 
     @property
     def _is_full_in_secret(self) -> bool:
@@ -88,7 +146,7 @@ class DiskAlarm:
         """Raise the alarm, for the disks or for the quota, and then raise `NoSpace`."""
         self._remember(for_disks)
         self._raises, self._end_at = self._raises + 1, math.inf
-        await self._set(AlarmRequest.ACTIVATE)
+        await self._set(AlarmRequest.ACTIVATE, for_disks=for_disks and not self._is_full_in_secret)
         raise NoSpace
 
     async def _end(self) -> None:
@@ -102,14 +160,21 @@ class DiskAlarm:
                 structlog.get_logger().info("disk_alarm_ended", detail="enough disks have room again")
         self._is_ending = False
 
-    async def _set(self, action: AlarmRequest.AlarmAction.ValueType) -> None:
-        request = AlarmRequest(action=action, memberID=self._storage.identity.node_id, alarm=NOSPACE)
+    async def _set(
+        self, action: AlarmRequest.AlarmAction.ValueType, member: int | None = None, *, for_disks: bool = False
+    ) -> None:
+        member = self._storage.identity.node_id if member is None else member
+        request = AlarmRequest(action=action, memberID=member, alarm=NOSPACE, for_disks=for_disks)
         await self._propose(CommandKind.ALARM, request.SerializeToString(), None)  # no deadline
 
     def _remember(self, for_disks: bool) -> None:
         self._has_raised = for_disks
-        with contextlib.suppress(OSError):  # after a restart, the alarm then waits for an operator
-            if for_disks:
-                self._path.touch()
-            else:
-                self._path.unlink()
+        _set_note(self._path, for_disks)
+
+
+def _set_note(path: Path, exists: bool) -> None:
+    with contextlib.suppress(OSError):  # after a restart, the alarm then waits for another node or an operator
+        if exists:
+            path.touch()
+        else:
+            path.unlink()

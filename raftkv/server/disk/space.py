@@ -29,7 +29,7 @@ from raftkv.common.unreadable import Unreadable
 from raftkv.raft.room import Room
 from raftkv.server.disk import revision_ages
 from raftkv.server.disk.budget import reserve_bytes
-from raftkv.server.disk.disk_alarm import DiskAlarm, Propose
+from raftkv.server.disk.disk_alarm import DiskAlarm, Propose, ReadBarrier
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoRoom, RequestError, Stopping
 from raftkv.server.load.limits import stored_results_max
@@ -95,6 +95,7 @@ class SpaceManager:
         room: Room,
         is_leader: Callable[[], bool],
         propose: Propose,
+        read_barrier: ReadBarrier,
         submit_as_leader: Callable[[CommandKind, bytes], asyncio.Future[Result]],
         spawn: Spawn,
         clock: Clock,
@@ -107,11 +108,12 @@ class SpaceManager:
             room: is told how much of the disk is free.
             is_leader: returns whether this node is the leader.
             propose: takes (kind, payload, deadline), proposes that command, and waits until it is applied.
+            read_barrier: takes a deadline, and waits until this node's state is current.
             submit_as_leader: proposes a command that is valid only during this node's current term as leader.
             spawn: starts background tasks.
         """
         self._storage = storage
-        self.alarm = DiskAlarm(storage, room, propose, spawn)
+        self.alarm = DiskAlarm(storage, room, is_leader, propose, read_barrier, spawn)
         self._is_leader = is_leader
         self._propose = propose
         self._submit_as_leader = submit_as_leader
@@ -351,7 +353,7 @@ class SpaceManager:
         budget.long_reads.check(now, state.memtable_number)
         budget.check(now, state.replaced_bytes, state.due_merge_bytes)
         self._unchecked_bytes = 0
-        self.alarm.update(now)
+        self.alarm.update(now, self._disk_bytes)
         is_full, free_bytes, total_bytes = budget.is_full, budget.free_bytes, budget.total_bytes
         if is_full and not self.disk_is_full:
             structlog.get_logger().error(

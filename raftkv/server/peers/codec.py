@@ -76,6 +76,10 @@ def _encode_heartbeat_reply(out: pb.PeerMessage, message: raft_messages.Heartbea
         reply.disk_ticks = message.disk_ticks
     if message.space:
         reply.space = message.space
+    if message.backlog_mib or message.snapshot_mib or message.data_mib:
+        reply.backlog_mib = message.backlog_mib
+        reply.snapshot_mib = message.snapshot_mib
+        reply.data_mib = message.data_mib
 
 
 def _encode_pre_vote(out: pb.PeerMessage, message: raft_messages.PreVote) -> None:
@@ -270,7 +274,14 @@ _FROM_WIRE: dict[str, Callable[[Any], PeerMessage]] = {
     ),
     "heartbeat": lambda proto: raft_messages.Heartbeat(proto.term, proto.commit, proto.token, proto.verdict),
     "heartbeat_reply": lambda proto: raft_messages.HeartbeatReply(
-        proto.term, proto.token, proto.eager, proto.disk_ticks, proto.space
+        proto.term,
+        proto.token,
+        proto.eager,
+        proto.disk_ticks,
+        proto.space,
+        proto.backlog_mib,
+        proto.snapshot_mib,
+        proto.data_mib,
     ),
     "pre_vote": lambda proto: raft_messages.PreVote(proto.term, proto.last_index, proto.last_term),
     "pre_vote_reply": lambda proto: raft_messages.PreVoteReply(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import re
@@ -305,3 +306,84 @@ def test_one_full_disk_of_three(tmp_path, tmp_path_factory, disks, leader, old):
                 disk.free_other_files()
             check_data(nodes.client["n3"], range(60))
             assert nodes.processes["n3"].poll() is None
+
+
+@contextlib.contextmanager
+def three_nodes(tmp_path, *flags):
+    """Yield the nodes, and a client of n1, which leads."""
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name, "--election-ms=2000", *flags)
+        with raftkv.Client(nodes.endpoints, timeout=60) as client:
+            wait_voters(client, 3)
+            client.cluster.move_leader("n1")
+        with raftkv.Client([nodes.client["n1"]], discover="none", timeout=30) as client:
+            yield nodes, client
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("flags", "rounds"), [((), 1), (SHORT_LOG, 3)], ids=["backlog", "snapshot"])
+def test_a_needed_node_with_half_of_its_reserve_gone_catches_up(tmp_path, disks, flags, rounds):
+    disk = disks("n3")
+    with three_nodes(tmp_path, *flags) as (nodes, client):
+        disk.leave_free(55)
+        nodes.wait_logged("n3", "disk_nearly_full")
+        for number in [*range(20)] * rounds:
+            revision = client.put(f"data/{number:03}", value(number)).revision
+        client.compact(revision)
+        nodes.kill("n2")
+        assert client.delete("data/000").deleted == 1
+        check_data(nodes.client["n3"], range(1, 20))
+        assert bool(facts(nodes, "n3", "snapshot_installed")) == bool(flags)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("way", "kept"), [("snapshot", 20), ("backlog", 120), ("replace", 120)])
+def test_a_node_that_its_data_has_filled_returns_after_a_delete(tmp_path, disks, way, kept):
+    disk = disks("n3")
+    disk.leave_free(RESERVE_MIB + 250)
+    with three_nodes(tmp_path, f"--snapshot-log-bytes={32 * MIB}") as (nodes, client):
+        operator, numbers = Operator(nodes.endpoints), itertools.count()
+
+        def write(count):
+            for number in itertools.islice(numbers, count):
+                client.put(f"data/{number:03}", value(number))
+
+        write(260)
+        until(lambda: disk.leave_free(RESERVE_MIB - 5) or "disk_full" in operator.examine(), "the disk is full")
+        write(2 if way == "backlog" else 100)
+        disk.leave_free(RESERVE_MIB - 5)  # the node may have returned some space meanwhile
+        operator.find("disk_full")
+        operator.is_told("delete keys")
+        for number in range(kept, next(numbers)):
+            client.delete(f"data/{number:03}")
+        operator.compact()
+        operator.run("defrag")
+        if way == "replace":
+            operator.find("disk_full")
+            operator.is_told("empty data directory")
+            nodes.stop("n3")
+            for path in set(disk.path.iterdir()) - {disk.path / "other"}:
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+            nodes.start("n3", "--election-ms=2000")
+            operator.run("member replace")
+        until(lambda: shutil.disk_usage(disk.path).free > (RESERVE_MIB + 30) * MIB, "the disk has room")
+        check_data(nodes.client["n3"], range(kept))
+        assert bool(facts(nodes, "n3", "snapshot_installed")) == (way != "backlog")
+
+
+@pytest.mark.full
+def test_the_alarm_ends_without_the_node_that_raised_it(tmp_path, disks):
+    full = {name: disks(name) for name in ("n2", "n3")}
+    with three_nodes(tmp_path) as (nodes, client):
+        for name, disk in full.items():
+            disk.leave_free(100)
+            nodes.wait_logged(name, "disk_nearly_full")
+        until(lambda: "space exceeded" in ask_raftkv(nodes.client["n1"], "put", "tick", "1")[2], "the alarm")
+        assert client.maintenance.alarms()
+        nodes.kill("n1")
+        for disk in full.values():
+            disk.free_other_files()
+        with raftkv.Client(nodes.endpoints, timeout=60) as survivors:
+            until(lambda: survivors.maintenance.alarms() == (), "the end of the alarm")
+            survivors.put("tick", "again")

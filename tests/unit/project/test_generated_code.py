@@ -205,6 +205,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         "RangeRequest.min_revision": 101,
         "ResponseHeader.steps": 101,
         "AlarmRequest.lost_writes": 101,
+        "AlarmRequest.for_disks": 102,
         "StatusResponse.raftkv_version": 101,
         "StatusResponse.conditions": 102,
         "StatusResponse.progress": 103,

@@ -8,10 +8,11 @@ import pytest
 
 from raftkv.raft.errors import InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Heartbeat, HeartbeatReply, TimeoutNow
-from raftkv.raft.room import ABSENCE_FACTOR, SMALL_BACKLOG_BYTES, Space
+from raftkv.raft.room import ABSENCE_FACTOR, SMALL_BACKLOG_BYTES, Capacity, Space
 from raftkv.raft.types import ConfChange, ConfChangeKind, Role
 from tests.unit.raft.harness import FAST, Cluster, recorded
 
+MIB = 1 << 20
 ELECTION = FAST.election_ticks
 
 
@@ -20,8 +21,8 @@ def cluster(request):
     return recorded(config=replace(FAST, quiet_heartbeats=request.param))
 
 
-def fill(cluster, node, space=Space.SHORT):
-    cluster[node].raft.room.set_own(space)
+def fill(cluster, node, space=Space.SHORT, **capacity):
+    cluster[node].raft.room.set_own(space, Capacity(**capacity))
     cluster.settle()
 
 
@@ -256,3 +257,38 @@ def test_the_wait_ends_if_an_older_node_goes_on_writing(cluster):
         assert waiting(cluster) == {1, 3}
         write(cluster, "a" * (SMALL_BACKLOG_BYTES // 8))
     assert lacking(cluster) == {1, 3}
+
+
+@pytest.mark.parametrize("down", [1, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize(
+    ("compacts", "backlog_mib", "snapshot_mib"), [(False, 11, 5), (False, 9, 6), (True, 11, 6)], ids=str
+)
+def test_a_needed_follower_gets_what_it_reports_room_for(cluster, down, compacts, backlog_mib, snapshot_mib):
+    fill(cluster, 3, Space.EXHAUSTED, backlog_mib=11 if compacts else 9, snapshot_mib=5)
+    last = cluster[3].raft.log.last
+    for _ in range(10):
+        write(cluster, "a" * MIB)
+    cluster[3 - down].raft.room.snapshot_bytes = 5 * MIB
+    if compacts:
+        cluster[3 - down].compact()
+    cluster[down].crash()
+    cluster.tick(6 * ELECTION)
+    assert cluster[3].raft.log.last == last
+    fill(cluster, 3, Space.EXHAUSTED, backlog_mib=backlog_mib, snapshot_mib=snapshot_mib)
+    cluster.tick(ELECTION)
+    assert 3 in write(cluster, "delete")
+    assert (cluster[3].raft.log.first > last) == (snapshot_mib == 6)
+
+
+@pytest.mark.parametrize(("backlog_mib", "snapshot_mib", "fits"), [(1, 50, True), (3, 10, True), (1, 10, False)])
+def test_it_is_brought_up_to_date_once_that_would_free_its_disk(cluster, backlog_mib, snapshot_mib, fits):
+    cluster[1].raft.room.snapshot_bytes = 40 * MIB
+    fill(cluster, 3, backlog_mib=backlog_mib, snapshot_mib=snapshot_mib, data_mib=30)
+    write(cluster, "a" * 2 * MIB)
+    assert write(cluster, "delete") == {1, 2}
+    cluster[1].raft.room.snapshot_bytes = 20 * MIB
+    for _ in range(ELECTION):
+        cluster.tick()
+        assert cluster[3].raft.room.is_left_out
+    assert (b"delete" in cluster[3].data) == fits
+    assert write(cluster, "b") == {1, 2}

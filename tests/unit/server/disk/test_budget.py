@@ -140,3 +140,13 @@ async def test_the_scrub_gives_way_first_and_to_work_that_lacks_its_space(budget
     for now, expected in ((10, []), (11, []), (10 + RELEASE_S, ["a backup"])):
         budget.check(now, lambda: 500)
         assert ended == [SCRUBBING, SCRUBBING, *expected]
+
+
+@pytest.mark.parametrize(
+    ("free_mib", "due_mib", "snapshot_mib", "expected"),
+    [(55, 0, 100, (17, 19, 95)), (55, 40, 100, (8, 19, 95)), (120, 20, 400, (32, 52, 320)), (5, 0, 100, (1, 0, 45))],
+)
+def test_the_capacity_of_a_full_disk(budget, free_mib, due_mib, snapshot_mib, expected):
+    budget.free, budget.is_shielded = free_mib << 20, True
+    budget.check(0)
+    assert budget.capacity(file_bytes=200 << 20, snapshot_bytes=snapshot_mib << 20, due_bytes=due_mib << 20) == expected

@@ -22,7 +22,9 @@ async def test_the_files_are_measured_again_only_after_a_change_that_shows(tmp_p
         storage.directory = tmp_path
         config = mock.Mock(NodeConfig, tick_ms=10, auto_compaction_mode="periodic", auto_compaction_retention="")
         config.quota_backend_bytes = 1 << 30
-        unused = dict.fromkeys(("room", "is_leader", "propose", "submit_as_leader", "executor"), mock.Mock())
+        unused = dict.fromkeys(
+            ("room", "is_leader", "propose", "read_barrier", "submit_as_leader", "executor"), mock.Mock()
+        )
         space = SpaceManager(
             config=config, storage=storage, spawn=lambda work, _: asyncio.create_task(work), clock=float, **unused
         )

@@ -30,7 +30,7 @@ def test_writes_leave_room_for_the_merge_that_they_make_due(tmp_path):
         config = mock.Mock(NodeConfig, tick_ms=10, quota_backend_bytes=1 << 30, auto_compaction_retention="")
         config.auto_compaction_mode = "periodic"
         unused = dict.fromkeys(("room", "is_leader", "propose", "submit_as_leader", "spawn", "executor"), mock.Mock())
-        space = SpaceManager(config=config, storage=storage, clock=float, **unused)
+        space = SpaceManager(config=config, storage=storage, clock=float, read_barrier=mock.Mock(), **unused)
         scrub = budget.long_reads.add(SCRUBBING, mock.Mock())
         budget.check(0, lambda: 8 * MIB)
         assert scrub.give_way.called

@@ -62,6 +62,7 @@ class Node:
             room=room,
             is_leader=None,
             propose=None,
+            read_barrier=None,
             submit_as_leader=None,
             spawn=self.spawn,
             clock=lambda: 0,
