@@ -38,7 +38,7 @@ TRANSFER_PAUSE_FACTOR = 5
 ABSENCE_FACTOR = 25
 """Writes wait this many election timeouts for a voter that has room, which is enough for a restart."""
 SNAPSHOT_PAUSE_FACTOR = 25
-"""Snapshots for a full follower are this many election timeouts apart, in which it frees its old data."""
+"""Snapshots for a full follower are at least this many election timeouts apart, in which it frees its old data."""
 SMALL_BACKLOG_BYTES = 8 << 20
 """What a full follower is taken to have room for, if it reports no capacity."""
 
@@ -107,7 +107,8 @@ class _CatchUp:
     backlog: _Backlog | None = None
     fits_to: Index = 0  # the end of the backlog that was found to fit
     relieved_bytes: float = math.inf  # the size of the data when a backlog was last sent to free the disk
-    next_snapshot_at: int = 0
+    snapshot_at: float = -math.inf  # the last tick at which one was under way
+    snapshots: int = 0
 
 
 class Room:
@@ -299,7 +300,7 @@ class Room:
         """Return whether a follower that the quorum needs gets the entries up to `end`. If not, try a snapshot."""
         fits = self._catch_ups[peer].fits_to >= end or self._backlog_fits(peer, end)
         if fits is False:
-            self._offer_snapshot(peer)
+            self._offer_snapshot(peer, SNAPSHOT_PAUSE_FACTOR)
         return bool(fits)
 
     def _relieve(self, peer: NodeId) -> bool:
@@ -309,11 +310,13 @@ class Room:
         if peer in self._relieved:
             is_replying = raft.now - progress.last_reply_tick < raft.config.election_ticks
             return is_replying and progress.match < catch_up.fits_to
-        if self.snapshot_bytes >= catch_up.capacity.data_mib << 20 or self._offer_snapshot(peer):
+        if self.snapshot_bytes >= catch_up.capacity.data_mib << 20:
+            return False
+        if self._offer_snapshot(peer, SNAPSHOT_PAUSE_FACTOR << catch_up.snapshots):  # in case they do not help
             return False
         # Unlike a snapshot, a backlog keeps its space if it does not help, so another needs data that has shrunk again.
         is_due = self._peers[peer] == Space.SHORT and self.snapshot_bytes < catch_up.relieved_bytes
-        if is_due and self._backlog_fits(peer, raft.log.last):
+        if is_due and progress.match < raft.log.last and self._backlog_fits(peer, raft.log.last):
             catch_up.relieved_bytes = self.snapshot_bytes
             return True
         return False
@@ -332,7 +335,7 @@ class Room:
             catch_up.fits_to = end
         return fits
 
-    def _offer_snapshot(self, peer: NodeId) -> bool:
+    def _offer_snapshot(self, peer: NodeId, pause_factor: int) -> bool:
         """Return whether a follower has room for a snapshot, and send one if that is due."""
         raft, catch_up = self._raft, self._catch_ups[peer]
         progress = raft.progress[peer]
@@ -340,11 +343,13 @@ class Room:
             if self.snapshot_bytes >= catch_up.capacity.snapshot_mib << 20:
                 return False
             is_probing = progress.state is ProgressState.PROBE and raft.log.term(progress.next - 1) is not None
-            if is_probing or progress.next > raft.log.applied or raft.now < catch_up.next_snapshot_at:
+            is_early = raft.now - catch_up.snapshot_at < pause_factor * raft.config.election_ticks
+            if is_probing or is_early or progress.next > raft.log.applied:
                 return True
             if not replication.request_snapshot(raft, peer, progress, raft.log.applied):
                 return True
-        catch_up.next_snapshot_at = raft.now + SNAPSHOT_PAUSE_FACTOR * raft.config.election_ticks
+            catch_up.snapshots += 1
+        catch_up.snapshot_at = raft.now
         return True
 
     def _keeps_up(self, peer: NodeId) -> bool:

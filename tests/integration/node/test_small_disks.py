@@ -366,7 +366,9 @@ def test_a_node_that_its_data_has_filled_returns_after_a_delete(tmp_path, disks,
             for path in set(disk.path.iterdir()) - {disk.path / "other"}:
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
             nodes.start("n3", "--election-ms=2000")
+            operator.find("store_not_on_record")
             operator.run("member replace")
+            wait_voters(client, 3)
         until(lambda: shutil.disk_usage(disk.path).free > (RESERVE_MIB + 30) * MIB, "the disk has room")
         check_data(nodes.client["n3"], range(kept))
         assert bool(facts(nodes, "n3", "snapshot_installed")) == (way != "backlog")
