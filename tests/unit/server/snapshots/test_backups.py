@@ -60,7 +60,7 @@ class Node:
             config=config,
             storage=self,
             room=room,
-            is_leader=None,
+            is_leader=lambda: False,
             propose=None,
             read_barrier=None,
             submit_as_leader=None,
