@@ -48,7 +48,7 @@ class Node:
         self.directory, self.state = directory, StateStore.open(directory / "state-1", create=True)
         self.state.write(self.content, ())
         self.machine = SimpleNamespace(applied_index=9, applied_term=2, is_applying=False, view=self.state.view)
-        self.machine.is_unsound, self.machine.alarms = False, ()
+        self.machine.is_unsound, self.machine.alarms, self.machine.nospace_changes = False, (), {}
         self.free_bytes, self.tasks = DISK_BYTES, []
         self.budget = DiskBudget(lambda: (self.free_bytes, DISK_BYTES))
         self.machine.sweeping, self.machine.size = False, SimpleNamespace(known=True, bytes=0)
