@@ -95,11 +95,13 @@ class AuthService:
     async def authenticate(self, raw: bytes, context: Context) -> bytes:
         """Exchange a name and a password for a token.
 
-        A member that is out of service logs in only root, who must be able to examine and defragment it.
+        A member that is out of service logs in only root, who must be able to examine and defragment it. Other
+        users with the root role count only where a revocation of that role would arrive.
         """
         request, verdict = pb.AuthenticateRequest.FromString(raw), self._node.verdict
         if request.name != ROOT:
-            verdict.check()
+            has_root_role = ROOT in _copy_user(self._node.machine.auth, request.name).roles
+            verdict.check(Needs.LOG if has_root_role else Needs.DATA)
         try:
             return await self._log_in(request, context)
         except RequestError:

@@ -17,6 +17,7 @@ from raftkv.rpc.methods import Context
 from raftkv.rpc.trailers import REASON_TRAILER
 from raftkv.server.errors import OutOfService
 from raftkv.server.grpc_errors import ErrorStatus
+from raftkv.server.health.verdict import BEHIND, Verdict
 from raftkv.server.node_api import NodeApi
 
 NOT_SENT: Final = "there is no connection available"
@@ -54,6 +55,11 @@ def needs_leader(method: str, request: bytes) -> bool:
     if method == "MemberList":
         return MemberListRequest.FromString(request).linearizable
     return method not in _LOCAL
+
+
+def stream_would_stall(method: str, verdict: Verdict) -> bool:
+    """Return whether to refuse a new stream. Renewals need no entries, and their client may know no other node."""
+    return bool(verdict.stuck) and not (method == "LeaseKeepAlive" and verdict.stuck == BEHIND)
 
 
 async def refuse_if_still_stuck(node: NodeApi) -> None:

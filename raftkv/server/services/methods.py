@@ -321,7 +321,7 @@ class MethodRegistry:
             counts.started += 1
             try:
                 is_go_client = go_clients.is_go_client(context)
-                if is_go_client and self._node.verdict.stuck:
+                if is_go_client and go_clients.stream_would_stall(method.name, self._node.verdict):
                     await go_clients.refuse_if_still_stuck(self._node)
                 with self.streams.open(
                     requires_leader=requires_leader(context), endless=True, ends_if_stuck=is_go_client

@@ -7,7 +7,7 @@ import contextlib
 
 import pytest
 
-from raftkv._pb import auth_pb2, kv_pb2, maintenance_pb2, watch_pb2
+from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, maintenance_pb2, watch_pb2
 from raftkv.raft.messages import Append
 from raftkv.raft.room import Room
 from raftkv.server.services.go_clients import NOT_SENT
@@ -199,3 +199,27 @@ async def test_a_cluster_that_is_slow_as_a_whole_stays_ready(virtual):
         for served in three * 3:
             await served.kv.Put(PUT, metadata=GO)
     assert not changes
+
+
+async def test_a_follower_that_is_behind_still_renews_the_leases_of_go_clients(virtual):
+    leader, sick, _ = await serve_three(virtual)
+    await stub(lease_pb2, sick.channel).LeaseGrant(lease_pb2.LeaseGrantRequest(ID=1, TTL=30))
+    lose_entries(sick)
+    await leader.kv.Put(PUT)
+    await asyncio.sleep(5)
+    assert sick.node.not_serving_reasons == {"not catching up"}
+    stream = sick.channel.stream_stream("/raftkv.v1.Lease/LeaseKeepAlive", bytes, bytes)(metadata=GO)
+    await stream.write(lease_pb2.LeaseKeepAliveRequest(ID=1).SerializeToString())
+    assert lease_pb2.LeaseKeepAliveResponse.FromString(await stream.read()).TTL == 30
+
+
+async def test_any_user_with_the_root_role_examines_a_node_that_differs(virtual):
+    _, sick, _ = await serve_three(virtual)
+    auth = stub(auth_pb2, sick.channel)
+    for name in ("root", "admin"):
+        await auth.UserAdd(auth_pb2.AuthUserAddRequest(name=name, password="secret"))
+        await auth.UserGrantRole(auth_pb2.AuthUserGrantRoleRequest(user=name, role="root"))
+    await auth.AuthEnable(auth_pb2.AuthEnableRequest())
+    await diverge(sick)
+    login = await auth.Authenticate(auth_pb2.AuthenticateRequest(name="admin", password="secret"))
+    await sick.maintenance.HashKV(maintenance_pb2.HashKVRequest(), metadata=(("token", login.token),))
