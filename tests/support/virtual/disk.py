@@ -23,6 +23,7 @@ from raftkv.state.store import MemoryStore
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY
 from raftkv.storage.state_damage import StateDamage
+from tests.support.virtual.loop import running
 
 
 class Log(SimLog):
@@ -174,7 +175,7 @@ class Sender(SnapshotSender):
     async def _transfer(self, peer: NodeId, file: Any, term: Term) -> int:
         if (address := self._peers.address(peer)) is None:
             raise SnapshotFailed("the peer is no longer a member")
-        connection = await self._peers.dial(address, DIAL_TIMEOUT_S)
+        connection = await running().network.dial(address, DIAL_TIMEOUT_S)
         call = connection.open(SNAPSHOT_PATH, self._peers.metadata(peer, with_snapshot=True))
         call.send((term, file))
         await call.read()

@@ -39,6 +39,7 @@ class Network:
         self.firewalled: set[str] = set()  # the addresses that refuse new connections, while open ones go on
         self.dropped: set[tuple[str, str]] = set()  # the links that lose every packet, as (source, target)
         self.packet_bytes_max: dict[tuple[str, str], int] = {}  # for the links that lose larger packets
+        self.loss: dict[tuple[str, str], float] = {}  # the share of its packets that a link loses
         self.bytes_per_s: dict[tuple[str, str], float] = {}  # for each connection on a slow link
         self.balancers: dict[str, Callable[[], str]] = {}  # by address; each chooses where a new connection goes
         self._servers: dict[str, tuple[Loop, Server]] = {}  # by address
@@ -216,9 +217,10 @@ class End:
         """As in TCP, a lost packet holds up the later ones, and is sent again after ever longer pauses."""
         network, other, scheduler = self._network, self.other, self._network.scheduler
         link = (self.loop.name, other.loop.name)
+        is_lost = link in network.loss and scheduler.random.random() < network.loss[link]
         while self._unsent and not self.is_lost_for_good:
             size = sum(len(each) for each in self._unsent[0][1] if isinstance(each, bytes))
-            if link in network.dropped or size > network.packet_bytes_max.get(link, size):
+            if is_lost or link in network.dropped or size > network.packet_bytes_max.get(link, size):
                 scheduler.at(scheduler.now + timeout_s, self._send, min(120, 2 * timeout_s))
                 return
             self._arrives_at = max(self._arrives_at, network.arrival(*link)) + size / network.bytes_per_s.get(link, inf)
@@ -305,6 +307,9 @@ class Pipe(End):
     def resume_reading(self) -> None:
         self._is_reading = True
         self.loop.call_soon(self._receive)
+
+    def get_protocol(self) -> Any:
+        return self._protocol
 
     def set_protocol(self, protocol: Any) -> None:
         self._protocol = protocol
