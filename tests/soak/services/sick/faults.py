@@ -50,7 +50,7 @@ EXCEPTIONS = {
     # A follower applies only what it has written, and watches stay with it. An event may wait for two syncs.
     "slow disk": {"watch": 1.3},
 }
-"""Where the rule does not hold: by fault and kind of call, the seconds that each wait may take while the fault lasts."""
+"""Where the rule does not hold: by fault and kind of call, the seconds that each wait may take."""
 JUDGED_S = 3.0
 """How long a run goes on after everything should have been detected."""
 
