@@ -35,9 +35,9 @@ class StateDamage:
 
 
 def has_merge_met_damage(path: Path) -> bool:
-    """Return whether that happened when the database was last open. Opening it again replaces the evidence.
+    """Return whether that has happened since the database was last opened. Opening it again replaces the evidence.
 
-    LevelDB accepts no writes after such a merge, so the node has stopped, and must not ask for the same merge again.
+    LevelDB accepts no writes after such a merge, so the node stops, and must not ask for the same merge again.
     """
     with contextlib.suppress(OSError), (path / "LOG").open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - _INFO_LOG_TAIL_BYTES))

@@ -68,6 +68,7 @@ STATE_OPTIONS = EngineOptions(
     block_bytes=8 << 10,  # a read verifies a whole block, and a merge writes each block with one call
     bloom_filter_bits=10,
 )
+_MERGE_FAULT = "a merge has met a corrupt table"
 _BEFORE_EVERY_KEY = b"\0"
 """Each write during a rewrite also deletes this unused key. The inputs of a manual merge can have gaps, and LevelDB may
 flush a memtable into one, where it overlaps the merge's output and hides keys. One that begins here fits in no gap."""
@@ -161,7 +162,7 @@ class StateStore:
         store = cls(engine, engine.handle)
         store.repaired = repaired
         if is_damaged:
-            store.damage.fault = "a merge has met a corrupt table"
+            store.damage.fault = _MERGE_FAULT
         return store
 
     def get(self, key: bytes) -> bytes | None:
@@ -272,7 +273,7 @@ class StateStore:
         This blocks the calling thread and `sync`, but not reads and writes.
 
         Raises:
-            CorruptState: the state is known to be damaged. After a merge that meets damage, LevelDB accepts no writes.
+            CorruptState: the state is damaged. After a merge that meets damage, LevelDB accepts no writes.
         """
         if self.damage.fault:
             raise self.damage.found(b"", self.damage.fault)
@@ -284,6 +285,8 @@ class StateStore:
                     self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
                 finally:
                     self._is_rewriting = False
+                if has_merge_met_damage(self.path):  # LevelDB returns no status
+                    raise self.damage.found(start, _MERGE_FAULT)
 
     def prefix_merge_bytes(self, prefixes: Iterable[bytes]) -> int:
         """Return the free space that `compact_prefixes` needs."""

@@ -31,8 +31,9 @@ def test_known_damage_is_not_merged_so_writes_go_on(state):
     state.write([(b"d", b"")], ())
 
 
-def test_damage_that_a_merge_has_met_is_known_at_the_next_start(state, tmp_path):
-    state.compact()
+def test_damage_that_a_merge_has_met_is_reported_and_known_at_the_next_start(state, tmp_path):
+    with pytest.raises(Unreadable):
+        state.compact()
     state.close()
     with closing(StateStore.open(tmp_path, create=False)) as reopened:
         assert "merge" in reopened.damage.fault
