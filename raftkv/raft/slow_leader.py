@@ -27,7 +27,7 @@ STEADY_TIMEOUTS = 8
 DOUBLINGS_AFTER_CIRCLE = 10
 """If leadership has gone round, the next attempt takes two hours of late writes, and the one after that, months."""
 FORGET_TIMEOUTS = 1500
-"""The doublings are forgotten after this many election timeouts without a late write: 10 minutes by default."""
+"""The doublings are forgotten after this many election timeouts without a run of late writes: 10 minutes by default."""
 SCORE_MIN, SCORE_MAX, TIMELY_WEIGHT = 3, 12, 3
 """A late write adds 1 to the score, and any other subtracts `TIMELY_WEIGHT`. A transfer needs `SCORE_MIN`."""
 
@@ -35,7 +35,17 @@ SCORE_MIN, SCORE_MAX, TIMELY_WEIGHT = 3, 12, 3
 class SlowLeader:
     """Tracks the late writes of one node. All times are in ticks."""
 
-    __slots__ = ("_doublings", "_last_late_at", "_late_since", "_raft", "_successor", "_write_ticks_then", "score")
+    __slots__ = (
+        "_doublings",
+        "_is_back",
+        "_last_late_at",
+        "_last_slow_at",
+        "_late_since",
+        "_raft",
+        "_successor",
+        "_write_ticks_then",
+        "score",
+    )
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -43,14 +53,15 @@ class SlowLeader:
         """While this is 0, callers may skip `record_write` for writes that are not slow."""
         self._late_since = 0  # when the score rose above 0
         self._last_late_at = 0
+        self._last_slow_at = 0  # when a late write last left the score at `SCORE_MIN` or more
         self._doublings = 0
+        self._is_back = False  # leadership was handed back after this node had been quick as a follower
         self._successor: NodeId = 0  # takes over at the next tick
         self._write_ticks_then = 0  # this disk's latency when the node handed over; 0 once it leads again
 
     def elected(self, *, by_transfer: bool) -> None:
         """Begin a term as leader."""
-        if by_transfer and 2 * self._raft.disk_latencies.write_ticks < self._write_ticks_then:
-            self._doublings += DOUBLINGS_AFTER_CIRCLE
+        self._is_back = by_transfer and 2 * self._raft.disk_latencies.write_ticks < self._write_ticks_then
         self.score = self._successor = self._write_ticks_then = 0
 
     def record_write(self, duration_ticks: int) -> None:
@@ -64,12 +75,26 @@ class SlowLeader:
             self.score = max(0, self.score - TIMELY_WEIGHT)
             return
         if now - self._last_late_at > FORGET_TIMEOUTS * timeout_ticks:
-            self._doublings = self.score = 0
+            self.score = 0
         if not self.score:
             self._late_since = now
         self._last_late_at, self.score = now, min(SCORE_MAX, self.score + 1)
-        if self.score >= SCORE_MIN and now - self._late_since >= (STEADY_TIMEOUTS * timeout_ticks) << self._doublings:
-            self._successor = faster[self._doublings % len(faster)]  # after a failed transfer, try another
+        if self.score >= SCORE_MIN:
+            self._choose_successor(faster)
+
+    def _choose_successor(self, faster: list[NodeId]) -> None:
+        """Choose one of the voters `faster`, if writes have been late for long enough."""
+        raft = self._raft
+        steady_ticks = STEADY_TIMEOUTS * raft.config.election_ticks
+        # The role is to blame only if the slowness came back with it.
+        if self._is_back and self._late_since - raft.leader_since < steady_ticks << self._doublings:
+            self._doublings += DOUBLINGS_AFTER_CIRCLE
+        if raft.now - self._last_slow_at > FORGET_TIMEOUTS * raft.config.election_ticks:
+            self._doublings = 0
+        self._is_back, self._last_slow_at = False, raft.now
+        with_room = [peer for peer in faster if not raft.room.verdict_for(peer)]  # a full voter would hand back
+        if with_room and raft.now - self._late_since >= steady_ticks << self._doublings:
+            self._successor = with_room[self._doublings % len(with_room)]  # after a failed transfer, try another
 
     def tick(self) -> None:
         """Start the transfer if it is due. Call this only on a leader."""

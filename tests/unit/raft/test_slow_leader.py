@@ -3,6 +3,7 @@
 import pytest
 
 from raftkv.raft.config import RaftConfig
+from raftkv.raft.room import Space
 from raftkv.raft.types import Role
 from tests.unit.raft.harness import Cluster
 from tests.unit.raft.weather import SECOND
@@ -84,3 +85,29 @@ def test_a_slow_follower_campaigns_last(slow_node):
     write(cluster, 1, slow(slow_node))
     assert cluster.leader().raft.term == 2
     assert "pre_campaign" not in [event.kind for event in cluster[slow_node].events]
+
+
+@pytest.mark.parametrize(("full", "outcome"), [([2, 3], (1, 1)), ([2], (3, 2))])
+def test_a_full_voter_is_no_successor_because_it_would_hand_back(full, outcome):
+    cluster = led_by_1()
+    for node in cluster:
+        node.raft.room.has_alarm = True
+        node.raft.room.set_own(Space.SHORT if node.id in full else Space.AMPLE)
+    assert write(cluster, 30, slow(1), every=50) == outcome
+
+
+def test_a_node_that_has_led_well_since_its_return_does_not_blame_the_role():
+    cluster = led_by_1()
+    write(cluster, 5, slow(1), every=50)
+    write(cluster, 5, slow())
+    cluster[2].raft.transfer_leadership(1)
+    assert write(cluster, 10, slow()) == (1, 3)
+    assert write(cluster, 10, slow(1)) == (3, 4)
+
+
+def test_single_late_writes_do_not_keep_a_circle_in_memory(monkeypatch):
+    monkeypatch.setattr("raftkv.raft.slow_leader.FORGET_TIMEOUTS", 50)
+    cluster = led_by_1()
+    assert write(cluster, 12, lambda node: 20 * (node.role is Role.LEADER), every=20) == (1, 3)
+    write(cluster, 30, lambda node: 8 * (node.id == 1 and node.raft.now % 500 < 50), every=50)
+    assert write(cluster, 10, slow(1)) == (2, 4)
