@@ -264,6 +264,8 @@ class Raft:
         """Adopt the newer term of `message` where required (Ongaro 3.3). Return whether to process the message."""
         if isinstance(message, (PreVote, Vote)) and sender == self.leader:
             election.leader_campaigns(self)
+            if message.term <= self.term:
+                return False  # a sole voter has begun its own election at once
         if isinstance(message, PreVote):
             return True  # the sender has not entered that term yet, so do not adopt it
         if isinstance(message, PreVoteReply) and message.granted:

@@ -176,10 +176,11 @@ def test_a_leader_that_returns_during_the_pre_vote_gets_more_time() -> None:
     assert silence_until_doubt(cluster, follower) == 6 * SHORTEST
 
 
-def test_leaders_that_keep_pausing_are_soon_left_in_office() -> None:
+@pytest.mark.parametrize("ticks", [28, 60])
+def test_leaders_that_keep_pausing_are_soon_left_in_office(ticks) -> None:
     weather = Weather()
     for _ in range(25):
-        weather.stalled_until[weather.cluster.leader().id] = weather.now + 28
+        weather.stalled_until[weather.cluster.leader().id] = weather.now + ticks
         weather.run(2 * SECOND)
     assert weather.elections <= 6
 
@@ -199,3 +200,12 @@ def test_the_delayed_pre_vote_that_elected_the_leader_does_not_depose_it() -> No
     _, follower = led(0)
     follower.raft.step(1, PreVote(follower.raft.term, 0, 0))
     assert follower.raft.leader == 1
+
+
+def test_a_sole_voter_keeps_its_own_election_when_its_former_leader_asks_for_a_vote() -> None:
+    cluster = recorded(2, replace(FAST, campaign_jitter_ticks=0))
+    raft = cluster[2].raft
+    raft.conf = replace(raft.conf, voters=(2,), learners=(1,))
+    raft.adopt_store(raft.store.renewed(77))  # a copy skips terms
+    raft.step(1, Vote(raft.term + 1, raft.log.last, raft.term), cluster[1].store)
+    assert raft.role is Role.CANDIDATE
