@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 from random import Random
 
-READ_PROBE_S = 3.5
-"""A follower that hears its leader but is not heard learns that only from its read probe."""
+READ_PROBE_S = 4.0
+"""A follower that hears its leader but is not heard learns that only from its read probe. An election may follow."""
 LASTING = {
     "killed": 0.5,
     "silent": 1.0,
