@@ -86,6 +86,8 @@ async def invoke(
                 # A read leaves a dead connection. In grpc.aio, however, a long response looks like silence.
                 if not is_mutation and endpoint.uses_builtin_rpc and retries.allows_another:
                     (endpoint.open_streams if may_move else endpoint.pinned_reads)[call] = True
+                    if not may_move and timeout.attempt is not None:
+                        endpoint.moved_reads[call] = None
                 endpoint.unary_calls_in_flight += 1
                 endpoint.lateness.asked(endpoint, view.term)
                 try:
@@ -106,6 +108,7 @@ async def invoke(
                     endpoint.unary_calls_in_flight -= 1
                     endpoint.open_streams.pop(call, None)
                     endpoint.pinned_reads.pop(call, None)
+                    endpoint.moved_reads.pop(call, None)
             if delay_s:
                 await asyncio.sleep(delay_s)
                 pool.ensure_open()

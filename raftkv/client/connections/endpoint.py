@@ -88,6 +88,7 @@ class Endpoint(Node):
         self.open_streams: dict[Cancellable, bool] = {}  # True if the stream relies on probes to notice a failure
         self.long_calls: dict[Cancellable, bool] = {}  # those among them that are from `open_call`
         self.pinned_reads: dict[Cancellable, bool] = {}  # these move only if the connection is replaced
+        self.moved_reads: dict[Cancellable, None] = {}  # those of them that also leave a node that does not serve
         self.probe_at = 0.0  # when such a probe is due, unless something arrives first
         self.bypass: Endpoint | None = None  # a second connection, on which session streams avoid large messages
         self.bypass_dialed_at = -math.inf  # unless that bypass has worked
@@ -184,6 +185,13 @@ class Endpoint(Node):
             for call in tuple(calls):
                 calls[call] = False
                 call.cancel()
+
+    def cancel_moved_reads(self) -> None:
+        """Cancel the reads that have come here from another connection, so that they move once more."""
+        for call in tuple(self.moved_reads):
+            self.pinned_reads[call] = False
+            call.cancel()
+        self.moved_reads.clear()
 
     def has_cancelled(self, call: Cancellable) -> bool:
         """Return whether `cancel_streams` has ended this read."""

@@ -80,12 +80,13 @@ class Watchdog:
             self.ended.cancel()
         elif self._remedy is None and not self.ended.cancelling():
             self._remedy = self._group.create_task(self._apply_remedies())
-        elif (
-            self._must_move_streams
-            and any(endpoint.open_streams.values())
-            and self._pool.view.has_better_node(endpoint)
-        ):
-            endpoint.cancel_streams()
+        elif self._must_move_streams:
+            # A large read may itself silence a node, but one that answers and does not serve would keep it waiting.
+            has_stuck_reads = bool(endpoint.moved_reads) and not endpoint.suspect
+            if (has_stuck_reads or any(endpoint.open_streams.values())) and self._pool.view.has_better_node(endpoint):
+                endpoint.cancel_streams()
+                if has_stuck_reads:
+                    endpoint.cancel_moved_reads()
 
     async def _read_health(self) -> None:
         while True:

@@ -290,3 +290,19 @@ async def test_a_client_recovers_from_any_mix_of_faults_and_leaves_nothing_behin
     await asyncio.sleep(1)
     assert not [end for end in network.ends if end.loop is virtual.loop]
     assert asyncio.all_tasks() == tasks
+
+
+async def test_a_read_that_has_moved_once_still_leaves_a_node_that_does_not_serve(virtual):
+    await virtual.start(3)
+    async with virtual.client() as client:
+        await client.put("k", "v")
+        virtual.network.drop(NODES, NODES)
+        endpoints = client._context.pool.endpoints
+        read = asyncio.create_task(client.range("k", prefix=True, timeout=30))
+        await asyncio.sleep(4)  # by then it has tried every node, and its attempt gets the remaining time
+        for endpoint in endpoints:
+            endpoint.cancel_streams()
+        await asyncio.sleep(1)
+        [stuck] = [name for name, endpoint in zip(NODES, endpoints, strict=True) if endpoint.pinned_reads]
+        virtual.network.dropped = {link for link in virtual.network.dropped if stuck in link}
+        assert len(await asyncio.wait_for(read, 3)) == 1

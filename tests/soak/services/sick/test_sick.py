@@ -20,7 +20,7 @@ from tests.support.mutants import Patch, find_by_seed
 
 pytestmark = pytest.mark.timeout(600)
 
-SEEDS = (7, 26, 31, 43, 59, 178)
+SEEDS = (26, 31, 43, 59, 178, 407)
 
 
 def seeds_for_the_other_faults() -> list[int]:
