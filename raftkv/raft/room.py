@@ -110,6 +110,10 @@ class _CatchUp:
     snapshot_at: float = -math.inf  # the last tick at which one was under way
     snapshots: int = 0
 
+    def has_approved(self, end: Index) -> bool:
+        """Return whether the backlog was found to fit. On a disk that is nearly used up, that must be checked again."""
+        return self.fits_to >= end and not 0 < self.capacity.backlog_mib << 20 < SMALL_BACKLOG_BYTES
+
 
 class Room:
     """What one node knows about the free space of the cluster's disks."""
@@ -266,7 +270,8 @@ class Room:
         relieved = frozenset(peer for peer in sorted(left_out - needed) if self._relieve(peer))
         left_out -= relieved
         if is_lacking:
-            verdict = Verdict.WAITING if self._expects_majority(short) else Verdict.LACKING
+            # 0.6.0 takes WAITING for room, and would end its alarm.
+            verdict = Verdict.WAITING if self._expects_majority(short) and not self.has_alarm else Verdict.LACKING
         else:
             verdict, self._wait = Verdict.NONE, None
         if (left_out, relieved, verdict) != (self.left_out, self._relieved, self.verdict):
@@ -298,7 +303,7 @@ class Room:
 
     def _stand_in(self, peer: NodeId, end: Index) -> bool:
         """Return whether a follower that the quorum needs gets the entries up to `end`. If not, try a snapshot."""
-        fits = self._catch_ups[peer].fits_to >= end or self._backlog_fits(peer, end)
+        fits = self._catch_ups[peer].has_approved(end) or self._backlog_fits(peer, end)
         if fits is False:
             self._offer_snapshot(peer, SNAPSHOT_PAUSE_FACTOR)
         return bool(fits)
@@ -309,7 +314,10 @@ class Room:
         progress = raft.progress[peer]
         if peer in self._relieved:
             is_replying = raft.now - progress.last_reply_tick < raft.config.election_ticks
-            return is_replying and progress.match < catch_up.fits_to
+            end = catch_up.fits_to
+            if not is_replying or progress.match >= end:
+                return False
+            return catch_up.has_approved(end) or bool(self._backlog_fits(peer, end))
         if self.snapshot_bytes >= catch_up.capacity.data_mib << 20:
             return False
         if self._offer_snapshot(peer, SNAPSHOT_PAUSE_FACTOR << catch_up.snapshots):  # in case they do not help

@@ -271,3 +271,16 @@ async def test_the_others_end_the_alarm_of_a_node_that_is_gone(cluster, then):
         await leave_free(AMPLE_MIB, *others)
         assert await is_refused(client) == (then == "operator")
     assert not [path for member in others for path in member.node.storage.directory.glob("disk-alarm*")]
+
+
+@in_virtual_time
+async def test_under_a_leader_that_gives_no_verdicts_only_the_full_node_ends_its_alarm(cluster):
+    leader, _, short = await start(cluster)
+    leader.node.raft.room.record_peer = leader.node.api.space.alarm.update = lambda *_: None  # like 0.5.0
+    await leave_free(100, short)
+    async with cluster.client(short) as own, cluster.client(leader) as client:
+        assert await is_refused(own)
+        await asyncio.sleep(10)
+        assert await is_refused(client)
+        await leave_free(AMPLE_MIB, short)
+        assert not await is_refused(client)

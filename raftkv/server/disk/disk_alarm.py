@@ -146,7 +146,9 @@ class DiskAlarm:
         """Raise the alarm, for the disks or for the quota, and then raise `NoSpace`."""
         self._remember(for_disks)
         self._raises, self._end_at = self._raises + 1, math.inf
-        await self._set(AlarmRequest.ACTIVATE, for_disks=for_disks and not self._is_full_in_secret)
+        # Without that verdict, the others do not know of the shortage, and would end the alarm at once.
+        is_known = self._room.verdict == Verdict.LACKING and not self._is_full_in_secret
+        await self._set(AlarmRequest.ACTIVATE, for_disks=for_disks and is_known)
         raise NoSpace
 
     async def _end(self) -> None:

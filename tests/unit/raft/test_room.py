@@ -292,3 +292,31 @@ def test_it_is_brought_up_to_date_once_that_would_free_its_disk(cluster, backlog
         assert cluster[3].raft.room.is_left_out
     assert (b"delete" in cluster[3].data) == fits
     assert write(cluster, "b") == {1, 2}
+
+
+def test_nobody_is_told_to_wait_during_an_alarm(cluster):
+    """0.6.0 takes that verdict for room, and would end its alarm."""
+    fill(cluster, 3)
+    cluster[2].raft.room.has_alarm = True
+    write(cluster, "alarm")
+    cluster[1].crash()
+    cluster.tick(6 * ELECTION)
+    assert lacking(cluster) == {2, 3}
+
+
+@pytest.mark.parametrize("is_needed", [True, False], ids=["needed", "relieved"])
+def test_a_backlog_is_measured_again_if_the_disk_fills_up_meanwhile(cluster, is_needed):
+    fill(cluster, 3, Space.EXHAUSTED)
+    last = cluster[3].raft.log.last
+    for _ in range(10):
+        write(cluster, "a" * MIB)
+    cluster.drop = lambda envelope: envelope.to == 3 and bool(getattr(envelope.message, "entries", ()))
+    cluster[2].up = not is_needed
+    fill(cluster, 3, Space.EXHAUSTED if is_needed else Space.SHORT, backlog_mib=20, data_mib=30)
+    cluster.tick(3 * ELECTION)
+    assert not cluster[1].raft.room.left_out
+    fill(cluster, 3, Space.EXHAUSTED, backlog_mib=1)
+    cluster.tick(2)
+    cluster.heal()
+    cluster.tick(3 * ELECTION)
+    assert cluster[3].raft.log.last == last
