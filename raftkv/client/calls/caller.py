@@ -9,7 +9,7 @@ from typing import Final, cast
 
 from raftkv._pb.kv_pb2 import RangeRequest, TxnRequest
 from raftkv.client.calls.guards import GUARDED_REQUESTS, call_with_comparisons, refuse_nested_guards
-from raftkv.client.calls.pipeline import Pipeline, SessionsUnsupported, stale_read_pipeline
+from raftkv.client.calls.pipeline import Pipeline, ReadElsewhere, SessionsUnsupported, stale_read_pipeline
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import STREAM_METHODS
 from raftkv.client.calls.tracing import CallTracer
@@ -98,6 +98,9 @@ class RpcCaller:
                     response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
                 except SessionsUnsupported:
                     pool.counters.calls -= 1  # `invoke` will count it again
+                except ReadElsewhere as moved:
+                    pool.counters.calls -= 1
+                    timeouts = timeout_from(moved.left_s, timeouts)
                 else:
                     revision = response.header.revision
                     if revision > view.highest_revision:  # the pipeline reports only some headers

@@ -79,6 +79,13 @@ class SessionsUnsupported(Exception):
     """The servers do not support the session stream. The request was not executed; use a unary call instead."""
 
 
+class ReadElsewhere(Exception):
+    """The record is damaged on the stream's node, which may go on serving. Use a unary call, which tries the others."""
+
+    def __init__(self, left_s: float | None) -> None:
+        self.left_s = left_s
+
+
 class Pipeline:
     """Batches, sends and retries calls. A client shares its pipelines with the clones made by `with_options`."""
 
@@ -116,7 +123,7 @@ class Pipeline:
         """Execute one read, or execute one mutation exactly once.
 
         Raises:
-            SessionsUnsupported: make a unary call instead.
+            SessionsUnsupported, ReadElsewhere: make a unary call instead.
             OutcomeUnknown: the mutation was sent, but the call exhausted its timeout or attempts, the session expired,
                 or the response was too large for the cluster to cache.
             RaftkvError: any other failure of the call.
@@ -578,6 +585,11 @@ class Pipeline:
             self._give_up(attempt, call, fault, outcome_known=not call.perhaps_done)
             return
         attempt.report(call.method.name, fault, call.attempts, pause_s)
+        # A node that is out of service as a whole soon says so through its health, which moves the stream.
+        if call.is_read and fault.code == "OUT_OF_SERVICE" and call.attempts > 1 and self._route.home.is_healthy():
+            left_s = None if call.deadline is None else max(0.001, call.deadline - self._loop.time())
+            self._fail(call, ReadElsewhere(left_s))
+            return
         self._backing_off[call] = None
         self._loop.call_later(pause_s, self._requeue, call)
 

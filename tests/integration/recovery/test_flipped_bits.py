@@ -110,6 +110,8 @@ def test_nodes_that_are_all_damaged_keep_their_data_and_serve(tmp_path):
         assert_serves_the_rest(nodes, "n1", revisions)
         with client_of(nodes, "n2") as client:
             assert client.get("config", revision=revisions[10]).value == OLD
+        with raftkv.Client(nodes.endpoints, timeout=20) as client:  # each record is intact on one of them
+            assert [client.get("config", revision=revision).value for revision in revisions] == VALUES
 
 
 def test_a_single_node_survives_every_reader_and_raises_the_alert(tmp_path):
