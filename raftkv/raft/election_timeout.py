@@ -15,11 +15,11 @@ longest silence is taken only from the current and the previous period, so a one
 
 A silence that outlasts this *usual timeout* is an *interruption*, and counts only as far as it predicts an election:
 
-- If the leader returned just as a majority gave up on it, a short silence counts like any other.
+- If the leader returned just as a majority gave up on it, the silence counts like any other.
 - Other interruptions lengthen the timeout only while they recur, as on a link that loses packets. Most do no harm,
-  because voters that hear the leader ignore pre-votes. One that a majority has noticed counts twice.
+  because voters that hear the leader ignore pre-votes. One that has deposed the leader counts twice.
 - An interruption that reaches the configured timeout, and `MARGIN` times the learned one, is *long*. It counts only if
-  a majority has noticed it.
+  a majority has given up on the leader.
 - An interruption of `MARGIN` times both the configured and the learned timeout is an *outage*, and never counts.
 """
 
@@ -101,11 +101,11 @@ class ElectionTimeout:
         is_long = silence >= max(config.election_ticks, MARGIN * self.ticks)
         # It takes a moment to learn that the others have given up too.
         was_close = silence < usual_ticks + config.heartbeat_ticks or self._majority_doubted_since(now - silence)
-        if not is_long and (not usual_ticks or (was_close and not has_deposed)):
+        if (was_close and not has_deposed) or not (usual_ticks or is_long):
             self.longest_silence = silence
-        elif not is_long or has_deposed or was_close:
+        elif has_deposed or not is_long:
             interruption = (now + RECURRING_HEARTBEATS * config.heartbeat_ticks, silence)
-            self._interruptions += [interruption] * (2 if has_deposed or was_close else 1)
+            self._interruptions += [interruption] * (2 if has_deposed else 1)
         if self.ticks:
             self._update_timeout()
 

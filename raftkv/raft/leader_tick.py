@@ -1,6 +1,6 @@
 """The leader's part of `Raft.tick`: schedule heartbeats and decide whether to step down.
 
-A leader steps down if no majority has responded for `election_ticks` (check-quorum). It also steps down if its own
+A leader steps down if no majority has responded for a timeout (check-quorum). It also steps down if its own
 disk has stalled and another voter has a faster disk (see `Raft.disk_latencies`). That voter is told to campaign.
 
 See: Ongaro's Raft thesis, 3.4 and 6.2.
@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftkv.raft import automatic_changes, stores, transfer
+from raftkv.raft.election_timeout import RECURRING_HEARTBEATS
 
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
@@ -43,9 +44,15 @@ def tick(raft: Raft) -> None:
     automatic_changes.tick(raft)  # proposes conf changes that are due, such as promoting a learner
 
 
+def _quorum_timeout(raft: Raft) -> int:
+    """Return how long a majority may be silent. A new leader expects the silences that it has seen as a follower."""
+    is_new = raft.now - raft.leader_since < RECURRING_HEARTBEATS * raft.config.heartbeat_ticks
+    return max(raft.config.election_ticks, raft.learned_timeout.ticks if is_new else 0)
+
+
 def _quorum_active(raft: Raft) -> bool:
-    """Return whether a quorum has responded within the last `election_ticks`. A recent election win counts too."""
-    cutoff_tick = raft.now - raft.config.election_ticks
+    """Return whether a quorum has responded recently. A recent election win counts too."""
+    cutoff_tick = raft.now - _quorum_timeout(raft)
     if raft.leader_since > cutoff_tick:
         return True  # a majority has just elected this node; with slow disks, the first replies take a while
     # Give each active node the value 1, and each other node 0. `value_reached_by_quorum` then returns 1 only if the

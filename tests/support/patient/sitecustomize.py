@@ -24,14 +24,7 @@ def wait_for_the_leader(module):
 
 
 def wait_for_the_followers(module):
-    is_active, active_at = module._quorum_active, {}
-
-    def was_active(raft):
-        if is_active(raft):
-            active_at[raft] = raft.now
-        return raft.now - max(active_at.get(raft, 0), raft.leader_since) < PATIENCE_TICKS
-
-    module._quorum_active = was_active
+    module._quorum_timeout = lambda raft: raft.config.election_ticks + PATIENCE_TICKS
 
 
 PATCHES = {"raftkv.raft.election_timeout": wait_for_the_leader, "raftkv.raft.leader_tick": wait_for_the_followers}

@@ -209,3 +209,18 @@ def test_a_sole_voter_keeps_its_own_election_when_its_former_leader_asks_for_a_v
     raft.adopt_store(raft.store.renewed(77))  # a copy skips terms
     raft.step(1, Vote(raft.term + 1, raft.log.last, raft.term), cluster[1].store)
     assert raft.role is Role.CANDIDATE
+
+
+@pytest.mark.parametrize(("seconds_in_office", "stays"), [(5, True), (61, False)])
+def test_a_new_leader_bears_the_silences_that_it_has_seen_as_a_follower(seconds_in_office, stays) -> None:
+    weather = Weather()
+    raft = weather.cluster[2].raft
+    for silence in range(40):
+        raft.learned_timeout.record_silence(silence)
+    weather.cluster[1].raft.transfer_leadership(2)
+    weather.run(seconds_in_office * SECOND)
+    weather.cut([2], [1, 3], 10 * SECOND)
+    weather.run(60)
+    assert (raft.role is Role.LEADER) == stays
+    weather.run(SECOND)
+    assert raft.role is not Role.LEADER
