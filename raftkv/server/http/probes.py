@@ -71,7 +71,7 @@ class Probes:
         connection.respond(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, body, JSON)
 
     async def _unhealthy_reason(self, excluded_alarms: list[str], is_serializable: bool) -> str:
-        if self._node.out_of_service:
+        if self._node.out_of_service not in ("", DIFFERS):  # the latter shows as etcd's alarm, which can be excluded
             return f"RANGE ERROR:{self._node.out_of_service}"
         for alarm in self._alarms():
             if (name := AlarmType.Name(AlarmType.ValueType(alarm))) not in excluded_alarms:
@@ -102,7 +102,7 @@ class Probes:
         try:
             self._node.machine.range(RangeRequest(key=b"\0", keys_only=True))
         except Unreadable:
-            return "the state cannot be read"
+            pass  # the damage is reported and repaired; a restart would not help, and the other records are served
         except (NodeFatal, StateDamaged) as error:
             self._node.exit_fatal(error)  # exits the process, so the next line is normally not reached
             return "the state cannot be read"

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from unittest.mock import Mock
 
 import pytest
 
 from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, maintenance_pb2, watch_pb2
+from raftkv.common.unreadable import Unreadable
 from raftkv.raft.messages import Append
 from raftkv.raft.room import Room
 from raftkv.server.services.go_clients import NOT_SENT
@@ -62,7 +64,15 @@ async def test_a_node_that_differs_serves_no_data_and_can_be_examined(virtual):
     assert not sick.proposed
     await sick.maintenance.HashKV(maintenance_pb2.HashKVRequest())
     await sick.maintenance.Alarm(maintenance_pb2.AlarmRequest())
-    assert [await http_status(sick, path) for path in ("/readyz", "/livez")] == [503, 200]
+    paths = ("/readyz", "/health", "/livez", "/health?serializable=true")
+    assert [await http_status(sick, path) for path in paths] == [503, 503, 200, 200]
+
+
+async def test_an_unreadable_record_is_no_reason_for_a_restart(virtual):
+    _, sick, _ = await serve_three(virtual)
+    sick.node.machine.range = Mock(side_effect=Unreadable("a bad checksum"))
+    assert await http_status(sick, "/livez") == 200
+    sick.node.machine.range.assert_called()
 
 
 async def test_a_write_that_was_proposed_is_not_offered_for_repetition(virtual):
