@@ -59,6 +59,7 @@ LOG: Final = logging.getLogger("raftkv")
 KEY_LENGTH_MAX: Final = 255
 RESPONSE_BYTES_MAX: Final = 1 << 20  # what `once` can store
 RELEASE_TIMEOUT_S: Final = 2.0
+SURVIVOR_POLL_S: Final = 0.25
 CLOSE_WAIT_S: Final = 10.0  # how long a shutdown, or closing the client, waits for the handlers of cancelled requests
 # The draft asks for a quoted string, which may have parameters. Most clients send a bare word.
 _KEY: Final = re.compile(rb'"(?P<quoted>(?:[ !#-\[\]-~]|\\["\\])*)"(?:;[^,]*)?|(?P<bare>[!#-+\--~]*)')
@@ -99,8 +100,8 @@ class IdempotencyMiddleware:
         ttl: seconds after which the keys of a dead worker are released. A live worker keeps them however long its
             handler takes, even if that blocks the event loop.
         cancel_after: seconds for which a handler may go on after its caller has gone; None is forever. It is then
-            cancelled, and an error in the log names its key. This repeats until the handler has ended, with its thread
-            of `run_in_threadpool` or `asyncio.to_thread`.
+            cancelled, unless it waits for a thread, and an error in the log names its key. This repeats, and the key
+            stays taken, until the handler and the tasks that it started have ended.
         request_bytes_max: a request with a key and a longer body gets 413. The body is read into memory before the
             handler runs.
         response_bytes_max: a longer response, headers included, is sent but not kept, and a retry gets 410. At most
@@ -218,11 +219,10 @@ class IdempotencyMiddleware:
         if self._cancel_after_s is None:
             return
         await exchange.wait_until_caller_has_gone()
-        while True:
-            await asyncio.sleep(self._cancel_after_s)
-            if exchange.cancel_handler():
-                text = "raftkv asgi: cancelling request %r, whose caller has gone; it keeps its key until it has ended"
-                LOG.error(text, id)
+        is_put_off = False
+        while True:  # it takes two calls to cancel a handler after its thread has ended
+            await asyncio.sleep(self._cancel_after_s / (2 if is_put_off else 1))
+            is_put_off = not exchange.cancel_handler(id)
 
     async def _decide(self, client: AsyncClient, id: str, fingerprint: str, exchange: _Exchange) -> None:
         send = exchange.send_to_caller
@@ -376,6 +376,7 @@ class _Exchange:
         self._is_waiting = False
         self._is_discarded = False
         self._is_rejected = False
+        self._is_aborted = False  # the response is only the result of `cancel_handler`
         self._is_detached = False
         self._is_caller_gone = asyncio.Event()  # it has disconnected, or the server has cancelled the request
 
@@ -385,6 +386,8 @@ class _Exchange:
         self._task = asyncio.create_task(self._call_app())
         self._task.add_done_callback(lambda _: self._is_held.set())
         await self._is_held.wait()
+        while not self._is_waiting and self._canceller.survivors():  # noqa: ASYNC110
+            await asyncio.sleep(SURVIVOR_POLL_S)
         if not self._is_waiting or not self._store(status := int(self._start["status"])):
             raise _NotStored
         # A cookie is often a credential, which must not lie in the cluster.
@@ -413,11 +416,21 @@ class _Exchange:
             if (await self._server_receive())["type"] == "http.disconnect":
                 self._is_caller_gone.set()
 
-    def cancel_handler(self) -> bool:
-        """Cancel the application, unless it has responded. Return whether it was still working on its response."""
-        if self._task is None or self._is_held.is_set():
+    def cancel_handler(self, id: str) -> bool:
+        """Cancel the application unless it has responded, and log that. Return False if a thread stands in the way."""
+        if self._task is None or self._is_waiting or (self._task.done() and not self._canceller.survivors()):
+            return True
+        if not self._canceller.cancel(self._task):
+            LOG.error("raftkv asgi: not cancelling request %r yet; it keeps its key while it waits for a thread", id)
             return False
-        self._canceller.cancel(self._task)
+        if self._task.done():
+            text = "raftkv asgi: the cancelled request %r keeps its key until these have ended: %r"
+            LOG.error(text, id, self._canceller.survivors())
+        else:
+            text = "raftkv asgi: cancelling request %r, whose caller has gone; it keeps its key until it has ended"
+            LOG.error(text, id)
+        if self._start and self._canceller.has_disconnected:  # a stream that is cut short can look complete
+            self._is_aborted = True
         return True
 
     async def send_to_caller(self, message: Message) -> None:
@@ -431,6 +444,7 @@ class _Exchange:
     async def finish(self) -> None:
         """Let the application go on, and wait for it to end. Raises what the application raises."""
         self._is_decided.set()
+        self._canceller.release_listeners()
         if self._is_detached and self._is_waiting and self._has_more:  # nobody reads the rest of the stream
             return
         try:
@@ -453,13 +467,17 @@ class _Exchange:
             body, self._unread_body = self._unread_body, None
             return {"type": "http.request", "body": body, "more_body": False}
         # Frameworks cancel a handler when they see a disconnect. It must finish, as the caller is about to retry.
-        await self._is_decided.wait()
+        await self._canceller.hold_listener()
         self._raise_if_rejected()
         return {"type": "http.disconnect"} if self._is_caller_gone.is_set() else await self._server_receive()
 
     async def _send(self, message: Message) -> None:
         if self._is_decided.is_set() or message["type"] not in ("http.response.start", "http.response.body"):
             return await self._forward(message)
+        if self._canceller.has_interrupted and (status := message.get("status", self._start.get("status"))):
+            self._is_aborted |= not self._store(int(status)) or (self._canceller.has_disconnected and status >= 400)
+        if self._is_aborted:  # not held back, as the key is released only once the application has ended
+            return await asyncio.sleep(0)
         if message["type"] == "http.response.start":
             self._start = {**message, "headers": list(message.get("headers", ()))}
             if not retries.header(self._start, b"content-type").lower().startswith(b"text/event-stream"):

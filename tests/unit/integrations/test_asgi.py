@@ -410,11 +410,65 @@ async def test_a_handler_keeps_its_key_while_it_waits_in_to_thread(virtual, shop
     first = Call(app := IdempotencyMiddleware(inner, shop.client, cancel_after=5))
     await asyncio.sleep(1)
     first.disconnect()
-    await asyncio.sleep(20)
+    await asyncio.sleep(22)
     assert (await Call(app)).problem == (409, "IN_PROGRESS")
     thread.set_result(None)
+    await asyncio.sleep(2)
+    assert not first.task.done()  # it has time to respond
     await asyncio.wait_for(first.task, 10)
     assert not await shop.client.range("", prefix=True)
+
+
+@pytest.mark.parametrize(("status", "runs"), [(201, 1), (500, 2)])
+async def test_a_task_that_survives_the_cancellation_keeps_the_key(virtual, shop, caplog, status, runs):
+    async def charge(*arguments):
+        await shop.work()
+        await Response(status_code=status)(*arguments)
+
+    app = IdempotencyMiddleware(lambda *arguments: asyncio.shield(charge(*arguments)), shop.client, cancel_after=5)
+    first = await shop.start(app)
+    first.disconnect()
+    await asyncio.sleep(20)
+    assert "charge() running" in caplog.text
+    assert (await Call(app)).problem == (409, "IN_PROGRESS")
+    shop.open.set()
+    await first.task
+    assert ((await Call(app)).status, shop.runs) == (status, runs)
+
+
+async def test_a_client_that_a_cancelled_handler_has_connected_does_not_keep_the_key(virtual, shop):
+    async def inner(*_):
+        await client.get("price")
+        async with client.lock("till"):
+            await shop.work()
+
+    client = virtual.client()
+    first = await shop.start(IdempotencyMiddleware(inner, shop.client, cancel_after=5))
+    first.disconnect()
+    await asyncio.wait_for(first.task, 15)
+    assert not await shop.client.range("", prefix=True)
+    await client.close()
+
+
+@pytest.mark.parametrize(
+    ("status", "has_begun", "is_stored"), [(201, False, True), (499, False, False), (200, True, False)]
+)
+async def test_a_response_that_the_disconnect_has_caused_or_cut_is_not_stored(
+    virtual, shop, status, has_begun, is_stored
+):
+    async def inner(scope, receive, send):
+        messages = [{"type": "http.response.start", "status": status}, {"type": "http.response.body"}]
+        await receive()
+        if has_begun:
+            await send(messages.pop(0))
+        await asyncio.wait([asyncio.create_task(receive())])
+        for message in messages:
+            await send(message)
+
+    first = Call(IdempotencyMiddleware(inner, shop.client, cancel_after=5))
+    first.disconnect()
+    await first.task
+    assert bool(await shop.client.range("", prefix=True)) == is_stored
 
 
 async def test_a_handler_that_hangs_in_its_cleanup_is_cancelled_again(virtual, shop):

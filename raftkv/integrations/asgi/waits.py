@@ -1,0 +1,77 @@
+"""Finds out what a suspended task waits for.
+
+Cancelling a wait for a thread leaves the thread running, and asyncio has no API that tells such a wait from others.
+Short of patching the application's event loop, the only way is to look at the task's coroutines and futures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import gc
+import inspect
+from collections.abc import Iterator
+from contextvars import Context
+from types import FrameType
+from typing import Any, Final
+
+# These have no attribute for the generator or coroutine that they drive.
+_WRAPPERS: Final = {"async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper"}
+
+
+def context_of(task: asyncio.Task[Any]) -> Context:
+    """`Task.get_context`, which Python 3.11 lacks."""
+    found = [task.get_context()] if hasattr(task, "get_context") else gc.get_referents(task)
+    return next((each for each in (getattr(task, "_context", None), *found) if isinstance(each, Context)), Context())
+
+
+def module_of(task: asyncio.Task[Any]) -> str:
+    """Return the name of the module whose coroutine `task` runs."""
+    return next((frame.f_globals.get("__name__", "") for frame in _frames(task)), "")
+
+
+def future_of(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
+    """Return the future that will wake `task`."""
+    return getattr(task, "_fut_waiter", None)
+
+
+def is_in_asyncio_wait(task: asyncio.Task[Any]) -> bool:
+    """Whether `task` is in `asyncio.wait`, which does not pass a cancellation on."""
+    return any(frame.f_code is asyncio.wait.__code__ for frame in _frames(task))
+
+
+def is_in_thread_call(task: asyncio.Task[Any]) -> bool:
+    """Whether `task` is in `asyncio.to_thread` or `anyio.to_thread.run_sync`."""
+    return any(frame.f_globals.get("__name__") in ("asyncio.threads", "anyio.to_thread") for frame in _frames(task))
+
+
+def executor_jobs(task: asyncio.Task[Any]) -> Iterator[concurrent.futures.Future[Any]]:
+    """Yield the jobs of `run_in_executor` that `task` waits for, even indirectly, or holds in a local variable."""
+    pending: list[object] = [future_of(task)]
+    for frame in _frames(task):
+        for value in frame.f_locals.values():
+            pending += value if type(value) in (list, set, tuple) else [value]
+    seen: set[object] = set()
+    while pending:
+        each: Any = pending.pop()
+        kind = type(each)  # `isinstance` would evaluate a lazy proxy, such as Django's `request.user`
+        if issubclass(kind, concurrent.futures.Future):
+            yield each
+        elif issubclass(kind, asyncio.Future) and not issubclass(kind, asyncio.Task) and each not in seen:
+            seen.add(each)
+            pending += getattr(each, "_children", ())  # of `gather`
+            for callback, _ in each._callbacks or ():  # those of `shield` and `wrap_future` refer to the inner future
+                if inspect.isfunction(callback) and callback.__module__ in ("asyncio.tasks", "asyncio.futures"):
+                    pending += gc.get_referents(*callback.__closure__ or ())
+
+
+def _frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
+    pending: list[Any] = [task.get_coro()]
+    while pending:
+        each = pending.pop()
+        if type(each).__name__ in _WRAPPERS:
+            pending += gc.get_referents(each)[:1]
+        for frame, awaited in (("cr_frame", "cr_await"), ("ag_frame", "ag_await"), ("gi_frame", "gi_yieldfrom")):
+            if (found := getattr(each, frame, None)) is not None:
+                yield found
+                pending.append(getattr(each, awaited, None))
