@@ -38,6 +38,7 @@ from raftkv.client.connections.pool import ClientStats, ConnectionState, Pool
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tls import TLS, tls_from_environment
 from raftkv.client.coordination.election import ElectionCalls
+from raftkv.client.coordination.holds import Holds
 from raftkv.client.coordination.lease import LeaseCalls
 from raftkv.client.coordination.lock import LockCalls
 from raftkv.client.coordination.watch import WatchCalls
@@ -387,6 +388,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         Raises:
             RaftkvError: the call failed.
         """
+        self._context.pool.shared(Holds).note(request)
         return await self._context.call(method, request, purpose, timeout)
 
     async def stream(

@@ -24,6 +24,7 @@ from raftkv.client.calls.turns import Turns
 from raftkv.client.codecs import Json
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.expiry import ExpiryLeases
+from raftkv.client.coordination.holds import Holds
 from raftkv.client.coordination.lease import TTL_MAX_S, check_ttl, grant
 from raftkv.client.coordination.repeatable import TimeoutBudget
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
@@ -509,6 +510,7 @@ class KV:
         start_key, range_end = context.namespace.key_range(key, end, prefix)
         request = kv_pb2.DeleteRangeRequest(key=start_key, range_end=range_end, prev_kv=prev)
         request.guards.extend(guard.to_pb() for guard in guards_of(guards))
+        context.pool.shared(Holds).note(request)
         response = await context.call(DELETE_RANGE, request, RoutingPurpose.WRITE, timeout)
         return delete_result(response, context.namespace, response.header.revision)
 
@@ -550,6 +552,7 @@ class KV:
         purpose = RoutingPurpose.WRITE if branches.writes() or guards else RoutingPurpose.READ
         for guard in guards:
             request.guards.append(guard.to_pb())
+        context.pool.shared(Holds).note(request)
         response = await context.call(TXN, request, purpose, timeout)
         return txn_result(response, context.namespace, response.header.revision)
 

@@ -281,7 +281,7 @@ def waits(endpoints):
     with connect(endpoints, namespace="waits/") as client, client.lock("taken", ttl=60) as lock:
         with client.watch("quiet") as watch:
             interrupt(lambda: next(iter(watch)))
-        interrupt(client.lock("taken").acquire)
+        interrupt(client.lock("taken", timeout=600).acquire)
         interrupt(lock.lost.wait)
         with client.lease(60) as lease:
             interrupt(lambda: lease.lost.wait(3600))

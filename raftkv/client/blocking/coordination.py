@@ -353,7 +353,13 @@ class BlockingBaseLock(Block):
 
     def __enter__(self) -> Self:
         self._release_if_dropped(self._wrapped, self._wrapped.abandon, is_open=self._wrapped.remaining)
+        self._wrapped._warn_if_nested(threading.current_thread())
         self._acquire(self._wrapped.acquire)
+        try:
+            self._wrapped._note_block(threading.current_thread())
+        except BaseException as error:  # from a signal handler; `__exit__` will not run
+            self._loop_thread.schedule_release(self._wrapped.abandon, error)
+            raise
         return self
 
     def __exit__(
@@ -384,6 +390,7 @@ class BlockingLock(BlockingBaseLock):
             LockLost: the lease expired while waiting.
             Unavailable: the cluster did not respond within `timeout`, or within the client's own timeout.
         """
+        self._wrapped._warn_if_nested(threading.current_thread(), timeout)
         self._acquire(lambda: self._lock.acquire(timeout=timeout))
         return self
 

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import abc
 import asyncio
-import contextlib
 import copy
 import enum
 import functools
@@ -22,15 +21,21 @@ from types import TracebackType
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 from raftkv.client import callbacks
+from raftkv.client.connections.pool import Pool
 from raftkv.client.coordination.decorating import check_function, check_result
-from raftkv.client.coordination.lease import Lease, LeaseState, check_ttl
-from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.client.coordination.holds import Hold, Holds
+from raftkv.client.coordination.keepalive import REVOKED_REASON
+from raftkv.client.coordination.lease import Lease, LeaseState, check_ttl, log_unconfirmed_release
+from raftkv.client.coordination.nesting import Place, enter_block, waits_for_itself
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, current_scope
 from raftkv.client.errors import Closed, ConfigError, LockLost, RaftkvError
 from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg  # `DEFAULT` selects the client's own timeout
+from raftkv.client.slips import warn_at_caller
 from raftkv.client.txn import Guard
 
 KEY_GONE_REASON: Final = "its key is gone"  # a reason for losing a lock, used in error messages
+WATCH_DELAY_MAX_S: Final = 2.0  # a lock that is held more briefly avoids the cost of a watch on its key
 WATCH_RETRY_MAX_S: Final = 2.0  # the longest delay before a failed watch on the lock's key is retried
 
 
@@ -82,6 +87,10 @@ class Acquisition(abc.ABC):
         self._lost_error_class = lost_error_class
         # Why the lock was lost. If the lease itself reported the loss, `lease.why_lost` holds the reason instead.
         self._lost_reason = ""
+        self.was_lost_at_release = False  # whether `release_after_body` found that the lock had been taken away
+        self._hold = Hold()
+        self._first_third_ends_at = 0.0  # of the ttl, in loop time
+        self._is_taken_away = False  # the watch has seen somebody else's deletion, and may still be asking why
         self._lost_callbacks: Final = callbacks.Callbacks()
         self._remove_lease_callback: Callable[[], object] = _do_nothing
         self._stop_key_watch: Callable[[], object] = _do_nothing
@@ -116,6 +125,11 @@ class Acquisition(abc.ABC):
         return LockState.HELD if lease_state is LeaseState.HELD else LockState.AT_RISK
 
     @property
+    def is_held(self) -> bool:
+        """Whether the lock is not known to be lost, and within its lease's time."""
+        return self.state in (LockState.HELD, LockState.AT_RISK)
+
+    @property
     def why_lost(self) -> str:
         """Why the lock is lost; empty if it is not lost."""
         return self._lost_reason or self.lease.why_lost
@@ -129,7 +143,7 @@ class Acquisition(abc.ABC):
 
     def check(self) -> None:
         """Raise LockLost unless the lock is certainly held. Does not block."""
-        if self.state not in (LockState.HELD, LockState.AT_RISK):
+        if not self.is_held:
             raise self.not_held_error()
 
     def raise_if_lost(self) -> None:
@@ -149,9 +163,10 @@ class Acquisition(abc.ABC):
         self.raise_if_lost()
         self._acquired = True
         self._remove_lease_callback = self.lease.on_lost(lambda: self.mark_lost(self.lease.why_lost))
-        # Delay the watch on the key by a third of the ttl, so that a briefly held lock avoids the cost of a watch.
-        watch_timer = asyncio.get_running_loop().call_later(self.lease.ttl_s / 3, self._start_key_watch)
-        self._stop_key_watch = watch_timer.cancel
+        self._hold = self.lease._context.pool.shared(Holds).add(self._namespace + self.key, self.lease.id)
+        loop, third_s = asyncio.get_running_loop(), self.lease.ttl_s / 3
+        self._first_third_ends_at = loop.time() + third_s
+        self._stop_key_watch = loop.call_later(min(third_s, WATCH_DELAY_MAX_S), self._start_key_watch).cancel
 
     async def _watch_key(self) -> None:
         """Mark the lock lost when its key is deleted."""
@@ -169,6 +184,11 @@ class Acquisition(abc.ABC):
                 # The watch failed, but the lease still protects the lock. Retry after a delay.
                 await asyncio.sleep(min(WATCH_RETRY_MAX_S, self.lease.ttl_s / 10))
                 continue
+            if not (self._hold.deletes_key or self._hold.revokes_lease):
+                self._is_taken_away = True
+            elif (grace_s := self._first_third_ends_at - asyncio.get_running_loop().time()) > 0:
+                self._lost_reason = ""  # `verify_key_exists` may have set it
+                await asyncio.sleep(grace_s)  # a holder that ends its own lock has this long to leave its block
             reason = await self.lease.why_key_is_gone()  # asks the cluster whether the lease still exists
             # If the lease has reported a loss meanwhile, `why_lost` must return the lease's reason.
             self._lost_reason = "" if self.lease.lost.is_set() else reason
@@ -182,6 +202,7 @@ class Acquisition(abc.ABC):
             self._lost_reason = self._lost_reason or reason
         self.lost.set()
         self._stop_key_watch()
+        self.lease._context.pool.shared(Holds).remove(self._hold)
         self._lost_callbacks.fire()
         if self._lost_reason:
             self.lease.abandon()  # revoke the lease in the background, because it is useless without the key
@@ -194,22 +215,40 @@ class Acquisition(abc.ABC):
             self._lost_callbacks.add(callback)
 
     async def release(self, timeout: TimeoutArg = DEFAULT) -> None:
-        """Release the lock by revoking its lease. That deletes our key, but never the key of a later holder."""
+        """Release the lock by revoking its lease. That deletes our key, but never the key of a later holder.
+
+        Raises LockLost, and leaves the state LOST, if it turns out that somebody had taken the lock away.
+        """
+        if self._is_taken_away:
+            self.mark_lost(KEY_GONE_REASON)
+            raise self.not_held_error()
+        was_held = self.is_held
         self._stop_holding()
+        await self._give_up(timeout)
+        if was_held and self.lease._was_gone_early and not self._hold.revokes_lease:
+            self._acquired, self._lost_reason = True, REVOKED_REASON
+            self.lost.set()
+            raise self.not_held_error()
+
+    async def _give_up(self, timeout: TimeoutArg) -> None:
         await self.lease.revoke(timeout=timeout)
 
     async def release_after_body(self, error: BaseException | None) -> None:
         """Release the lock after the body of an `async with` has ended. `error` is what the body raised, if anything.
 
-        A failed release is ignored, because the client finishes it in the background.
+        A failed release is only logged, because the client finishes it in the background.
         """
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
             self.abandon()  # this task must not wait any longer
             return
         # Wait for the release even after KeyboardInterrupt or SystemExit. The event loop may be about to stop, so a
         # background release might never run.
-        with contextlib.suppress(RaftkvError):
-            await self.release()
+        try:
+            await self.release(DEFAULT if self.lease._context.timeout.total else self.lease.ttl_s)
+        except LockLost:
+            self.was_lost_at_release = True
+        except RaftkvError as failure:
+            log_unconfirmed_release(self.key.decode("utf-8", "backslashreplace"), failure)
 
     def abandon(self) -> None:
         """Release the lock in the background. A lost lock keeps the state LOST."""
@@ -224,6 +263,7 @@ class Acquisition(abc.ABC):
 
     def _stop_holding(self) -> None:
         self._acquired = False
+        self.lease._context.pool.shared(Holds).remove(self._hold)
         self._lost_callbacks.clear()
         self._remove_lease_callback()
         self._stop_key_watch()
@@ -240,6 +280,8 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     The lock is lost if its key is deleted or its lease expires, for example during a process pause or a network
     partition. The body of the `async with` is then cancelled, and the block raises LockLost. KeyboardInterrupt and
     SystemExit leave the block unchanged, even if the lock is lost.
+
+    If the lock has covered the body, the block ends normally even if the cluster does not confirm the release.
     """
 
     _lost_error_class: type[LockLost] = LockLost
@@ -269,7 +311,15 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
     async def _leave(self, acquisition: AcquisitionT) -> None:
         """Release `acquisition` after the body of an `async with` has finished without an error."""
-        await acquisition.release()
+        await acquisition.release_after_body(None)
+
+    def _place(self) -> Place | None:
+        """Return what this lock competes for, or None if its holder cannot be in its own way."""
+        return None
+
+    def _endless_wait_in(self, timeout: Any) -> Pool | None:
+        """Return the client's pool if `acquire` would wait without a limit with this `timeout`."""
+        return None
 
     # --- state ------------------------------------------------------------------------------------------------------
 
@@ -336,6 +386,21 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     async def acquire(self) -> Self:
         """Wait for the lock and hold it until `release`."""
 
+    def _warn_if_nested(self, runner: object, timeout: object = DEFAULT) -> None:
+        """Warn if `runner`, the caller's thread or task, is about to wait for itself forever."""
+        if self.held or current_scope.get() is not None:  # a ConfigError follows, or a deadline ends the wait
+            return
+        place, pool = self._place(), self._endless_wait_in(timeout)
+        if place and pool and waits_for_itself(runner, pool, place):
+            warn_at_caller(
+                f"raftkv: this code waits without a timeout for {self._noun_in_errors} {self._name!r} inside its own "
+                "block of it, so it waits for itself; locks are not reentrant"
+            )
+
+    def _note_block(self, runner: object) -> None:
+        if (place := self._place()) and (acquisition := self._acquisition):
+            enter_block(runner, acquisition, place)
+
     @cancel_on_caller_deadline  # obeys the caller's `with deadline(...)` block
     async def _acquire(self, timeout_s: float | None) -> None:
         previous = self._acquisition
@@ -366,7 +431,11 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         if acquisition.state is LockState.LOST:
             self._abandon(acquisition)
             raise acquisition.not_held_error()
-        await acquisition.release(timeout)
+        try:
+            await acquisition.release(timeout)
+        except LockLost:
+            self._abandon(acquisition)
+            raise
 
     def abandon(self) -> None:
         """Release the lock in the background, without waiting. Do nothing if the lock is already released or lost."""
@@ -384,7 +453,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         The caller must report that loss or failure by raising an error.
         """
         acquisition.abandon()
-        if acquisition.state is LockState.LOST:
+        if acquisition.state is LockState.LOST and self._acquisition is None:  # or it is being acquired again
             self._acquisition, self._loss_reported = acquisition, True  # `state` stays LOST until the next `acquire`
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
@@ -412,6 +481,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     async def __aenter__(self) -> Self:
         await self.acquire()
         self._body_task = asyncio.current_task()
+        self._note_block(self._body_task)
         self._cancelled_body = False
         acquisition = self._current_acquisition()
 
@@ -459,6 +529,10 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
                 raise
         else:
             await acquisition.release_after_body(error)
+        if acquisition.was_lost_at_release:
+            self._abandon(acquisition)
+            if error is None or (isinstance(error, Exception) and not isinstance(error, LockLost)):
+                raise acquisition.not_held_error() from error
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._name!r} {self.state.value}>"

@@ -39,6 +39,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from raftkv._pb import lease_pb2
 from raftkv.client import callbacks, clock
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.coordination.holds import Holds
 from raftkv.client.coordination.keepalive import REVOKED_REASON, LeaseKeepAlive
 from raftkv.client.coordination.repeatable import ATTEMPTS_MAX, TimeoutBudget, call_repeatable, track_unknown_outcomes
 from raftkv.client.coordination.revoker import Revoker
@@ -182,6 +183,7 @@ class LeaseCalls:
             request = lease_pb2.LeaseRevokeRequest(ID=id)
         except ValueError as error:
             raise encoding_error(error) from None
+        self._context.pool.shared(Holds).note(request)
         await self._context.call(LEASE_REVOKE, request, RoutingPurpose.WRITE, timeout)
 
     async def lease_info(self, id: LeaseArg, *, keys: bool = False, timeout: TimeoutArg = DEFAULT) -> LeaseInfo:
@@ -247,6 +249,7 @@ class Lease:
         self._lost_callbacks: Final = callbacks.Callbacks()
         self._needs_revoke = False  # True once the lease may exist in the cluster and this object has to revoke it
         self._revoking = False  # whether a background revocation has started
+        self._was_gone_early = False  # whether `revoke` found that the lease had been revoked already
         # How often the lease may come to exist. 0 if a caller chose the id, which may come to name another lease.
         self._grants = 0 if id else 1
         self._is_grant_in_doubt = False  # whether an unanswered grant may still create the lease, and take a lock
@@ -456,10 +459,14 @@ class Lease:
     async def _send_revocation(self, timeout: TimeoutArg, patience_s: float | None) -> None:
         budget = TimeoutBudget(timeout_from(timeout, self._context.timeout), patience_s)
         request = lease_pb2.LeaseRevokeRequest(ID=self.chosen)
-        # This is cleanup, so it must run even if an enclosing deadline has passed.
-        with no_deadline(), contextlib.suppress(LeaseNotFound):
-            # `call_repeatable` also retries after an unknown outcome.
-            await call_repeatable(self._context, LEASE_REVOKE, request, RoutingPurpose.WRITE, budget)
+        try:
+            with no_deadline():  # this is cleanup, so it must run even if an enclosing deadline has passed
+                await call_repeatable(self._context, LEASE_REVOKE, request, RoutingPurpose.WRITE, budget)
+        except LeaseNotFound:
+            # That proves nothing if another request of ours may have revoked it, or if it may have expired meanwhile.
+            self._was_gone_early = not (budget.has_repeated or self._revoking) and clock.now() < self.deadline
+        else:
+            self._context.pool.shared(Holds).note(request)  # `keep_alive` may have been given a lock's lease
 
     def abandon(self) -> None:
         """Stop renewals and revoke the lease in the background. A closing client briefly awaits the revocation."""
@@ -525,14 +532,18 @@ class Lease:
             return
         try:
             await self._revoke(REVOKE_TIMEOUT_S + 3 * self._context.pool.view.round_trip_s(), REVOKE_PATIENCE_S)
-        except Closed:
-            return
-        except RaftkvError:
-            if error is None:
-                raise
+        except RaftkvError as failure:
+            log_unconfirmed_release(f"lease {self.id:x}", failure)
 
     def __repr__(self) -> str:
         return f"<Lease {self.id:x} {self.state.value} {self.remaining():.2f} s>"
+
+
+def log_unconfirmed_release(what: str, failure: RaftkvError) -> None:
+    """Log a failure at the end of a block. To raise it would tell the caller that the body did not run."""
+    if not isinstance(failure, Closed):
+        text = "raftkv client: the release of %s was not confirmed, and continues in the background: %s"
+        callbacks.LOG.warning(text, what, str(failure))
 
 
 def keepalive_of(context: ClientContext) -> LeaseKeepAlive:

@@ -15,6 +15,7 @@ external system can reject writes from earlier holders.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from collections.abc import Callable
@@ -22,8 +23,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
+from raftkv.client.connections.pool import Pool
 from raftkv.client.coordination.base_lock import BaseLock
 from raftkv.client.coordination.contender import Contender, read_holder
+from raftkv.client.coordination.nesting import Place
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import (
@@ -133,6 +136,7 @@ class Lock(BaseLock[Contender]):
             LockLost: the lease expired while waiting.
             Unavailable: the cluster did not respond within `timeout`, or within the client's own timeout.
         """
+        self._warn_if_nested(asyncio.current_task(), timeout)
         await self._acquire(self._timeout_s(self._timeout if timeout is DEFAULT else timeout))
         return self
 
@@ -161,6 +165,12 @@ class Lock(BaseLock[Contender]):
         if timeout is None or timeout is DEFAULT or isinstance(timeout, Timeout):
             return timeout_from(timeout, self._context.timeout).total
         return 0.0 if timeout == 0 and timeout is not False else check_seconds("timeout", timeout, allow_zero=True)
+
+    def _place(self) -> Place:
+        return Place(self._context.namespace.prefix + to_bytes(self._name, "name") + b"/")
+
+    def _endless_wait_in(self, timeout: TimeoutArg) -> Pool | None:
+        return self._context.pool if self._timeout_s(self._timeout if timeout is DEFAULT else timeout) is None else None
 
     def _new_acquisition(self) -> Contender:
         context = self._context
@@ -223,6 +233,9 @@ class AdoptedLock(Lock):
             lock_delay_s=self._lock_delay_s,
             lease_id=self._lease_id,
         )
+
+    def _endless_wait_in(self, timeout: TimeoutArg) -> None:
+        return None  # an adoption does not queue
 
     def _unacquired_copy(self) -> Self:
         raise TypeError("a token can be adopted only once, so it cannot decorate a function")

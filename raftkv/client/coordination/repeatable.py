@@ -38,6 +38,7 @@ class TimeoutBudget:
         """
         self._timeout = timeout
         self._patience_s = patience_s
+        self.has_repeated = False  # whether `call_repeatable` has sent a request again after an unknown outcome
         self._deadline = None if timeout.total is None else asyncio.get_running_loop().time() + timeout.total
 
     @property
@@ -119,3 +120,4 @@ async def call_repeatable(
                 unknown_outcomes.append(error)
                 if len(unknown_outcomes) == ATTEMPTS_MAX or not budget.allows_retry(context):
                     raise
+                budget.has_repeated = True

@@ -13,6 +13,7 @@ Each semaphore is a queue of keys, one for each holder or waiter. A caller's two
 from __future__ import annotations
 
 from raftkv.client import AsyncClient, ConfigError, Duration, KeyValue, Overloaded, Text
+from raftkv.client.coordination.nesting import Place
 from raftkv.client.keys import to_bytes
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.coordination.semaphore import Semaphore
@@ -105,6 +106,10 @@ class _Permit(RecipeLock):
     def __init__(self, bulkhead: Bulkhead, owner: Text, timeout: Duration | None) -> None:
         super().__init__(bulkhead._client, bulkhead._name, bulkhead._ttl_s, owner, timeout)
         self._bulkhead = bulkhead
+
+    def _place(self) -> Place | None:
+        share, may_wait = self._bulkhead._share, self._bulkhead._max_waiting != 0
+        return Place(self._client.namespace + share.places, share.permits) if may_wait else None
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         await self._bulkhead._wait_until_acquired(acquisition)

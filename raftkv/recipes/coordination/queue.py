@@ -419,8 +419,7 @@ class _ClaimAcquisition(RecipeAcquisition):
 
     end_claim: Callable[[_ClaimAcquisition, bool, TimeoutArg], Awaitable[None]]
 
-    async def release(self, timeout: TimeoutArg = DEFAULT) -> None:
-        self._stop_holding()
+    async def _give_up(self, timeout: TimeoutArg) -> None:
         await self._end(has_failed=True, timeout=timeout)
 
     async def release_after_body(self, error: BaseException | None) -> None:

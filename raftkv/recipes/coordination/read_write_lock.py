@@ -15,7 +15,10 @@ Each reader puts a key `<name>/.rwlock/read/<lease id in hex>`; the key of a wri
 
 from __future__ import annotations
 
+import math
+
 from raftkv.client import AsyncClient, Duration, Text
+from raftkv.client.coordination.nesting import Place
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -75,6 +78,9 @@ class _ReadOrWriteLock(RecipeLock):
 class ReadLock(_ReadOrWriteLock):
     """The lock for a reader, created by `ReadWriteLock.read`. Several readers can hold it together."""
 
+    def _place(self) -> Place:
+        return Place(self._client.namespace + self._key_prefix, math.inf)
+
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         writers_prefix = self._key_prefix + b"write/"
         writer_count = await acquisition.put_key_and_count(self._key_prefix + b"read/", count_prefix=writers_prefix)
@@ -93,6 +99,9 @@ class WriteLock(_ReadOrWriteLock):
 
     Its fencing token (`fence`) is larger than that of every earlier holder.
     """
+
+    def _place(self) -> Place:
+        return Place(self._client.namespace + self._key_prefix)
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         key_count = await acquisition.put_key_and_count(self._key_prefix + b"write/", count_prefix=self._key_prefix)

@@ -31,6 +31,7 @@ from raftkv.client import (
     TxnResult,
     Watch,
 )
+from raftkv.client.connections.pool import Pool
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.options import Default, check_seconds
@@ -179,6 +180,7 @@ class RecipeAcquisition(Acquisition):
             yield
         except BaseException:
             if not self.lost.is_set():
+                self._first_third_ends_at = 0.0  # the holder cannot know whether it has ended its lock
                 self._start_key_watch()  # the key may still be there
             raise
 
@@ -220,8 +222,12 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
             Unavailable: the cluster did not respond in time.
         """
         timeout_s = self._timeout_s if isinstance(timeout, Default) else _check_timeout(timeout)
+        self._warn_if_nested(asyncio.current_task(), timeout)
         await self._acquire(timeout_s)  # the base class calls `_new_acquisition`, and then `_enter`
         return self
+
+    def _endless_wait_in(self, timeout: Duration | Default | None) -> Pool | None:
+        return self._client._context.pool if (self._timeout_s if timeout is DEFAULT else timeout) is None else None
 
     def _new_acquisition(self) -> RecipeAcquisition:
         owner = self._owner or f"{socket.gethostname()}:{os.getpid()}".encode()

@@ -17,6 +17,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.client import AsyncClient, Branches, Duration, Key, KeyValue, Put, Text
+from raftkv.client.coordination.nesting import Place
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -103,6 +104,9 @@ class Permit(RecipeLock):
     ) -> None:
         super().__init__(client, name, ttl_s, owner, timeout)
         self._semaphore = semaphore
+
+    def _place(self) -> Place:
+        return Place(self._client.namespace + self._semaphore.places, self._semaphore.permits)
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Join the queue, and wait for a permit. `acquisition` holds our lease and our key."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import subprocess
 import sys
 import threading
@@ -209,3 +210,26 @@ def test_an_exit_stack_releases_a_lock_that_was_acquired_before(client: Client, 
         stack.push(client.lock("x").acquire())
         assert len(node.cluster.leases) == 1
     assert not node.cluster.leases
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_thread_that_would_wait_for_itself_is_warned(client: Client) -> None:
+    @client.lock("x")
+    def recurse() -> None:
+        recurse()
+
+    with pytest.raises(RuntimeWarning, match="waits for itself"):
+        recurse()
+    with client.lock("x"), pytest.raises(RuntimeWarning, match="waits for itself"):
+        client.lock("x", timeout=1).acquire(timeout=None)
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_pooled_thread_may_wait_for_the_lock_of_its_last_request(client: Client, node: LeasingNode) -> None:
+    first, second = client.lock("x"), client.lock("x")
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(contextvars.copy_context().run, first.__enter__).result()
+        waiting = pool.submit(contextvars.copy_context().run, second.acquire)
+        until(lambda: waiting.done() or node.count("Lock") > 0)
+        first.__exit__(None, None, None)
+        waiting.result().release()

@@ -114,7 +114,7 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(
 
 def test_an_interrupted_waiter_leaves_the_queue(client: Client, node: LeasingNode) -> None:
     with client.lock("x") as lock:
-        waiter = client.lock("x")
+        waiter = client.lock("x", timeout=600)
         interrupting = threading.Thread(target=interrupt_when, args=(lambda: node.count("Lock") > 0,))
         interrupting.start()
         with pytest.raises(TimeLimitError):

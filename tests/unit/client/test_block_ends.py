@@ -1,0 +1,225 @@
+"""The end of a block says whether the lock covered the body. Real nodes, virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+
+from raftkv import Delete, LockLost, LockState, LockTimeout, OutcomeUnknown, Unavailable
+from raftkv.client.calls.caller import RpcCaller
+from raftkv.client.coordination.holds import Holds
+from raftkv.client.coordination.lease import Lease
+from raftkv.client.methods import LEASE_REVOKE
+from raftkv.recipes import Bulkhead, DoubleBarrier, Queue, ReadWriteLock, Semaphore
+from tests.unit.client.application import count_traffic
+
+LOCKS = {
+    "lock": lambda client: client.lock("x", ttl=60),
+    "leadership": lambda client: client.election("x", ttl=60).campaign("me"),
+    "permit": lambda client: Semaphore(client, "x", 1, ttl=60).permit(),
+    "bulkhead": lambda client: Bulkhead(client, "x", 2, service="s", share=1, ttl=60).permit(),
+    "write": lambda client: ReadWriteLock(client, "x", ttl=60).write(),
+    "read": lambda client: ReadWriteLock(client, "x", ttl=60).read(),
+}
+WITH_RESULT = {
+    "claim": lambda client: Queue(client, "x").take(ttl=60),
+    "barrier": lambda client: DoubleBarrier(client, "x", 1, ttl=60),
+}
+BLOCKS = {**LOCKS, **WITH_RESULT, "lease": lambda client: client.lease(60)}
+
+
+@pytest.fixture
+def member(virtual):
+    return virtual.run(virtual.start(1))[0]
+
+
+@pytest.fixture
+def client(virtual, member):
+    client = virtual.client(timeout=3)
+    yield client
+    virtual.run(client.close())
+
+
+@pytest.fixture
+def other(virtual, member):
+    client = virtual.client()
+    yield client
+    virtual.run(client.close())
+
+
+async def run_block(client, kind, body):
+    if kind == "claim":
+        await Queue(client, "x").put("item")
+    async with BLOCKS[kind](client) as held:
+        await body(held)
+
+
+async def revoke(client, lock):
+    await client.revoke_lease((await client.get(lock.key)).lease)
+
+
+@pytest.mark.parametrize("kind", [*LOCKS, "lease"])
+async def test_a_covered_body_ends_normally_without_a_quorum(client, member, kind, caplog):
+    await run_block(client, kind, lambda _: member.crash())
+    assert caplog.text.count("continues in the background") == 1
+    member.start()
+    await asyncio.sleep(15)
+    assert not await client.leases()
+
+
+async def test_a_client_without_a_timeout_leaves_its_block_too(client, member):
+    async with asyncio.timeout(70):
+        await run_block(client.with_options(timeout=None), "lock", lambda _: member.crash())
+
+
+@pytest.mark.parametrize("kind", ["lock", *WITH_RESULT])
+async def test_a_release_or_an_exit_with_a_result_keeps_its_errors(client, member, kind):
+    async def body(held):
+        await member.crash()
+        if kind == "lock":
+            await held.release()
+
+    with pytest.raises((Unavailable, OutcomeUnknown)):
+        await run_block(client, kind, body)
+
+
+@pytest.mark.parametrize("kind", [*LOCKS, *WITH_RESULT])
+async def test_the_exit_learns_of_a_revocation(client, other, kind):
+    with pytest.raises(LockLost):
+        await run_block(client, kind, lambda held: revoke(other, held))
+    assert not client._context.pool.shared(Holds)._by_key
+
+
+async def test_a_release_learns_of_a_revocation_and_reports_it_once(client, other):
+    async with client.lock("x") as lock:
+        await revoke(other, lock)
+        with pytest.raises(LockLost, match="revoked"):
+            await lock.release()
+    assert lock.state is LockState.LOST
+    assert lock.lost.is_set()
+    async with lock:
+        assert lock.held
+
+
+@pytest.mark.parametrize(("error", "raised"), [(ValueError(), LockLost), (SystemExit(), SystemExit)])
+async def test_a_loss_replaces_the_error_of_the_body_unless_that_stops_the_process(client, other, error, raised):
+    async def body(lock):
+        await revoke(other, lock)
+        raise error
+
+    with pytest.raises(raised) as caught:
+        await run_block(client, "lock", body)
+    assert error in (caught.value, caught.value.__cause__)
+
+
+async def test_the_block_of_a_revoked_lease_ends_normally(client, other):
+    await run_block(client, "lease", other.revoke_lease)
+
+
+@pytest.mark.parametrize("kind", [*LOCKS, *WITH_RESULT])
+async def test_a_deletion_cancels_the_body_after_two_seconds(client, other, kind):
+    async def body(held):
+        await client.delete("unrelated/", prefix=True)
+        await other.delete(held.key)
+        await asyncio.sleep(2.2)
+        pytest.fail("the body was not cancelled")
+
+    with pytest.raises(LockLost, match="deleted"):
+        await run_block(client, kind, body)
+
+
+async def test_a_deletion_counts_before_its_reason_is_known(client, other, monkeypatch):
+    async def body(held):
+        await other.delete(held.key)
+        await asyncio.sleep(2.1)
+
+    monkeypatch.setattr(Lease, "why_key_is_gone", lambda _: asyncio.sleep(0.25, "late"))
+    with pytest.raises(LockLost, match="gone"):
+        await run_block(client, "lock", body)
+
+
+@pytest.mark.parametrize("kind", ["lock", "write"])
+@pytest.mark.parametrize(
+    "end",
+    [
+        revoke,
+        lambda client, lock: client.delete(lock.key),
+        lambda client, lock: client.with_options(namespace="x").delete("/", prefix=True),
+        lambda client, lock: client.txn().then(Delete(lock.key)).commit(),
+    ],
+    ids=["revoke", "delete", "prefix", "txn"],
+)
+async def test_a_holder_that_ends_its_own_lock_has_a_third_of_the_ttl_to_leave(client, kind, end):
+    async def body(held, seconds):
+        await end(client, held)
+        await asyncio.sleep(seconds)
+
+    await run_block(client, kind, lambda held: body(held, 19))
+    with pytest.raises(LockLost):
+        await run_block(client, kind, lambda held: body(held, 21))
+
+
+@pytest.mark.parametrize("trouble", ["repeated", "expired"])
+async def test_a_lease_that_ends_during_the_release_is_no_loss(client, monkeypatch, trouble):
+    call, sent = RpcCaller.call, []
+
+    async def troubled(context, method, *arguments):
+        if method is LEASE_REVOKE and not sent:
+            sent.append(method)
+            if trouble == "repeated":
+                await call(context, method, *arguments)
+                raise OutcomeUnknown("the response was lost")
+            await asyncio.sleep(5)
+        return await call(context, method, *arguments)
+
+    monkeypatch.setattr(RpcCaller, "call", troubled)
+    async with client.lock("x", ttl=3):
+        pass
+    assert sent
+
+
+async def test_a_release_that_the_session_repeats_is_no_loss(client, other, virtual, member):
+    async with client.with_options(timeout=30).lock("x", ttl=60):
+        virtual.network.cut("n1", "clients", 2)
+        asyncio.get_running_loop().call_later(1, virtual.network.reset, "n1", "clients")
+    assert not await other.leases()
+
+
+@pytest.mark.parametrize(("held_s", "watches"), [(1.9, 0), (30, 1)])
+async def test_a_lock_costs_two_calls_and_at_most_one_watch(client, monkeypatch, caplog, held_s, watches):
+    await client.put("k", "v")
+    sent, calls = count_traffic(monkeypatch), client.stats().calls
+    await run_block(client, "lock", lambda _: asyncio.sleep(held_s))
+    assert (client.stats().calls - calls, sent["Watch"]) == (2, watches)
+    assert "release" not in caplog.text
+    assert not client._context.pool.shared(Holds)._by_lease
+
+
+@pytest.mark.parametrize(
+    ("outer", "inner"), [*((kind, kind) for kind in LOCKS if kind != "read"), ("read", "write"), ("write", "read")]
+)
+async def test_waiting_for_oneself_warns_and_goes_on(client, other, outer, inner):
+    async with LOCKS[outer](client) as held:
+        asyncio.get_running_loop().call_later(1, held.abandon)
+        with pytest.warns(RuntimeWarning, match="waits for itself") as caught:
+            async with LOCKS[inner](other):
+                assert not held.held
+    assert [each.filename for each in caught] == [__file__]
+
+
+@pytest.mark.filterwarnings("error")
+async def test_other_nesting_is_silent(client):
+    async with client.lock("x") as held, contextlib.AsyncExitStack() as stack:
+        for _ in range(2):
+            await stack.enter_async_context(ReadWriteLock(client, "y").read())
+            await stack.enter_async_context(Semaphore(client, "z", 2).permit())
+        await stack.enter_async_context(client.with_options(namespace="n/").lock("x"))
+        with pytest.raises(LockTimeout):
+            await client.lock("x").acquire(timeout=1)
+        child = asyncio.create_task(run_block(client, "lock", lambda _: asyncio.sleep(0)))
+        await asyncio.sleep(1)
+        await held.release()
+        await stack.enter_async_context(client.lock("x"))
+        await child
