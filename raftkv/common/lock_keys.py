@@ -19,18 +19,27 @@ def contender_key(name: bytes, lease: int) -> bytes:
     return b"%s/%x" % (name, lease)
 
 
-def is_contender(prefix: bytes, key: bytes, lease: int) -> bool:
-    """Return whether `key`, which has this lease, stands in the queue at `prefix` (`<name>/`).
+def named_lease(prefix: bytes, key: bytes, lease: int) -> int:
+    """Return the lease for which `key`, which has `lease`, may stand in the queue at `prefix` (`<name>/`), or 0.
 
-    Such a key ends in its lease's id. So do the keys of nested names, which count as in etcd, and some keys of recipes,
-    which do not. A key that merely looks like a contender's counts too, because a put may have taken its lease away
-    while its owner still holds the lock.
+    A contender's key ends in its lease's id. So do the keys of nested names, which count as in etcd, and some keys of
+    recipes, which do not. The result can differ from `lease`, because a put may have taken the key's lease away while
+    its owner still holds the lock.
     """
     path = key[len(prefix) - 1 :]
     last_segment = path.rpartition(b"/")[2]
     if b"/." in path:
-        return False
-    return (lease != 0 and last_segment == b"%x" % lease) or _LIKE_A_LEASE_ID.fullmatch(last_segment) is not None
+        return 0
+    if last_segment == b"%x" % lease:
+        return lease
+    if not _LIKE_A_LEASE_ID.fullmatch(last_segment):
+        return 0
+    return (int(last_segment, 16) + 2**63) % 2**64 - 2**63  # a client may print a negative id without a sign
+
+
+def is_contender(prefix: bytes, key: bytes, lease: int) -> bool:
+    """Return whether `key` certainly stands in the queue at `prefix`, because it has the lease that it names."""
+    return lease != 0 and named_lease(prefix, key, lease) == lease
 
 
 def oldest_key_request(prefix: bytes) -> RangeRequest:

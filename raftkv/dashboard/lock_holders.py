@@ -16,7 +16,8 @@ from functools import partial
 from typing import Any
 
 from raftkv.client import AsyncClient, KeyValue, LeaseNotFound, PermissionDenied, RaftkvError, RangeResult
-from raftkv.common.lock_keys import contender_key, is_contender
+from raftkv.client.coordination.queue_keys import contenders_among
+from raftkv.common.lock_keys import contender_key, named_lease
 from raftkv.dashboard.keys import as_text, contender_row
 from raftkv.dashboard.node_feed import dashboard_time
 
@@ -83,7 +84,7 @@ class LockDescriber:
                 at, row = dashboard_time(), {**queue, "kind": "unknown", "holding": None}
                 read = partial(client.range, serializable=True, timeout=READ_TIMEOUT_S)
                 with contextlib.suppress(RaftkvError, ValueError):  # such as an unreadable or overwritten setting
-                    row |= await _apply_rules(read, name, queue, may_nest=may_nest)
+                    row |= await _apply_rules(client, read, name, queue, may_nest=may_nest)
             self._recent[queue["id"]] = (at, related, row)
             return row
 
@@ -97,7 +98,7 @@ async def read_holders(client: AsyncClient, name: bytes) -> dict[str, bool]:
     queue = [contender_row(item) for item in result.items if item.key == b"%s/%x" % (name, item.lease)]
     row: Row = {"queue": queue, "more": result.count - len(result.items), "holding": None}
     row |= await _apply_rules(
-        partial(client.range, serializable=True), name, row, may_nest=len(queue) < len(result.items)
+        client, partial(client.range, serializable=True), name, row, may_nest=len(queue) < len(result.items)
     )
     if row["holding"] is None:
         return {}
@@ -124,7 +125,7 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
         rules: Row = {}
         with contextlib.suppress(PermissionDenied, ValueError):  # an unreadable or overwritten setting
             async with slots:
-                rules = await _apply_rules(read, name, row, may_nest=name in outer_names)
+                rules = await _apply_rules(client, read, name, row, may_nest=name in outer_names)
         holding = rules.get("holding")
         queue = [
             Contender(
@@ -150,29 +151,42 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
 
 async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, list[bytes]], int]:
     """Return the contenders' keys by the name of their queue, and the revision at which they were read."""
-    keys: dict[bytes, list[bytes]] = {}
+    items: dict[bytes, list[KeyValue]] = {}
+    overwritten: set[tuple[bytes, int]] = set()  # the queue and the named lease of keys that may have lost that lease
     names: set[bytes] = set()
     revision = (await client.range(prefix, prefix=True, keys_only=True, limit=1)).revision
     async for item in client.scan(prefix, revision=revision, keys_only=True, page_size=5000):
         name, slash, _ = item.key.rpartition(b"/")
-        is_leased = bool(item.lease) and item.key == contender_key(name, item.lease)
-        if is_leased:
+        lease = named_lease(name + b"/", item.key, item.lease) if slash else 0
+        if not lease:
+            continue
+        items.setdefault(name, []).append(item)
+        if item.key == contender_key(name, item.lease):
             names.add(name)
-        if is_leased or (slash and is_contender(name + b"/", item.key, item.lease)):
-            keys.setdefault(name, []).append(item.key)
+        elif item.version > 1:
+            overwritten.add((name, lease))
+    if overwritten:
+        with contextlib.suppress(PermissionDenied):
+            leases = set(await client.leases())
+            names.update(name for name, lease in overwritten if lease in leases)
     # A prefix that reaches into a recipe's or a queue's keys would show only a part of the contenders.
     whole = (name for name in names if _is_lock(name) and (name.partition(b"/.")[0] + b"/").startswith(prefix))
-    return {name: keys[name] for name in sorted(whole)}, revision
+    queues = {
+        # A recipe counts every key in its own folder.
+        name: items[name] if b"/." in name else await contenders_among(client._context, name + b"/", items[name])
+        for name in sorted(whole)
+    }
+    return {name: [item.key for item in queue] for name, queue in queues.items() if queue}, revision
 
 
 def _is_lock(name: bytes) -> bool:
     return not name.endswith(b"/.adopted")  # such a key only counts how often a lock was handed over
 
 
-async def _apply_rules(read: Read, name: bytes, queue: Row, *, may_nest: bool) -> Row:
+async def _apply_rules(client: AsyncClient, read: Read, name: bytes, queue: Row, *, may_nest: bool) -> Row:
     recipe = _RECIPE.fullmatch(name)
     if recipe is None:
-        return {"kind": "lock", "holding": 1, **(await _with_nested(read, name) if may_nest else {})}
+        return {"kind": "lock", "holding": 1, **(await _with_nested(client, read, name) if may_nest else {})}
     count, folder = len(queue["queue"]) + queue["more"], name.rpartition(b"/")[0] + b"/"
     title = as_text(recipe[1])
     match recipe[2].split(b"/"):
@@ -202,11 +216,11 @@ async def _setting(read: Read, key: bytes) -> int:
     return number
 
 
-async def _with_nested(read: Read, name: bytes) -> Row:
+async def _with_nested(client: AsyncClient, read: Read, name: bytes) -> Row:
     """As in etcd, the lock `a` also waits for older contenders of `a/b`."""
     prefix = name + b"/"
     result = await read(prefix, prefix=True, sort="create", keys_only=True, limit=1000)
-    first = next((item for item in result.items if is_contender(prefix, item.key, item.lease)), None)
+    first = next(iter(await contenders_among(client._context, prefix, result.items, READ_TIMEOUT_S)), None)
     if first is None:
         return {"holding": None}
     first_name = first.key.rpartition(b"/")[0]

@@ -32,7 +32,6 @@ from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import Interrupted, Signals
 from raftkv.client import (
     AsyncClient,
-    Compacted,
     Lock,
     LockTimeout,
     OutcomeUnknown,
@@ -40,9 +39,9 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.connections.routing import RoutingPurpose  # determines which node gets a request
+from raftkv.client.coordination.queue_keys import observe_holder
 from raftkv.client.methods import RANGE
 from raftkv.common import time_limits
-from raftkv.common.lock_keys import oldest_key_request
 
 # Exit codes of `lock` with a child command, following timeout(1).
 EXIT_TIMED_OUT = 124
@@ -214,32 +213,11 @@ async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Sig
 
 def listen(settings: Settings, name: bytes) -> None:
     """Run `elect NAME --listen`: print the current leader and every leader change until interrupted."""
-    run_coroutine(_listen(settings, name + b"/"))
+    run_coroutine(_listen(settings, name))
 
 
-async def _listen(settings: Settings, prefix: bytes) -> None:
-    last_leader: tuple[bytes, int] | None = None  # (key, mod revision) of the most recently printed leader
+async def _listen(settings: Settings, name: bytes) -> None:
     async with create_client(settings) as client:
-
-        async def show_leader(timeout_s: float | None) -> int:
-            """Print the leader if it has changed. Return the revision of the read."""
-            nonlocal last_leader
-            # Each candidate has a key under `prefix`, and the oldest key belongs to the leader.
-            response = await client.call(RANGE, oldest_key_request(prefix), RoutingPurpose.READ, timeout=timeout_s)
-            if response.kvs and (response.kvs[0].key, response.kvs[0].mod_revision) != last_leader:
-                last_leader = (response.kvs[0].key, response.kvs[0].mod_revision)
-                response.ClearField("count")  # the number of candidates, which etcdctl does not show
-                response.ClearField("more")
-                _print_holder(response, settings)
-            return response.header.revision
-
-        # If the cluster cannot be reached, this first call fails after the timeout. Later calls have no timeout.
-        revision = await show_leader(settings.timeout_s)
-        while True:
-            try:
-                async with client.watch(prefix, prefix=True, start_revision=revision + 1, timeout=None) as watch:
-                    async for batch in watch.batches():
-                        if batch.events:
-                            await show_leader(timeout_s=None)
-            except Compacted:
-                revision = await show_leader(timeout_s=None)
+        # If the cluster cannot be reached, the first read fails after the timeout. Later calls have no timeout.
+        async for response in observe_holder(client._context, name, settings.timeout_s, None):
+            _print_holder(response, settings)

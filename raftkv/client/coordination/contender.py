@@ -13,7 +13,7 @@ first in the queue. If the cluster runs etcd, the client watches the predecessor
 is unsuitable, because it deletes the contender's key if the call is interrupted.
 
 Other keys below the name, such as `report/latest` for the lock `report`, are not contenders. If one of them is in the
-way, the client reads all keys below the name to find the contenders, and waits with a watch.
+way, the client reads all keys below the name to find the contenders (see `queue_keys`), and waits with a watch.
 
 Each request has a `RoutingPurpose`, such as READ or WRITE, which determines the node that receives it.
 """
@@ -34,6 +34,7 @@ from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, LockState
 from raftkv.client.coordination.lease import Lease, LockToJoin
+from raftkv.client.coordination.queue_keys import read_contenders, wait_for_change
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.watch import WATCH_ID, Watch
 from raftkv.client.coordination.watch_stream import WatchStream
@@ -49,7 +50,6 @@ from raftkv.client.errors import (
 from raftkv.client.keys import Namespace, Text, prefix_end, to_bytes
 from raftkv.client.methods import LOCK, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
-from raftkv.client.results import KeyValue
 from raftkv.common import time_limits
 from raftkv.common.lock_keys import IN_GRANT_BYTES_MAX, contender_key, is_contender, join_txn, oldest_key_request
 from raftkv.rpc.grpc_library import grpc
@@ -64,33 +64,6 @@ LEASE_GONE_REASON: Final = "its lease expired or was revoked"
 ACCEPTED_AFTER_S: Final = 1.0  # a node does not confirm a wait, so one that has lasted this long counts as a success
 # This many seconds before its wait times out, a contender checks that the cluster still responds.
 CONFIRM_BEFORE_TIMEOUT_S: Final = 1.0
-
-
-async def read_contenders(
-    context: ClientContext, prefix: bytes, timeout: TimeoutArg, max_create_revision: int = 0
-) -> tuple[list[common_pb2.KeyValue], int]:
-    """Return the keys of the contenders under `prefix`, oldest first, and the revision that was read."""
-    # The gap leaves out the recipes of the same name, which may have many keys. `keys_only` could drop the leases.
-    ranges = [
-        RangeRequest(key=start, range_end=end, max_create_revision=max_create_revision)
-        for start, end in ((prefix, prefix + b"."), (prefix + b"/", prefix_end(prefix)))
-    ]
-    request = kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_range=each) for each in ranges])
-    response = await context.call(TXN, request, RoutingPurpose.READ, timeout)
-    kvs = [
-        kv for each in response.responses for kv in each.response_range.kvs if is_contender(prefix, kv.key, kv.lease)
-    ]
-    return sorted(kvs, key=lambda kv: kv.create_revision), response.header.revision
-
-
-async def read_holder(context: ClientContext, name: Text, timeout: TimeoutArg) -> tuple[KeyValue | None, int]:
-    """Return the key of the lock's holder, without the client's namespace, and the revision that was read."""
-    prefix = context.namespace.prefix + to_bytes(name, "name") + b"/"
-    response = await context.call(RANGE, oldest_key_request(prefix), RoutingPurpose.READ, timeout)
-    kvs, revision = list(response.kvs), response.header.revision
-    if kvs and not is_contender(prefix, kvs[0].key, kvs[0].lease):
-        kvs, revision = await read_contenders(context, prefix, timeout)
-    return (context.namespace.unprefixed_item(kvs[0]) if kvs else None), revision
 
 
 class Contender(Acquisition):
@@ -321,19 +294,22 @@ class Contender(Acquisition):
         elif our_kvs := response.responses[0].response_range.kvs:
             self.fence = our_kvs[0].create_revision  # an earlier attempt put the key, but its response was lost
         oldest = response.responses[1].response_range
-        if not self.fence and self._is_data(oldest.kvs):
+        if not self.fence and self._may_be_data(oldest.kvs):
             # The comparison cannot tell data from contenders, so join the queue to see whether the lock is free.
             return await self._put_key(budget, if_free=False)
         return await self._is_first(oldest, budget.remaining())
 
-    def _is_data(self, kvs: Sequence[common_pb2.KeyValue]) -> bool:
+    def _may_be_data(self, kvs: Sequence[common_pb2.KeyValue]) -> bool:
         return bool(kvs) and not is_contender(self.prefix, kvs[0].key, kvs[0].lease)
 
     async def _is_first(self, oldest: kv_pb2.RangeResponse, timeout: TimeoutArg) -> bool:
         kvs: Sequence[common_pb2.KeyValue] = oldest.kvs
-        if self._is_data(kvs):
+        if self._may_be_data(kvs):
             self._has_seen_data = True
             kvs, _ = await read_contenders(self._context, self.prefix, timeout, self.fence)
+            if not kvs:  # not even our own key counts
+                self._lost_reason = KEY_GONE_REASON
+                raise self.not_held_error()
         self._holder = kvs[0] if kvs else None
         return bool(kvs) and kvs[0].key == self.key and kvs[0].create_revision == self.fence
 
@@ -394,7 +370,7 @@ class Contender(Acquisition):
         return False
 
     async def _wait_by_watch(self) -> bool:
-        """Wait until the key before ours is deleted. Returns whether our key is the oldest after that."""
+        """Wait until the key before ours changes. Returns whether our key is the oldest after that."""
         predecessor_request = RangeRequest(
             key=self.prefix,
             range_end=prefix_end(self.prefix),
@@ -405,11 +381,11 @@ class Contender(Acquisition):
         )
         response = await self._context.call(RANGE, predecessor_request, RoutingPurpose.READ, DEFAULT)
         older: Sequence[common_pb2.KeyValue] = response.kvs
-        revision = response.header.revision
-        if self._is_data(older):
-            older, revision = await read_contenders(self._context, self.prefix, DEFAULT, self.fence - 1)
+        header = response.header
+        if self._may_be_data(older):
+            older, header = await read_contenders(self._context, self.prefix, DEFAULT, self.fence - 1)
         if older:
-            await self._wait_until_deleted(older[-1].key, revision + 1)
+            await wait_for_change(self._context, self.prefix, older[-1], header.revision)
         is_first, _ = await self._check_if_first()
         return is_first
 

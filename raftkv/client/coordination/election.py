@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING
 from raftkv._pb import kv_pb2
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON
-from raftkv.client.coordination.contender import Contender, read_holder
+from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lock import Lock
+from raftkv.client.coordination.queue_keys import observe_holder, read_holder
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
-from raftkv.client.coordination.watch import WatchCalls
-from raftkv.client.errors import Compacted, ConfigError, NotLeading
+from raftkv.client.errors import ConfigError, NotLeading
 from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import TXN
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
@@ -92,11 +92,6 @@ class Election:
 
         Same as the `Leader` RPC of etcd's election service.
         """
-        leader_kv, _ = await self._read_leader(timeout)
-        return leader_kv
-
-    async def _read_leader(self, timeout: TimeoutArg) -> tuple[KeyValue | None, int]:
-        """Return the result of `leader`, and the revision at which it was read."""
         return await read_holder(self._context, self._name, timeout)
 
     async def observe(self) -> AsyncIterator[KeyValue]:
@@ -107,26 +102,9 @@ class Election:
         Raises:
             Unavailable: after a change, the leader could not be read within the client's `timeout`.
         """
-        watch_calls = WatchCalls()  # this mixin of the client provides `watch`, and needs only a context
-        watch_calls._context = self._context
-        queue_prefix = to_bytes(self._name, "name") + b"/"  # `watch` adds the namespace
-        last_seen: tuple[bytes, int] | None = None  # the (key, mod_revision) that was yielded last
-        while True:
-            leader_kv, revision = await self._read_leader(DEFAULT)
-            if leader_kv is not None and (leader_kv.key, leader_kv.mod_revision) != last_seen:
-                last_seen = (leader_kv.key, leader_kv.mod_revision)
-                yield leader_kv
-            try:
-                async with watch_calls.watch(queue_prefix, prefix=True, start_revision=revision + 1) as watch:
-                    async for batch in watch.batches():
-                        if not batch.events:
-                            continue
-                        leader_kv, _ = await self._read_leader(DEFAULT)
-                        if leader_kv is not None and (leader_kv.key, leader_kv.mod_revision) != last_seen:
-                            last_seen = (leader_kv.key, leader_kv.mod_revision)
-                            yield leader_kv
-            except Compacted:
-                continue
+        async with contextlib.aclosing(observe_holder(self._context, self._name, DEFAULT, DEFAULT)) as responses:
+            async for response in responses:
+                yield self._context.namespace.unprefixed_item(response.kvs[0])
 
 
 class Leadership(Lock):

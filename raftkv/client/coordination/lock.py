@@ -25,8 +25,9 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from raftkv.client.connections.pool import Pool
 from raftkv.client.coordination.base_lock import BaseLock
-from raftkv.client.coordination.contender import Contender, read_holder
+from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.nesting import Place
+from raftkv.client.coordination.queue_keys import read_holder
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import (
@@ -142,7 +143,7 @@ class Lock(BaseLock[Contender]):
 
     async def holder(self, *, timeout: TimeoutArg = DEFAULT) -> KeyValue | None:
         """Return the key of whoever holds the lock now, or None if it is free. Its value is that holder's `owner`."""
-        return (await read_holder(self._context, self._name, timeout))[0]
+        return await read_holder(self._context, self._name, timeout)
 
     def hand_over(self) -> str:
         """Return a handover string that lets another process take over the lock with `adopt_lock`.

@@ -20,8 +20,8 @@ from raftkv.client import (
     RangeResult,
     Text,
 )
+from raftkv.client.coordination.queue_keys import contenders_among
 from raftkv.client.keys import to_bytes
-from raftkv.common.lock_keys import is_contender
 from raftkv.recipes.coordination.job_recorder import with_room
 from raftkv.recipes.coordination.job_records import (
     INFIXES,
@@ -159,8 +159,7 @@ class Jobs:
             return None
         result = await self._client.commit(Branches(then=(Get(keys.control, prefix=True), *reads)))
         controls, own, *queued = (read.items for read in result.results if isinstance(read, RangeResult))
-        candidates = [item for items in queued for item in items if is_contender(queue, item.key, item.lease)]
-        candidates.sort(key=lambda item: item.create_revision)
+        candidates = await contenders_among(self._client._context, queue, (item for items in queued for item in items))
         plan = plan_in(next((item for item in own if item.key == keys.record), None)) if kind == "scheduled" else None
         if plan is None:
             return job_from(keys, own, candidates, datetime.now(UTC))

@@ -230,7 +230,7 @@ class LockQueue:
 
         Raises:
             KeyGone: no key with this lease was created at that revision, or it was deleted while the call waited.
-            InvalidField: the key before it is data, which may never go away. The SDK then finds its own way around it.
+            InvalidField: the key before it may be data, which never goes away. The SDK then finds its own way.
             RequestError: the node abandoned the request.
         """
         key = contender_key(name, lease)
@@ -489,8 +489,9 @@ class LockQueue:
                 revision = response.header.revision
                 # Wait until either key is deleted. If the listener missed changes (HistoryGone), read again at once.
                 with contextlib.suppress(HistoryGone), self.listen(check_permissions) as listener:
-                    for watched_key in (predecessor_kvs[0].key, key):
-                        listener.add(watched_key, watched_key + b"\0", revision + 1, no_put=True)
+                    # A put can take the predecessor's lease away, and then nothing would delete it.
+                    for watched_key, no_put in ((predecessor_kvs[0].key, not refuses_data), (key, True)):
+                        listener.add(watched_key, watched_key + b"\0", revision + 1, no_put=no_put)
                     await listener.next()
             elif linearizable:
                 if not exists:

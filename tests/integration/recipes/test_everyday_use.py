@@ -65,9 +65,12 @@ async def test_data_between_the_contenders_neither_stops_the_queue_nor_lets_two_
 
 
 async def test_a_holder_whose_key_has_lost_its_lease_still_holds(client: AsyncClient) -> None:
-    await client.put("job/7abc456789abcdef", "a holder has written to its own key")
-    with pytest.raises(LockTimeout):
-        await client.lock("job", timeout=0).acquire()
+    async with client.lock("job") as lock:
+        await client.put(lock.key, "a holder has written to its own key")
+        with pytest.raises(LockTimeout):
+            await client.lock("job", timeout=0).acquire()
+    async with client.lock("job", timeout=30):
+        pass
 
 
 async def test_data_below_its_name_does_not_lead_an_election(client: AsyncClient) -> None:

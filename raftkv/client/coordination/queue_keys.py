@@ -1,0 +1,144 @@
+"""Tells the contenders of a lock or an election from the data below its name.
+
+A *detached* key ends in what looks like a lease id, but does not have that lease. It is either data, such as
+`backups/20300131020000`, or the key of a holder that has overwritten it. It counts as a contender until the leader
+confirms that the lease does not exist.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Iterable
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from raftkv._pb import common_pb2, kv_pb2, lease_pb2
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.coordination.repeatable import TimeoutBudget
+from raftkv.client.coordination.watch import WatchCalls
+from raftkv.client.errors import Closed, Compacted, RaftkvError
+from raftkv.client.keys import Text, prefix_end, to_bytes
+from raftkv.client.methods import LEASE_TIME_TO_LIVE, RANGE, TXN
+from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
+from raftkv.client.results import KeyValue
+from raftkv.common.lock_keys import is_contender, named_lease, oldest_key_request
+
+if TYPE_CHECKING:
+    from raftkv.client.calls.context import ClientContext
+    from raftkv.client.connections.pool import Pool
+
+ItemT = TypeVar("ItemT", KeyValue, common_pb2.KeyValue)
+RECHECK_S: Final = 1.0  # no watch reports the end of a lease that has no keys
+QUERIES_AT_ONCE: Final = 32
+REMEMBERED_MAX: Final = 100_000
+
+
+def _known_data(_: Pool) -> set[tuple[int, int]]:
+    """The named lease and the mod revision of the keys that have turned out to be data."""
+    return set()
+
+
+async def contenders_among(
+    context: ClientContext, prefix: bytes, items: Iterable[ItemT], timeout: TimeoutArg = DEFAULT
+) -> list[ItemT]:
+    """Return those of `items` that stand in the queue at `prefix`, oldest first. In doubt, a key counts."""
+    known = context.pool.shared(_known_data)
+    named = [(lease, item) for item in items if (lease := named_lease(prefix, item.key, item.lease))]
+    detached = {(lease, item.mod_revision) for lease, item in named if lease != item.lease}
+    data, unasked = detached & known, sorted(detached - known)
+    budget = TimeoutBudget(timeout_from(timeout, context.timeout))
+
+    async def ask() -> None:
+        while unasked:
+            lease, revision = unasked.pop()
+            request = lease_pb2.LeaseTimeToLiveRequest(ID=lease)
+            try:
+                info = await context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, budget.remaining())
+            except Closed:
+                raise
+            except RaftkvError:
+                return
+            # On etcd, a deposed leader may answer, which has seen neither the lease nor the key.
+            is_current = context.pool.view.is_raftkv or info.header.revision >= revision
+            if info.TTL < 0 and not info.grantedTTL and is_current:
+                data.add((lease, revision))
+                if len(known) >= REMEMBERED_MAX:
+                    known.pop()
+                known.add((lease, revision))
+
+    await asyncio.gather(*(ask() for _ in unasked[:QUERIES_AT_ONCE]))
+    contenders = [item for lease, item in named if (lease, item.mod_revision) not in data]
+    return sorted(contenders, key=lambda item: item.create_revision)
+
+
+async def read_contenders(
+    context: ClientContext, prefix: bytes, timeout: TimeoutArg, max_create_revision: int = 0
+) -> tuple[list[common_pb2.KeyValue], common_pb2.ResponseHeader]:
+    """Return the keys of the contenders under `prefix`, oldest first, and the header of the read."""
+    # The gap leaves out the recipes of the same name, which may have many keys. `keys_only` could drop the leases.
+    ranges = [
+        kv_pb2.RangeRequest(key=start, range_end=end, max_create_revision=max_create_revision)
+        for start, end in ((prefix, prefix + b"."), (prefix + b"/", prefix_end(prefix)))
+    ]
+    request = kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_range=each) for each in ranges])
+    budget = TimeoutBudget(timeout_from(timeout, context.timeout))
+    response = await context.call(TXN, request, RoutingPurpose.READ, timeout)
+    kvs = (kv for each in response.responses for kv in each.response_range.kvs)
+    return await contenders_among(context, prefix, kvs, budget.remaining()), response.header
+
+
+async def _read_first(context: ClientContext, prefix: bytes, timeout: TimeoutArg) -> kv_pb2.RangeResponse:
+    response = await context.call(RANGE, oldest_key_request(prefix), RoutingPurpose.READ, timeout)
+    kvs, header = list(response.kvs), response.header
+    if kvs and not is_contender(prefix, kvs[0].key, kvs[0].lease):
+        kvs, header = await read_contenders(context, prefix, timeout)
+    return kv_pb2.RangeResponse(header=header, kvs=kvs[:1])
+
+
+async def read_holder(context: ClientContext, name: Text, timeout: TimeoutArg) -> KeyValue | None:
+    """Return the key of the lock's holder, without the client's namespace."""
+    kvs = (await _read_first(context, context.namespace.prefix + to_bytes(name, "name") + b"/", timeout)).kvs
+    return context.namespace.unprefixed_item(kvs[0]) if kvs else None
+
+
+async def wait_for_change(context: ClientContext, prefix: bytes, kv: common_pb2.KeyValue | None, revision: int) -> None:
+    """Wait until the contender `kv` changes after `revision`, or turns out to be data. May return early.
+
+    Without `kv`, wait for any change below `prefix`.
+    """
+    calls = WatchCalls()  # this mixin of the client provides `watch`, and needs only a context
+    calls._context = context
+    key = (kv.key if kv else prefix).removeprefix(context.namespace.prefix)  # `watch` adds the namespace
+    watch = calls.watch(key, prefix=kv is None, start_revision=revision + 1, timeout=None)
+
+    async def next_event() -> None:
+        with contextlib.suppress(StopAsyncIteration, Compacted):
+            await anext(watch)
+
+    changed = asyncio.ensure_future(next_event())
+    try:
+        if kv and not is_contender(prefix, kv.key, kv.lease):
+            while not changed.done():
+                await asyncio.wait([changed], timeout=RECHECK_S)
+                if not changed.done() and not await contenders_among(context, prefix, [kv]):
+                    return
+        await changed
+    finally:
+        watch.stop()
+        changed.cancel()
+        await asyncio.gather(changed, return_exceptions=True)
+
+
+async def observe_holder(
+    context: ClientContext, name: Text, first_timeout: TimeoutArg, timeout: TimeoutArg
+) -> AsyncGenerator[kv_pb2.RangeResponse, None]:
+    """Yield a response with the holder's key now, and whenever the holder or its value changes."""
+    prefix = context.namespace.prefix + to_bytes(name, "name") + b"/"
+    response, last = await _read_first(context, prefix, first_timeout), None
+    while True:
+        holder = response.kvs[0] if response.kvs else None
+        if holder and holder != last:
+            last = holder
+            yield response
+        await wait_for_change(context, prefix, holder, response.header.revision)
+        response = await _read_first(context, prefix, timeout)

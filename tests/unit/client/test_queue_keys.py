@@ -1,0 +1,130 @@
+"""Keys that only look like those of contenders, and holders that overwrite theirs. Real nodes, virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv import LockLost, LockTimeout, Unavailable, recipes
+from raftkv._pb.lock_pb2 import LockRequest
+from raftkv.client.calls.context import ClientContext
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.methods import LEASE_TIME_TO_LIVE, LOCK
+from raftkv.dashboard.lock_holders import list_locks
+
+DATA = "a/20300131020000"
+
+
+async def still_waiting(awaitable):
+    task = asyncio.ensure_future(awaitable)
+    await asyncio.sleep(3)
+    assert not task.done()
+    return task
+
+
+async def listed(client):
+    return [(each.owner, each.holds) for lock in await list_locks(client, b"") for each in lock.queue]
+
+
+async def test_data_holds_nothing(virtual):
+    await virtual.start(3)
+    async with virtual.client() as client:
+        for key in (DATA, "a/9f86d081884c7d65", "a/00000000000000", "a/-ffffffffffffffff", "a/b/1896055200123456"):
+            await client.put(key, "done")
+        await client.put("a/20300131020001", "expires", ttl=600)
+        assert await client.election("a").leader() is None
+        for timeout in (0, 5):
+            async with client.lock("a", owner="me", timeout=timeout):
+                assert await listed(client) == [(b"me", True)]
+        async with (
+            recipes.Semaphore(client, "a", 1).permit(timeout=0),
+            recipes.ReadWriteLock(client, "a").write(timeout=0),
+        ):
+            pass
+
+
+async def test_data_between_the_holder_and_a_waiter(virtual):
+    await virtual.start(3)
+    async with virtual.client(namespace="app/") as client:
+        async with client.lock("a"):
+            await client.put(DATA, "done")
+            waiter = await still_waiting(client.lock("a").acquire(timeout=10))
+        assert (await waiter).held
+
+
+@pytest.mark.parametrize("wait", ["later", "on the node", "by watch"])
+async def test_an_overwritten_key_holds_as_long_as_its_lease_lasts(virtual, wait):
+    await virtual.start(3)
+    async with virtual.client() as client:
+        if wait == "by watch":
+            await client.put("a/latest", "")
+        async with client.lock("a") as lock:
+            waiter = client.lock("a").acquire(timeout=20)
+            if wait != "later":
+                waiter = await still_waiting(waiter)
+            await client.put(lock.key, "mine")
+            assert (await listed(client))[0] == (b"mine", True)
+            waiter = await still_waiting(waiter)
+        assert (await waiter).held
+
+
+async def test_an_overwritten_waiter_without_its_lease_does_not_acquire(virtual):
+    await virtual.start(3)
+    async with virtual.client() as client:
+        await client.put(DATA, "done")
+        async with client.lock("a"):
+            second = client.lock("a", ttl=600)
+            waiter = await still_waiting(second.acquire(timeout=10))
+            lease = (await client.get(second.key)).lease
+            await client.put(second.key, "")
+            await client.revoke_lease(lease)
+        with pytest.raises(LockLost):
+            await waiter
+
+
+async def test_a_key_counts_until_the_leader_answers_and_is_then_remembered(virtual, monkeypatch):
+    await virtual.start(3)
+    async with virtual.client() as client:
+        call, fails = ClientContext.call, True
+
+        def failing(self, method, *args, **kwargs):
+            if fails and method is LEASE_TIME_TO_LIVE:
+                raise Unavailable("no answer", code="NO_ANSWER")
+            return call(self, method, *args, **kwargs)
+
+        monkeypatch.setattr(ClientContext, "call", failing)
+        await client.put(DATA, "done")
+        with pytest.raises(LockTimeout):
+            await client.lock("a").acquire(timeout=0)
+        waiter = await still_waiting(client.lock("a").acquire(timeout=10))
+        fails = False
+        await (await waiter).release()
+        fails = True
+        assert await client.lock("a").holder() is None
+
+
+async def test_an_observer_sees_the_successor_of_an_overwritten_leader(virtual):
+    await virtual.start(3)
+    async with virtual.client() as client:
+        await client.put(DATA, "done")
+        election = client.election("a")
+        leaders = election.observe()
+        seen = await still_waiting(anext(leaders))
+        async with election.campaign("first") as first:
+            assert (await seen).text == "first"
+            await client.put(first.key, "overwritten")
+            assert (await anext(leaders)).text == "overwritten"
+            second = await still_waiting(election.campaign("second").acquire())
+            seen = await still_waiting(anext(leaders))
+        assert (await asyncio.wait_for(seen, 5)).key == (await second).key
+        await leaders.aclose()
+
+
+async def test_the_lock_service_waits_for_data_as_in_etcd(virtual):
+    await virtual.start(3)
+    async with virtual.client() as client:
+        await client.put(DATA, "done")
+        waiter = await still_waiting(client.call(LOCK, LockRequest(name=b"a"), RoutingPurpose.WRITE, timeout=30))
+        await client.delete(DATA)
+        await waiter
