@@ -205,7 +205,7 @@ class NodeConfig:
         "The base election timeout, which must be at least five heartbeat intervals. A newly started node uses 1 to 2 "
         "times this value. Later the node adapts its timeout to the observed gaps between the leader's messages. The "
         "adapted timeout is at least three heartbeat intervals and at most 4 times this value. A leader steps down if "
-        "it has no contact with a majority for the base timeout.",
+        "it has no contact with a majority for the base timeout, or in its first minute for a longer adapted one.",
         unit="ms",
         least=5,
         most=600_000,
