@@ -21,7 +21,6 @@ from types import TracebackType
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 from raftkv.client import callbacks
-from raftkv.client.connections.pool import Pool
 from raftkv.client.coordination.decorating import check_function, check_result
 from raftkv.client.coordination.holds import Hold, Holds
 from raftkv.client.coordination.keepalive import REVOKED_REASON
@@ -317,9 +316,9 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         """Return what this lock competes for, or None if its holder cannot be in its own way."""
         return None
 
-    def _endless_wait_in(self, timeout: Any) -> Pool | None:
-        """Return the client's pool if `acquire` would wait without a limit with this `timeout`."""
-        return None
+    def _waits_forever(self, timeout: Any) -> bool:
+        """Return whether `acquire` has no time limit with this `timeout`."""
+        return False
 
     # --- state ------------------------------------------------------------------------------------------------------
 
@@ -390,8 +389,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         """Warn if `runner`, the caller's thread or task, is about to wait for itself forever."""
         if self.held or current_scope.get() is not None:  # a ConfigError follows, or a deadline ends the wait
             return
-        place, pool = self._place(), self._endless_wait_in(timeout)
-        if place and pool and waits_for_itself(runner, pool, place):
+        if (place := self._place()) and waits_for_itself(runner, place) and self._waits_forever(timeout):
             warn_at_caller(
                 f"raftkv: this code waits without a timeout for {self._noun_in_errors} {self._name!r} inside its own "
                 "block of it, so it waits for itself; locks are not reentrant"

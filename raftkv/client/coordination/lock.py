@@ -23,7 +23,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
-from raftkv.client.connections.pool import Pool
 from raftkv.client.coordination.base_lock import BaseLock
 from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.nesting import Place
@@ -168,10 +167,10 @@ class Lock(BaseLock[Contender]):
         return 0.0 if timeout == 0 and timeout is not False else check_seconds("timeout", timeout, allow_zero=True)
 
     def _place(self) -> Place:
-        return Place(self._context.namespace.prefix + to_bytes(self._name, "name") + b"/")
+        return Place(self._context.pool.addresses, self._context.namespace.prefix + to_bytes(self._name, "name") + b"/")
 
-    def _endless_wait_in(self, timeout: TimeoutArg) -> Pool | None:
-        return self._context.pool if self._timeout_s(self._timeout if timeout is DEFAULT else timeout) is None else None
+    def _waits_forever(self, timeout: TimeoutArg) -> bool:
+        return self._timeout_s(self._timeout if timeout is DEFAULT else timeout) is None
 
     def _new_acquisition(self) -> Contender:
         context = self._context
@@ -235,8 +234,8 @@ class AdoptedLock(Lock):
             lease_id=self._lease_id,
         )
 
-    def _endless_wait_in(self, timeout: TimeoutArg) -> None:
-        return None  # an adoption does not queue
+    def _waits_forever(self, timeout: TimeoutArg) -> bool:
+        return False  # an adoption does not queue
 
     def _unacquired_copy(self) -> Self:
         raise TypeError("a token can be adopted only once, so it cannot decorate a function")

@@ -7,7 +7,6 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
-    from raftkv.client.connections.pool import Pool
     from raftkv.client.coordination.base_lock import Acquisition
 
 BLOCKS_MAX: Final = 32  # only the innermost blocks are remembered, so that entering thousands stays cheap
@@ -16,6 +15,7 @@ BLOCKS_MAX: Final = 32  # only the innermost blocks are remembered, so that ente
 class Place(NamedTuple):
     """What a lock competes for."""
 
+    addresses: tuple[str, ...]  # of the cluster, which two clients may share
     prefix: bytes  # of the contenders' keys, with the namespace
     holders_max: float = 1  # how many may hold it while this lock does
 
@@ -25,11 +25,10 @@ class _Block(NamedTuple):
     acquisition: weakref.ref[Acquisition]
     place: Place
 
-    def pool_if_held_by(self, runner: object) -> Pool | None:
+    @property
+    def is_held(self) -> bool:
         acquisition = self.acquisition()
-        if acquisition is None or self.runner() is not runner or not acquisition.is_held:
-            return None
-        return acquisition.lease._context.pool
+        return acquisition is not None and acquisition.is_held
 
 
 # Both the context and the runner must match. A child task inherits the context, and a server's pooled thread may enter
@@ -39,18 +38,18 @@ _blocks: Final = ContextVar[tuple[_Block, ...]]("raftkv lock blocks", default=()
 
 def enter_block(runner: object, acquisition: Acquisition, place: Place) -> None:
     """Record that `runner`, the current thread or task, is inside a block for as long as `acquisition` is held."""
-    outer = _blocks.get()[-BLOCKS_MAX:]
-    outer = tuple(each for each in outer if (held := each.acquisition()) and held.is_held)
+    outer = (each for each in _blocks.get()[-BLOCKS_MAX:] if each.is_held)
     _blocks.set((*outer, _Block(weakref.ref(runner), weakref.ref(acquisition), place)))
 
 
-def waits_for_itself(runner: object, pool: Pool, place: Place) -> bool:
+def waits_for_itself(runner: object, place: Place) -> bool:
     """Return whether the blocks that `runner` is inside leave no room for it at `place`."""
     limits = [
         each.place.holders_max
         for each in _blocks.get()
         if each.place.prefix == place.prefix
-        and (other := each.pool_if_held_by(runner))
-        and not set(other.addresses).isdisjoint(pool.addresses)  # the same cluster, perhaps through another client
+        and each.runner() is runner
+        and each.is_held
+        and not set(each.place.addresses).isdisjoint(place.addresses)
     ]
     return len(limits) >= min([place.holders_max, *limits])

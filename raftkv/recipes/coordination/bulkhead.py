@@ -109,7 +109,7 @@ class _Permit(RecipeLock):
 
     def _place(self) -> Place | None:
         share, may_wait = self._bulkhead._share, self._bulkhead._max_waiting != 0
-        return Place(self._client.namespace + share.places, share.permits) if may_wait else None
+        return self._place_at(share.places, share.permits) if may_wait else None
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         await self._bulkhead._wait_until_acquired(acquisition)

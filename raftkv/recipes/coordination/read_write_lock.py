@@ -79,7 +79,7 @@ class ReadLock(_ReadOrWriteLock):
     """The lock for a reader, created by `ReadWriteLock.read`. Several readers can hold it together."""
 
     def _place(self) -> Place:
-        return Place(self._client.namespace + self._key_prefix, math.inf)
+        return self._place_at(self._key_prefix, math.inf)
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         writers_prefix = self._key_prefix + b"write/"
@@ -101,7 +101,7 @@ class WriteLock(_ReadOrWriteLock):
     """
 
     def _place(self) -> Place:
-        return Place(self._client.namespace + self._key_prefix)
+        return self._place_at(self._key_prefix)
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         key_count = await acquisition.put_key_and_count(self._key_prefix + b"write/", count_prefix=self._key_prefix)

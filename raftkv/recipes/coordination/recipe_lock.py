@@ -31,8 +31,8 @@ from raftkv.client import (
     TxnResult,
     Watch,
 )
-from raftkv.client.connections.pool import Pool
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock
+from raftkv.client.coordination.nesting import Place
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.options import Default, check_seconds
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
@@ -226,8 +226,11 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         await self._acquire(timeout_s)  # the base class calls `_new_acquisition`, and then `_enter`
         return self
 
-    def _endless_wait_in(self, timeout: Duration | Default | None) -> Pool | None:
-        return self._client._context.pool if (self._timeout_s if timeout is DEFAULT else timeout) is None else None
+    def _place_at(self, prefix: bytes, holders_max: float = 1) -> Place:
+        return Place(self._client.endpoints, self._client.namespace + prefix, holders_max)
+
+    def _waits_forever(self, timeout: Duration | Default | None) -> bool:
+        return (self._timeout_s if timeout is DEFAULT else timeout) is None
 
     def _new_acquisition(self) -> RecipeAcquisition:
         owner = self._owner or f"{socket.gethostname()}:{os.getpid()}".encode()

@@ -106,7 +106,7 @@ class Permit(RecipeLock):
         self._semaphore = semaphore
 
     def _place(self) -> Place:
-        return Place(self._client.namespace + self._semaphore.places, self._semaphore.permits)
+        return self._place_at(self._semaphore.places, self._semaphore.permits)
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Join the queue, and wait for a permit. `acquisition` holds our lease and our key."""
