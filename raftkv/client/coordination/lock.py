@@ -40,6 +40,7 @@ from raftkv.client.options import (
     to_seconds,
 )
 from raftkv.client.results import KeyValue
+from raftkv.client.slips import must_use
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -85,7 +86,7 @@ class LockCalls:
         """
         if callable(name):
             return _LockPerCall(self._context, name, ttl, owner, timeout, lock_delay)
-        return Lock(self._context, name, ttl, owner, timeout, lock_delay)
+        return must_use(Lock(self._context, name, ttl, owner, timeout, lock_delay))
 
     def adopt_lock(self, token: str) -> Lock:
         """Take over a lock that another process has handed over: `async with client.adopt_lock(token) as lock: ...`.
@@ -99,7 +100,7 @@ class LockCalls:
             ConfigError: `token` is malformed.
             LockLost: at the start of the `async with`, if the lock was lost or adopted since the handover.
         """
-        return AdoptedLock(self._context, token)
+        return must_use(AdoptedLock(self._context, token))
 
 
 class Lock(BaseLock[Contender]):

@@ -15,6 +15,7 @@ from __future__ import annotations
 from raftkv.client import AsyncClient, ConfigError, Duration, KeyValue, Overloaded, Text
 from raftkv.client.coordination.nesting import Place
 from raftkv.client.keys import to_bytes
+from raftkv.client.slips import must_use
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.coordination.semaphore import Semaphore
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, store_or_check_setting
@@ -62,7 +63,7 @@ class Bulkhead(Named):
             owner: stored to show who holds the permit. Defaults to the name of the service.
             timeout: seconds to wait for a permit. None waits forever.
         """
-        return _Permit(self, owner or self._service, timeout)
+        return must_use(_Permit(self, owner or self._service, timeout))
 
     async def holders(self) -> tuple[KeyValue, ...]:
         """Return the keys of the holders from all services, oldest first. Each value is the holder's `owner`."""

@@ -74,6 +74,7 @@ from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import prefix_end
 from raftkv.client.options import check_seconds
+from raftkv.client.slips import must_use
 from raftkv.common import time_limits
 from raftkv.common.shield import shield
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
@@ -268,7 +269,7 @@ class Queue(Named):
             owner: stored as the value of the claim's key, to show who has the item.
             timeout: seconds to wait for an item before LockTimeout is raised; None waits forever.
         """
-        return Claim(self._client, self, self._name, ttl, owner, timeout)
+        return must_use(Claim(self._client, self, self._name, ttl, owner, timeout))
 
     def item(self, found: KeyValue) -> Item:
         """Return the item that is stored in this key."""

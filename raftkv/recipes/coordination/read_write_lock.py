@@ -19,6 +19,7 @@ import math
 
 from raftkv.client import AsyncClient, Duration, Text
 from raftkv.client.coordination.nesting import Place
+from raftkv.client.slips import must_use
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -43,7 +44,7 @@ class ReadWriteLock(Named):
 
     def read(self, *, owner: Text = b"", timeout: Duration | None = None) -> ReadLock:
         """Return the lock for a reader. Takes the arguments of `write`."""
-        return ReadLock(self._client, self._key_prefix, self._name, self._ttl_s, owner, timeout)
+        return must_use(ReadLock(self._client, self._key_prefix, self._name, self._ttl_s, owner, timeout))
 
     def write(self, *, owner: Text = b"", timeout: Duration | None = None) -> WriteLock:
         """Return the lock for a writer: `async with lock.write() as held:`, or `await lock.write().acquire()`.
@@ -52,7 +53,7 @@ class ReadWriteLock(Named):
             owner: stored as the key's value, to show who holds the lock. The default is HOST:PID.
             timeout: seconds to wait for the lock. None waits forever.
         """
-        return WriteLock(self._client, self._key_prefix, self._name, self._ttl_s, owner, timeout)
+        return must_use(WriteLock(self._client, self._key_prefix, self._name, self._ttl_s, owner, timeout))
 
 
 class _ReadOrWriteLock(RecipeLock):

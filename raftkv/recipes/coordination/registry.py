@@ -50,6 +50,7 @@ from raftkv.client.coordination.base_lock import KEY_GONE_REASON, LockState
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
 from raftkv.client.keys import to_bytes
+from raftkv.client.slips import mark_used, must_use
 from raftkv.common.backoff import Backoff
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.coordination.following import follow
@@ -115,7 +116,7 @@ class Registry(Named):
         instance = Instance(
             _check_key_part("service", service), _check_key_part("id", instance_id), address, dict(metadata or {})
         )
-        return Registration(self._client, self._key(instance), instance, ttl)
+        return must_use(Registration(self._client, self._key(instance), instance, ttl), may_stay_idle=False)
 
     async def instances(self, service: str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Instance, ...]:
         """Return the current instances of a service, sorted by id."""
@@ -245,6 +246,7 @@ class Registration:
 
     @cancel_on_caller_deadline
     async def __aenter__(self) -> Self:
+        mark_used(self)
         if self._task is not None:
             raise ConfigError("registration", "this object is already registered")
         await self._register()

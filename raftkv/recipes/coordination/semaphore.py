@@ -18,6 +18,7 @@ from typing import Final
 
 from raftkv.client import AsyncClient, Branches, Duration, Key, KeyValue, Put, Text
 from raftkv.client.coordination.nesting import Place
+from raftkv.client.slips import must_use
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -56,7 +57,7 @@ class Semaphore(Named):
             owner: stored as the key's value, to show who holds the permit. The default is HOST:PID.
             timeout: seconds to wait for a permit. None waits forever.
         """
-        return Permit(self._client, self, self._name, self._ttl_s, owner, timeout)
+        return must_use(Permit(self._client, self, self._name, self._ttl_s, owner, timeout))
 
     @property
     def permits(self) -> int:

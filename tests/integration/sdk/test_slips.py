@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import copy
+import gc
 import inspect
 import json
 import linecache
@@ -30,6 +31,43 @@ def sync(raftkv_client: Client) -> Client:
 
 def lines_of(caught) -> list[str]:
     return [linecache.getline(each.filename, each.lineno) for each in caught]
+
+
+@pytest.mark.parametrize("module", [recipes, blocking])
+async def test_a_dropped_result_warns_at_its_line(client: AsyncClient, sync: Client, module) -> None:
+    def slip(client) -> None:
+        client.election("e").campaign("me")
+        client.lock("l")
+        client.adopt_lock("1:0:l/1")
+        module.Registry(client, "r").register("billing", "here")
+        module.Semaphore(client, "s", 1).permit()
+        module.ReadWriteLock(client, "rw").read()
+        module.ReadWriteLock(client, "rw").write()
+        module.Queue(client, "q").take()
+        _leadership = client.election("e").campaign("me")
+        _registration = module.Registry(client, "r").register("billing", "here")
+
+    with pytest.warns(RuntimeWarning, match="its result was dropped") as caught:
+        slip(sync if module is blocking else client)
+    assert sorted(lines_of(caught)) == sorted(inspect.getsourcelines(slip)[0][1:])
+
+
+async def test_results_that_are_used_and_idle_locks_are_silent(client: AsyncClient, sync: Client, recwarn) -> None:
+    async def use() -> None:
+        idle = [client.lock("l"), sync.lock("l")]
+        idle.extend(map(sync.lock, "ab"))
+        sync.election("e").campaign().holder()
+        sync.election("e").campaign()(lambda: None)
+        for each in (sync.election("e").campaign(), blocking.Registry(sync, "r").register("billing", "here")):
+            with each:
+                pass
+        for each in (client.election("e").campaign(), recipes.Registry(client, "r").register("billing", "here")):
+            async with each:
+                pass
+
+    await use()
+    gc.collect()
+    assert not recwarn.list
 
 
 WRITES_WITH_LEASE = [
