@@ -323,3 +323,13 @@ async def test_leadership_passes_on_and_is_observed(client: AsyncClient, other: 
     await second.resign()
     assert values[-1] == b"two"
     assert await ours.leader() is None
+
+
+async def test_a_key_holds_only_while_the_lease_that_it_names_exists(client: AsyncClient, other: AsyncClient) -> None:
+    await client.put("backups/20300131020000", "done")
+    async with client.lock("backups", timeout=30) as lock:
+        await client.put(lock.key, "overwritten")
+        with pytest.raises(LockTimeout):
+            await other.lock("backups").acquire(timeout=0)
+    async with other.lock("backups", timeout=30):
+        pass
