@@ -61,6 +61,7 @@ __all__ = [
     "InvalidRequest",
     "Json",
     "Key",
+    "KeyHistory",
     "KeyValue",
     "LeaderChanged",
     "LeaderSeen",

@@ -1,7 +1,7 @@
 """The `raftkv` command.
 
 Exit codes: 0 success, 1 failure (with a one-line reason on stderr), 2 usage error, 3 the outcome of a write is unknown,
-130 interrupted. `lock NAME -- COMMAND` exits with COMMAND's exit code.
+4 the condition of a put does not hold, 130 interrupted. `lock NAME -- COMMAND` exits with COMMAND's exit code.
 
 A command's module is imported only when the command is used, so that `raftkv --help` is fast.
 """
@@ -30,6 +30,7 @@ _COMMANDS = {
     "get": ("Keys and values", "keys.kv:get", "Read a key, a range or a prefix."),
     "ls": ("Keys and values", "keys.ls:ls", "List the keys and folders in a folder."),
     "del": ("Keys and values", "keys.kv:delete", "Delete a key, a range or a prefix."),
+    "history": ("Keys and values", "keys.history:history", "List the past changes of a key."),
     "txn": ("Keys and values", "keys.txn:txn", "Run one transaction, read from stdin."),
     "compact": ("Keys and values", "keys.kv:compact", "Discard the history before a revision."),
     "watch": ("Keys and values", "keys.watch:watch", "Show changes to keys as they happen."),
@@ -82,6 +83,7 @@ _GUESSED_AS = {
     "get": "read cat show fetch",
     "del": "rm remove unset",
     "ls": "list keys scan dir",
+    "history": "versions revisions undo",
     "status": "info",
     "cluster status": "leader nodes ps",
     "lock": "unlock release",

@@ -44,6 +44,7 @@ from raftkv.client.coordination.lock import LockCalls
 from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import ConfigError
+from raftkv.client.history import HistoryCalls
 from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.kv import KV
 from raftkv.client.maintenance import Maintenance
@@ -101,7 +102,7 @@ class Connectivity:
         return self._pool.on_state_change(listener)
 
 
-class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
+class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
     """A client of a raftkv (or etcd) cluster. `AsyncClient` is for asyncio, and `Client` for threads.
 
     Args:

@@ -67,6 +67,7 @@ from raftkv.client.results import (
     EndpointStatus,
     Event,  # a change reported by a watch
     HashKV,
+    KeyHistory,
     KeyValue,
     LostWrites,
     Member,
@@ -137,6 +138,7 @@ __all__ = [
     "InvalidRequest",
     "Json",
     "Key",
+    "KeyHistory",
     "KeyValue",
     "LeaderChanged",
     "LeaderSeen",

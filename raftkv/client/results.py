@@ -151,6 +151,26 @@ class WatchBatch:
 
 
 @dataclass(frozen=True, slots=True)
+class KeyHistory:
+    """The past changes of one key. Iterating over it yields its events."""
+
+    events: tuple[Event, ...]
+    """The puts and deletions, the newest first, without gaps. Their `previous` is None."""
+    revision: int
+    """The revision as of which the history was read."""
+    more: bool = False
+    """Whether `limit` ended the list. For any older changes, ask again with `revision=events[-1].revision - 1`."""
+    compact_revision: int = 0
+    """If compaction ended the list, the revision before which changes may be missing; otherwise 0."""
+
+    def __iter__(self) -> Iterator[Event]:
+        return iter(self.events)
+
+    def __len__(self) -> int:
+        return len(self.events)
+
+
+@dataclass(frozen=True, slots=True)
 class PutResult:
     """The result of a put."""
 

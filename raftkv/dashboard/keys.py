@@ -11,7 +11,7 @@ import codecs
 from typing import Any
 
 from raftkv._pb.samples_pb2 import KeyVersion
-from raftkv.client import AsyncClient, Compacted, KeyValue
+from raftkv.client import AsyncClient, KeyValue
 
 CHANGES_SHOWN = 50  # how many recent key changes the dashboard lists
 VERSIONS_SHOWN = 20  # the most versions that a key's history shows
@@ -64,18 +64,16 @@ async def history(client: AsyncClient, key: bytes) -> dict[str, Any]:
 
     Each version's "at" is a revision at which to read it. The one that wrote it may have been compacted.
     """
-    versions: list[dict[str, Any]] = []
-    footer, revision = "The key does not exist now.", 0
-    try:
-        while result := await client.range(key, revision=revision, keys_only=True, serializable=True):
-            (item,) = result.items
-            versions.append({**_version_facts(item), "at": revision or result.revision})
-            footer = "The key was created here." if item.version == 1 else "`raftkv get --rev` reads older versions."
-            if item.version == 1 or len(versions) == VERSIONS_SHOWN:
-                break
-            revision = item.mod_revision - 1
-    except Compacted:
-        footer = "Older versions have been compacted."
+    # The page asks again after every change, and must work without a leader. So it does not search for deletions.
+    changes = await client.history(key, limit=VERSIONS_SHOWN, since_created=True, keys_only=True, serializable=True)
+    readable_at = [changes.revision, *(event.revision - 1 for event in changes)]
+    versions = [{**_version_facts(event.item), "at": at} for event, at in zip(changes, readable_at, strict=False)]
+    if changes.more:
+        footer = "`raftkv history` lists older versions."
+    elif changes.compact_revision:
+        footer = f"The history before revision {changes.compact_revision} has been compacted."
+    else:
+        footer = "The key was created here." if changes else "The key does not exist now."
     return {"versions": versions, "end": footer}
 
 

@@ -12,12 +12,14 @@ The SDK and protobuf are imported inside the functions, to keep --help fast.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftkv.cli.common.completers import complete_keys
+from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import ClientCommand, Int64, LeaseId, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes, parse_key_range
 from raftkv.cli.common.user_input import confirm_delete_all, stdin_bytes
@@ -32,6 +34,7 @@ if TYPE_CHECKING:
 # Maps etcdctl's --sort-by values to RangeRequest.SortTarget names.
 SORT_TARGETS = {"KEY": "KEY", "VERSION": "VERSION", "CREATE": "CREATE", "MODIFY": "MOD", "VALUE": "VALUE"}
 SORT_ORDERS = ("ASCEND", "DESCEND")
+EXIT_CONDITION_FAILED = 4
 
 
 # ---- put ----
@@ -59,6 +62,13 @@ def put_request(key: str, value: bytes, options: dict[str, Any]) -> kv_pb2.PutRe
 @click.option("--prev-kv", is_flag=True, help="Show the previous key and value.")
 @click.option("--ignore-value", is_flag=True, help="Keep the key's value.")
 @click.option("--ignore-lease", is_flag=True, help="Keep the key's lease.")
+@click.option("--if-absent", is_flag=True, help="Write only if the key does not exist.")
+@click.option(
+    "--if-revision",
+    type=Int64(least=0),
+    metavar="REVISION",
+    help="Write only if the key was last changed in this revision; 0 is like --if-absent.",
+)
 @guard_option
 @client_command
 def put(settings: Settings, key: str, value: str | None, **options: Any) -> None:
@@ -66,6 +76,8 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
 
     If VALUE is omitted or "-", the value is read from stdin. Omitting VALUE while stdin is empty is an error. To write
     an empty value, pass '' as VALUE, or pass "-" with an empty stdin. If VALUE starts with "-", put "--" before it.
+
+    If --if-absent or --if-revision does not hold, nothing is written, and the exit code is 4.
     """
     from raftkv.cli.common.calls import call_cluster
     from raftkv.client.connections.routing import RoutingPurpose
@@ -73,10 +85,14 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
 
     if options["ttl"] and (options["lease"] or options["ignore_lease"]):
         raise click.UsageError("--ttl cannot be combined with --lease or --ignore-lease")
+    if options["if_absent"] and options["if_revision"] is not None:
+        raise click.UsageError("--if-absent and --if-revision are mutually exclusive; choose one")
     request = put_request(key, _value_bytes(value, options), options)
     if options["ttl"]:
         request.lease = _grant_lease(settings, options["ttl"])
-    if options["guards"]:
+    if options["if_absent"] or options["if_revision"] is not None:
+        response = _conditional_put(settings, key, request, options)
+    elif options["guards"]:
         response = _guarded_put(settings, request, options["guards"])
     else:
         response = call_cluster(settings, PUT, request, RoutingPurpose.WRITE)
@@ -125,12 +141,46 @@ def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:
     return content
 
 
+def _conditional_put(
+    settings: Settings, key: str, request: kv_pb2.PutRequest, options: dict[str, Any]
+) -> kv_pb2.PutResponse:
+    """Run the put if the key has the expected revision. Otherwise say what it has, and exit."""
+    from raftkv._pb import kv_pb2, lease_pb2
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.cli.keys.guards import commit_guarded
+    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.errors import RaftkvError
+    from raftkv.client.methods import LEASE_REVOKE, TXN
+
+    expected, guards = options["if_revision"] or 0, options["guards"]
+    txn = kv_pb2.TxnRequest()
+    txn.compare.add(key=request.key, target=kv_pb2.Compare.MOD, result=kv_pb2.Compare.EQUAL, mod_revision=expected)
+    txn.success.add(request_put=request)
+    txn.failure.add(request_range=kv_pb2.RangeRequest(key=request.key, keys_only=True))
+    response = (
+        commit_guarded(settings, txn, guards) if guards else call_cluster(settings, TXN, txn, RoutingPurpose.WRITE)
+    )
+    if response.succeeded:
+        return _put_response(response)
+    if options["ttl"]:  # a script that polls would pile up leases
+        with contextlib.suppress(RaftkvError):
+            call_cluster(settings, LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=request.lease), RoutingPurpose.WRITE)
+    current = response.responses[0].response_range.kvs
+    state = f"exists, and was last changed in revision {current[0].mod_revision}" if current else "does not exist"
+    print_error(f"condition failed: {key!r} {state}; nothing was written")
+    raise click.exceptions.Exit(EXIT_CONDITION_FAILED)
+
+
 def _guarded_put(settings: Settings, request: kv_pb2.PutRequest, guards: Sequence[Guard]) -> kv_pb2.PutResponse:
     """Run the put in a transaction that succeeds only if the locks given with --guard are still held."""
     from raftkv._pb import kv_pb2
     from raftkv.cli.keys.guards import commit_guarded
 
-    txn_response = commit_guarded(settings, kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_put=request)]), guards)
+    txn = kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_put=request)])
+    return _put_response(commit_guarded(settings, txn, guards))
+
+
+def _put_response(txn_response: kv_pb2.TxnResponse) -> kv_pb2.PutResponse:
     put_response = txn_response.responses[0].response_put
     put_response.header.CopyFrom(txn_response.header)
     return put_response
@@ -231,10 +281,16 @@ def _check_raw(settings: Settings, range_end: str | None, options: dict[str, Any
 
 
 def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> kv_pb2.DeleteRangeRequest:
-    """Build a DeleteRangeRequest from the arguments and options of `del`."""
+    """Build a DeleteRangeRequest from the arguments and options of `del`. Warn of a range that may be a slip."""
     from raftkv._pb import kv_pb2
 
     start, end = parse_key_range(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
+    if range_end and not options["range"]:
+        click.echo(
+            f"Warning: this deletes every key from {key!r} up to but excluding {range_end!r}, not two keys. "
+            "Pass --range if you mean that.",
+            err=True,
+        )
     return kv_pb2.DeleteRangeRequest(key=start, range_end=end, prev_kv=options["prev_kv"])
 
 
@@ -243,6 +299,7 @@ def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> 
 @click.argument("range_end", required=False, shell_complete=complete_keys)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
+@click.option("--range", is_flag=True, help="All keys from KEY up to RANGE_END, without a warning.")
 @click.option("--prev-kv", is_flag=True, help="Show what was deleted.")
 @guard_option
 @client_command

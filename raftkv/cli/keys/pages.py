@@ -1,4 +1,4 @@
-"""Reads a prefix in pages at one revision, for `ls` and `export`. `import` shares the client's settings."""
+"""Reads a prefix in pages at one revision, for `ls` and `export`. Other long commands share `connect`."""
 
 from __future__ import annotations
 

@@ -204,6 +204,8 @@ def operation(line: str) -> kv_pb2.RequestOp:
         raise click.UsageError(f"malformed request: {line}; --guard is for the whole transaction: raftkv txn --guard …")
     if params.get("ttl"):
         raise click.UsageError(f"malformed request: {line}; a transaction takes --lease, not --ttl")
+    if params.get("if_absent") or params.get("if_revision") is not None:
+        raise click.UsageError(f"malformed request: {line}; a transaction takes conditions as comparisons")
     key = params["key"]
     match name:
         case "put":

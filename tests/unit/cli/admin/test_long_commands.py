@@ -176,7 +176,7 @@ def test_a_large_delete_waits(aged, monkeypatch, guard):
         return (yield from apply_batch(machine, entries, conf))
 
     monkeypatch.setattr(StateMachine, "_apply_batch", slowly)
-    assert aged.run("del", "k", "the end", *guard) == (0, f"{CHANGES}\n")
+    assert aged.run("del", "k", "the end", "--range", *guard) == (0, f"{CHANGES}\n")
     assert aged.took_s > STALL_S
 
 
