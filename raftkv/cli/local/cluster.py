@@ -28,6 +28,7 @@ from raftkv.cli.common.options import FORMATS, Duration, SuggestingGroup
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.printing.down_nodes import down_lines, fetch_down_lines, heal_lines
+from raftkv.cli.printing.live_text import LiveText, screen_size
 from raftkv.cli.signals import run_until_signal
 from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.common.user_text import shell_word
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 REFRESH_S = 0.5  # refresh interval of the live status table
 COLUMN_NAMES = ("NODE", "ROLE", "PID", "CLIENTS", "TERM", "COMMIT", "APPLIED", "LAG", "MEMORY")
 NUMERIC_COLUMN_INDEXES = (2, 4, 5, 6, 7, 8)  # these columns are right-aligned
+OPTIONAL_COLUMNS = ("APPLIED", "MEMORY", "PID", "CLIENTS")  # a live table drops them in this order until it fits
 
 _directory_option = click.option(
     "--dir",
@@ -330,7 +332,7 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
     if watch and output_format == "simple":
         live_text = LiveText()
         while True:
-            live_text.show(_status_lines(directory, fetch_status(directory)))
+            live_text.show(_status_lines(directory, fetch_status(directory), screen_size(sys.stdout).columns))
             time.sleep(REFRESH_S)
     rows = fetch_status(directory)
     print_answer(
@@ -347,8 +349,8 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
             click.echo(line, err=True)
 
 
-def _status_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
-    return _table_lines(directory, rows) + _fault_lines(_fetch_faults(directory))
+def _status_lines(directory: Path, rows: Sequence[NodeRow], width: int = sys.maxsize) -> list[str]:
+    return _table_lines(directory, rows, width) + _fault_lines(_fetch_faults(directory))
 
 
 @cluster.command("logs")
@@ -670,14 +672,22 @@ def _fault_lines(faults: Sequence[dict[str, Any]]) -> list[str]:
 # ---- the table ----
 
 
-def status_table_lines(rows: Sequence[NodeRow]) -> list[str]:
-    """Format the node status table as lines of text."""
-    names = [output.style(name, bold=True) for name in COLUMN_NAMES]
-    return output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMERIC_COLUMN_INDEXES)
+def status_table_lines(rows: Sequence[NodeRow], width: int = sys.maxsize) -> list[str]:
+    """Format the node status table as lines of text, without the optional columns that `width` has no room for."""
+    for dropped in range(len(OPTIONAL_COLUMNS) + 1):
+        kept = [index for index, name in enumerate(COLUMN_NAMES) if name not in OPTIONAL_COLUMNS[:dropped]]
+        lines = output.plain_table(
+            [output.style(COLUMN_NAMES[index], bold=True) for index in kept],
+            [[cells[index] for index in kept] for cells in map(_cells, rows)],
+            right_aligned=[place for place, index in enumerate(kept) if index in NUMERIC_COLUMN_INDEXES],
+        )
+        if all(len(click.unstyle(line)) <= width for line in lines):
+            break
+    return lines
 
 
-def _table_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
-    return status_table_lines(rows) + _trouble_lines(directory, rows)
+def _table_lines(directory: Path, rows: Sequence[NodeRow], width: int = sys.maxsize) -> list[str]:
+    return status_table_lines(rows, width) + _trouble_lines(directory, rows)
 
 
 def _trouble_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
@@ -715,32 +725,6 @@ def _cells(row: NodeRow) -> list[str]:
     ]
 
 
-class LiveText:
-    """A block of text that is updated repeatedly.
-
-    On a terminal, the block is redrawn in place. In a file or pipe, the block is printed again whenever it changes.
-    """
-
-    def __init__(self) -> None:
-        self._can_redraw = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-        self._height = 0  # number of lines that the next redraw must overwrite
-        self._last_change_key: list[str] = []
-
-    def show(self, lines: Sequence[str], *, change_key: Sequence[str] | None = None) -> None:
-        """Display `lines`.
-
-        If stdout is not a terminal, `lines` are printed only if `change_key` differs from the previous call's.
-        `change_key` defaults to `lines`. To ignore changes in some columns, pass a key that omits those columns.
-        """
-        if self._can_redraw:
-            move_up = f"\x1b[{self._height}F" if self._height else ""
-            click.echo(move_up + "".join(f"{line}\x1b[K\n" for line in lines) + "\x1b[J", nl=False)
-            self._height = len(lines)
-        elif list(change_key or lines) != self._last_change_key:
-            self._last_change_key = list(change_key or lines)
-            click.echo("\n".join(lines))
-
-
 def _lines_to_try(layout: Layout) -> Iterator[str]:
     """Yield commands for a new shell, which has neither this one's variables nor its virtual environment."""
     from raftkv.local.layout import command_text, is_default_everywhere
@@ -770,5 +754,6 @@ async def _show_live_table(
         notes = _trouble_lines(local_cluster.directory, rows)
         notes += _fault_lines([fault.as_dict() for fault in local_cluster.faults])
         node_states = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
-        live_text.show(status_table_lines(rows) + notes, change_key=node_states + notes)
+        table = status_table_lines(rows, screen_size(sys.stdout).columns)
+        live_text.show(table + notes, change_key=node_states + notes)
         await asyncio.wait([down_requested], timeout=REFRESH_S)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 
 import click
 
+from raftkv.cli.printing.live_text import on_one_row, screen_size
 from raftkv.cli.printing.output import format_size
 
 REDRAW_INTERVAL_S = 0.1
@@ -49,8 +50,9 @@ def progress(
         if time.monotonic() < drawn_at + REDRAW_INTERVAL_S:
             return
         drawn_at = time.monotonic()
+        line = on_one_row(f"{task} … {progress_text(done, total, format_amount)}", screen_size(sys.stderr).columns)
         # `color=True` keeps click from stripping the escape sequence in CLEAR_LINE.
-        click.echo(f"{CLEAR_LINE}{task} … {progress_text(done, total, format_amount)}", err=True, nl=False, color=True)
+        click.echo(CLEAR_LINE + line, err=True, nl=False, color=True)
 
     draw(0, None)
     try:

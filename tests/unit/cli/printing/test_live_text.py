@@ -1,0 +1,84 @@
+"""Live displays stay in place on a small screen. They write to a pseudo-terminal, and an emulator shows the result."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pty
+import termios
+from collections.abc import Callable, Iterator
+
+import click
+import pyte
+import pytest
+
+from raftkv.cli.local.cluster import status_table_lines
+from raftkv.cli.printing import progress
+from raftkv.cli.printing.live_text import LiveText
+from raftkv.local.status import NodeRow
+
+pytestmark = pytest.mark.parametrize("columns", [80, 60])
+
+
+@pytest.fixture(autouse=True)
+def _variables(monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "200")
+
+
+@contextlib.contextmanager
+def terminal(columns: int, redirect=contextlib.redirect_stdout) -> Iterator[Callable[[], list[str]]]:
+    """Yield a function that returns the rows with text, including those that have scrolled away."""
+    ours, theirs = pty.openpty()
+    termios.tcsetwinsize(theirs, (12, columns))
+    screen = pyte.HistoryScreen(columns, 12)
+    emulator = pyte.ByteStream(screen)
+
+    def look() -> list[str]:
+        os.write(theirs, b"\0")
+        data = b""
+        while not data.endswith(b"\0"):
+            emulator.feed(data := os.read(ours, 65536))
+        gone = ["".join(row[x].data for x in range(columns)) for row in screen.history.top]
+        return [row.rstrip() for row in gone + screen.display if row.strip()]
+
+    with os.fdopen(ours, "rb"), os.fdopen(theirs, "w", encoding="utf-8") as stream, redirect(stream):
+        yield look
+
+
+def test_long_lines_are_shown_once_and_in_full(columns):
+    with terminal(columns) as look:
+        click.echo("banner")
+        live = LiveText()
+        for note in ("a" * 130, click.style("b" * columns, fg="red"), "c" + "界" * 45, "d" * (columns + 1), "e"):
+            live.show(["table", note])
+            assert "".join(look()) == "bannertable" + click.unstyle(note)
+
+
+def test_more_lines_than_the_screen_has(columns):
+    with terminal(columns) as look:
+        live = LiveText()
+        for _ in range(3):
+            live.show(["table", *["x" * 90] * 9])
+            rows = look()
+            assert (rows.count("table"), rows[-1]) == (1, "… enlarge the window for more")
+
+
+def test_the_table_drops_columns_to_keep_a_node_on_one_row(columns):
+    rows = [
+        NodeRow(name="n1", process="exited", role="", client="127.0.0.1:23790", peer="", exit_code=-9),
+        NodeRow(name="n2", process="running", role="leader", client="127.0.0.1:23792", peer="", pid=1234567),
+    ]
+    lines = status_table_lines(rows, columns)
+    assert max(map(len, lines)) <= columns < max(map(len, status_table_lines(rows)))
+    assert {"ROLE", "CLIENTS", "TERM", "LAG"} <= set(lines[0].split())
+
+
+def test_a_long_progress_line_keeps_its_figures_and_leaves_nothing(columns, monkeypatch):
+    monkeypatch.setattr(progress, "REDRAW_INTERVAL_S", 0)
+    with terminal(columns, contextlib.redirect_stderr) as look:
+        with progress.progress("n1, n2, n3, n4, n5, n6, n7, n8 catching up, log entries", format_amount=str) as show:
+            show(100_000, 200_000)
+            (row,) = look()
+            assert row.endswith("100000 of 200000, 50 %")
+        assert look() == []
