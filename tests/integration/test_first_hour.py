@@ -7,8 +7,10 @@ ports are free.
 from __future__ import annotations
 
 import itertools
+import os
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -17,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.node.network import Network
+from tests.support import ROOT
 from tests.support.pages import BLOCK, README, TUTORIAL
 from tests.support.waiting import until
 from tests.support.wheel import install_wheel
@@ -195,3 +198,14 @@ def test_the_readme_and_the_tutorial_with_any_nodes_killed(user: User, tmp_path:
     counter.process.wait(90)
     counter.check_each_write_counted_once()
     user.follow(*stop)
+
+
+@pytest.mark.full
+def test_the_readme_installs_with_the_python_of_the_system(tmp_path: Path) -> None:
+    """This needs a package index. Debian's pip refuses to install outside a virtual environment."""
+    checkout = shutil.copytree(ROOT, tmp_path / "checkout", ignore=shutil.ignore_patterns(".*", "__pycache__", "tests"))
+    commands = re.findall(r"(?m)^\$ (.*)", README.read_text().partition("$ raftkv ")[0])
+    script = "\n".join([*commands, "cd", "raftkv --version", "python -c 'import raftkv.server.node'"])
+    variables = {name: value for name, value in os.environ.items() if re.search("(?i)^PIP_|^SSL_|_PROXY$", name)}
+    variables |= {"HOME": str(tmp_path), "PATH": "/usr/bin:/bin", "PIP_REQUIRE_VIRTUALENV": "1"}
+    subprocess.run(["sh", "-exc", script], cwd=checkout, env=variables, check=True)

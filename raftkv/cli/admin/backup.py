@@ -62,7 +62,7 @@ def save(
     verified and on disk.
 
     If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
-    FILE`. A streamed backup is complete only if the exit code is 0.
+    NEW_FILE`. A streamed backup is complete only if the exit code is 0, so keep the previous one until then.
 
     With --keep, the node needs a quorum. Only files that are named after a time are deleted, and those dated in the
     future count as the oldest. The partial file of a killed run is removed too. If the disk is short of space, the
