@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from itertools import islice
+from collections.abc import Callable
 from types import GenericAlias
-from typing import Any, Final, Generic, Protocol, TypeVar, overload
+from typing import Any, Generic, Protocol, TypeVar, overload
 
 from raftkv.client.read_back import Loss, changes, losses
 from raftkv.client.slips import UngrantedId
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
-_NONSENSE: Final = "raftkv-is-this-field-read"
-_PROBES_MAX: Final = 20  # each decodes the whole value
 
 
 class Decoder(Protocol[T_co]):
@@ -89,36 +86,6 @@ def to_plain(value: object) -> Any:
     import msgspec
 
     return msgspec.to_builtins(value, enc_hook=_from_model, order="deterministic")
-
-
-def ignored_fields(codec: Json[Any], data: bytes, value: object) -> Iterator[str]:
-    """Yield the path of each field of `data` that `codec` has ignored when it decoded `data` to `value`."""
-    import msgspec
-
-    stored = msgspec.json.decode(data)
-    read = msgspec.to_builtins(value, enc_hook=_from_model, str_keys=True)
-    for parent, name, path in islice(_missing_fields(stored, read), _PROBES_MAX):
-        # The field may have an alias, or be left out when written. But then nonsense in it would have an effect.
-        original, parent[name] = parent[name], [{_NONSENSE: None}]
-        try:
-            is_ignored = _NONSENSE not in repr(codec.loads(msgspec.json.encode(stored)))
-        except Exception:  # noqa: BLE001 - the type's validators may raise anything
-            is_ignored = False
-        parent[name] = original
-        if is_ignored:
-            yield path
-
-
-def _missing_fields(stored: object, read: object, prefix: str = "") -> Iterator[tuple[dict[str, Any], str, str]]:
-    if isinstance(stored, dict) and isinstance(read, dict):
-        for name, field in stored.items():
-            if name in read:
-                yield from _missing_fields(field, read[name], f"{prefix}{name}.")
-            else:
-                yield stored, name, prefix + name
-    elif isinstance(stored, list) and isinstance(read, list | tuple):
-        for index, (item, read_item) in enumerate(zip(stored, read, strict=False)):
-            yield from _missing_fields(item, read_item, f"{prefix}{index}.")
 
 
 def for_lists(codec: Json[Any]) -> Json[Any]:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import sys
 from typing import Unpack
 
 from raftkv.client import AsyncClient, Branches, ConfigError, Delete, Event, Key, Put, Text
 from raftkv.client.keys import to_bytes
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, key_bytes, key_text
+from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.transactions import commit_with_retries, pause_after_conflict
 
 
@@ -23,6 +25,23 @@ class KeyCache(BaseCache[bytes]):
 
     def __init__(self, client: AsyncClient, prefix: Text, **options: Unpack[CacheOptions]) -> None:
         super().__init__(client, to_bytes(prefix, "prefix"), **options)
+
+    async def get(self, key: Text, *, min_revision: int = 0) -> bytes | None:
+        """Return the key's value, or None if it does not exist.
+
+        Args:
+            key: the full key, including the prefix.
+            min_revision: the revision of a completed write that the value must reflect. An older entry is discarded
+                and loaded again.
+
+        Raises:
+            Unavailable: the cluster did not answer, and `stale_ttl` allows no expired entry. Errors are not cached.
+            TimeIsUp: the load took longer than `load_timeout`.
+        """
+        if min_revision:
+            self._invalidate_locally(self._validate_key(key), check_count("min_revision", min_revision, sys.maxsize))
+        entry = self._fresh_entry(key)
+        return await self._get_after_miss(key) if entry is None else entry.value
 
     async def put(self, key: Text, value: Text) -> None:
         """Write a value to the cluster, encoding text as UTF-8.

@@ -9,20 +9,35 @@ Nothing connects before the first `get`, so the object can be created at import 
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import Final, Generic, TypeVar
 
-from raftkv.client import AsyncClient, Closed, ConfigError, Json, KeyValue, RaftkvError, Text
-from raftkv.client.codecs import check_decodable, ignored_fields
+from raftkv.client import (
+    AsyncClient,
+    Closed,
+    ConfigError,
+    DeadlineExceeded,
+    Duration,
+    FutureRevision,
+    Json,
+    KeyValue,
+    RaftkvError,
+    Text,
+)
+from raftkv.client.codecs import check_decodable
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.client.ignored_fields import ignored_fields
 from raftkv.client.keys import to_bytes
+from raftkv.client.options import check_seconds
 from raftkv.common.user_text import decode_text
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.failures import LOG, FailureLog
-from raftkv.recipes.support.names import Named
+from raftkv.recipes.support.names import Named, check_count
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.waiting import raise_on_timeout
 
 T = TypeVar("T")
 RETRY_DELAY_S: Final = 1.0
@@ -57,6 +72,10 @@ class LiveSettings(Named, Generic[T]):
         self._client, self._name, self._codec = client, key, Json(type)
         self._latest: tuple[T] | None = None if fallback is None else (fallback,)
         self._error: Exception | None = None
+        self._item: KeyValue | None = None  # what was loaded last, valid or not
+        self._revision = 0  # the settings reflect all writes up to this one
+        self._is_ahead_of_watch = False
+        self._changed: asyncio.Event | None = None  # wakes `wait_for_revision`
         self._tasks = BackgroundTasks("raftkv settings")
         self._task: asyncio.Task[None] | None = None
         self._has_tried = asyncio.Event()  # the first read has ended, in whatever way
@@ -78,13 +97,50 @@ class LiveSettings(Named, Generic[T]):
             AuthError: the client may not read the key.
             ValueError: the stored value is invalid. The message names the key and the field.
         """
-        if self._task is None or self._task.done() or self._task.get_loop() is not asyncio.get_running_loop():
-            await self._start()
+        await self._ensure_started()
         if not self._has_tried.is_set():
             await self._wait_for_first_read()
         if self._latest is None:
             raise (self._error or Closed("the settings were closed before they were read")).with_traceback(None)
         return self._latest[0]
+
+    @cancel_on_caller_deadline
+    async def wait_for_revision(self, revision: int, *, timeout: Duration | None = 10.0) -> None:
+        """Wait until `get` reflects all writes up to `revision`. If the value is invalid, `error` then says so.
+
+        Args:
+            revision: that of a completed put, delete or transaction, which need not have changed this key. Unless
+                it has been seen already, the wait costs one read.
+            timeout: seconds to wait. None waits forever.
+
+        Raises:
+            Unavailable: the revision did not arrive in time.
+            FutureRevision: the revision has not been written yet.
+            AuthError: the client may not read the key.
+            Closed: the settings or the client were closed meanwhile.
+        """
+        check_count("revision", revision, sys.maxsize)
+        timeout_s = None if timeout is None else check_seconds("timeout", timeout)
+        task = await self._ensure_started()
+        text = f"settings {self._name!r} did not reach revision {revision}"
+        async with raise_on_timeout(timeout_s, DeadlineExceeded, text, code="DEADLINE_EXCEEDED"):
+            if self._revision >= revision:
+                return
+            # The watch says nothing about a revision that did not change the key, so ask what there is to wait for.
+            read = await self._client.range(self._name, serializable=False, timeout=None)
+            if read.revision < revision:
+                raise FutureRevision(f"{text}: the cluster is only at {read.revision}", code="FUTURE_REVISION")
+            while self._revision < revision:
+                if task.done():
+                    raise Closed(f"{text}, because they were closed")
+                if not read.items:  # no event may be coming, or several that this read has overtaken
+                    self._is_ahead_of_watch = True
+                    self._advance(None, read.revision)
+                elif read.items[0] == self._item:
+                    self._revision = read.revision
+                else:
+                    self._changed = self._changed or asyncio.Event()
+                    await self._changed.wait()
 
     async def close(self) -> None:
         """Stop the updates. Another `get` starts them again."""
@@ -95,12 +151,22 @@ class LiveSettings(Named, Generic[T]):
         """Return the settings if `get` would do nothing else. Any thread may call this."""
         return self._latest if self._task and not self._task.done() and self._has_tried.is_set() else None
 
-    async def _start(self) -> None:
+    async def _ensure_started(self) -> asyncio.Task[None]:
+        if self._task and not self._task.done() and self._task.get_loop() is asyncio.get_running_loop():
+            return self._task
         await self._client.__aenter__()  # never suspends; raises if the client is closed, or of another loop or process
         has_tried = self._has_tried = asyncio.Event()
+        self._item, self._revision = None, 0
         self._task = self._tasks.start(self._follow())
         self._task.add_done_callback(lambda _: has_tried.set())
+        self._task.add_done_callback(lambda _: self._wake_waiters())
         self._remove_close_hook = self._client.before_close(self.close)
+        return self._task
+
+    def _wake_waiters(self) -> None:
+        if self._changed:
+            self._changed.set()
+            self._changed = None
 
     @cancel_on_caller_deadline
     async def _wait_for_first_read(self) -> None:
@@ -109,19 +175,29 @@ class LiveSettings(Named, Generic[T]):
     async def _follow(self) -> None:
         failures = FailureLog()
         while True:
+            self._is_ahead_of_watch = False
             try:
                 async with aclosing(follow(self._client, self._name, prefix=False)) as states:
                     async for state in states:
-                        self._load(state.get(self._name))
-                        self._has_tried.set()
-                return
+                        if self._is_ahead_of_watch and state.revision <= self._revision:
+                            break  # read again instead of skipping it: a wiped cluster's revisions start over
+                        self._advance(state.get(self._name), state.revision)
+                    else:
+                        return
             except Closed:
                 return
             except RaftkvError as error:
                 self._error = error
                 self._has_tried.set()
                 failures.add(error, "raftkv settings: cannot read %r", self._name)
-            await asyncio.sleep(RETRY_DELAY_S)
+                await asyncio.sleep(RETRY_DELAY_S)
+
+    def _advance(self, item: KeyValue | None, revision: int) -> None:
+        if item != self._item or not self._revision or isinstance(self._error, RaftkvError):
+            self._load(item)
+        self._item, self._revision = item, revision
+        self._has_tried.set()
+        self._wake_waiters()
 
     def _load(self, item: KeyValue | None) -> None:
         try:
@@ -133,7 +209,7 @@ class LiveSettings(Named, Generic[T]):
             self._error = ValueError(f"{self._name!r} {problem}: {error}")
             LOG.error("raftkv settings: not updated, because %s", self._error)
             return
-        with suppress(Exception):  # the type's serializers may raise anything, and the settings are valid all the same
-            if fields := list(ignored_fields(self._codec, data, self._latest[0])):
+        with suppress(Exception):  # pydantic may change its schemas, and the settings are valid all the same
+            if fields := ignored_fields(self._codec._type, data):
                 text = "raftkv settings: %r has fields that %r ignores: %r; a misspelt setting has its default value"
                 LOG.warning(text, self._name, self._codec, fields)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
 import pydantic
 import pytest
 
-from raftkv import Closed, ConfigError, Unavailable
-from raftkv.recipes import LiveSettings
+from raftkv import Closed, ConfigError, FutureRevision, Unavailable
+from raftkv.recipes import KeyCache, LiveSettings
+from raftkv.recipes.coordination import live_settings
 from tests.support.waiting import eventually
 
 
@@ -136,6 +138,24 @@ class Renamed(pydantic.BaseModel):
     token: str = pydantic.Field("", exclude=True)
 
 
+class Tree(pydantic.BaseModel, alias_generator=str.upper, populate_by_name=True):
+    children: tuple[Tree, ...] = ()
+    named: dict[str, Settings | None] = {}
+    either: Limits | Renamed | None = None
+    size: int = pydantic.Field(0, validation_alias=pydantic.AliasChoices("n", pydantic.AliasPath("sizes", 0)))
+
+
+class Open(pydantic.BaseModel, extra="allow"):
+    pass
+
+
+class Migrated(Limits):
+    @pydantic.model_validator(mode="before")
+    @classmethod
+    def _rename(cls, stored):
+        return {"rate": stored["old"]}
+
+
 @pytest.mark.parametrize(
     ("kind", "value", "ignored"),
     [
@@ -149,6 +169,12 @@ class Renamed(pydantic.BaseModel):
         (Nested, {"anything": {"a": {"b": 1}}}, []),
         (Renamed, {"perSecond": 2, "more": 1, "token": "secret"}, []),
         (Renamed, {"persecond": 2}, ["persecond"]),
+        (Renamed, {"rate": 2}, ["rate"]),
+        (Tree, {"sizes": [1], "CHILDREN": [{"n": 1, "children": [{"x": 1}]}]}, ["CHILDREN.0.children.0.x"]),
+        (Tree, {"named": {"a": {"GREETING": "", "x": 1}}, "either": {"more": 1, "y": 1}}, ["named.a.x", "either.y"]),
+        (tuple[Limits, Settings | None], [{"rate": 1, "x": 1}, {"y": 1}], ["0.x", "1.y"]),
+        (Open, {"x": 1}, []),
+        (Migrated, {"old": 1}, []),
     ],
 )
 async def test_a_misspelt_field_is_named(virtual, make, caplog, kind, value, ignored):
@@ -160,3 +186,96 @@ async def test_a_misspelt_field_is_named(virtual, make, caplog, kind, value, ign
     assert [repr(ignored) in text for text in warnings] == [True] * bool(ignored)
     assert "secret" not in caplog.text
     assert settings.error is None
+
+
+async def test_validators_see_only_the_stored_value_once(virtual, make):
+    seen = []
+
+    class Checked(Renamed):
+        @pydantic.field_validator("rate", mode="before")
+        @classmethod
+        def _note(cls, rate):
+            seen.append(rate)
+            return rate
+
+    client = make()
+    written = await client.put_json("s", {"perSecond": 2, "misspelt": 1})
+    await LiveSettings(client, "s", Checked).wait_for_revision(written.revision)
+    assert seen == [2]
+
+
+@pytest.fixture
+def slow_watch(monkeypatch):
+    """Each state takes a second to arrive."""
+    follow = live_settings.follow
+
+    async def slowly(*arguments, **options):
+        async with aclosing(follow(*arguments, **options)) as states:
+            async for state in states:
+                await asyncio.sleep(1)
+                yield state
+
+    monkeypatch.setattr(live_settings, "follow", slowly)
+
+
+@pytest.mark.usefixtures("slow_watch")
+async def test_waiting_for_a_revision(virtual, make):
+    client, writer = make(), make()
+    settings = LiveSettings(client, "s", Settings)
+    for key, value, greeting, is_valid in [
+        ("other", 1, "hello", True),
+        ("s", Settings("a"), "a", True),
+        ("other", 2, "a", True),
+        ("s", "invalid", "a", False),
+        ("s", None, "hello", True),
+        ("s", Settings("b"), "b", True),
+    ]:
+        written = await (writer.delete(key) if value is None else writer.put_json(key, value))
+        await asyncio.gather(*(settings.wait_for_revision(written.revision) for _ in range(2)))
+        assert (await settings.get(), settings.error is None) == (Settings(greeting), is_valid)
+    reads = client.reads
+    await settings.wait_for_revision(written.revision)
+    assert client.reads == reads
+
+
+@pytest.mark.usefixtures("slow_watch")
+async def test_a_late_event_does_not_undo_an_awaited_delete(virtual, make):
+    client = make()
+    settings = LiveSettings(client, "s", Settings)
+    await settings.get()
+    await client.put_json("s", Settings("brief"))
+    await settings.wait_for_revision((await client.delete("s")).revision)
+    for _ in range(8):
+        assert await settings.get() == Settings()
+        await asyncio.sleep(0.4)
+
+
+@pytest.mark.usefixtures("slow_watch")
+async def test_a_wait_that_cannot_succeed(virtual, make, store):
+    client = make()
+    settings = LiveSettings(client, "s", Settings)
+    written = await client.put("s", "{}")
+    with pytest.raises(ConfigError, match="revision"):
+        await settings.wait_for_revision(written)
+    with pytest.raises(FutureRevision):
+        await settings.wait_for_revision(written.revision + 1)
+    waiting = asyncio.create_task(settings.wait_for_revision(written.revision, timeout=None))
+    await asyncio.sleep(0.2)
+    await settings.close()
+    with pytest.raises(Closed):
+        await waiting
+    await store.member.crash()
+    with pytest.raises(Unavailable, match="within 3 s"):
+        await settings.wait_for_revision(written.revision, timeout=3)
+
+
+async def test_a_key_cache_reflects_a_revision_before_its_watch_does(virtual, make, monkeypatch):
+    monkeypatch.setattr(KeyCache, "_on_event", lambda *_: None)
+    client = make()
+    async with KeyCache(make(), "s") as cache:
+        await cache.get("s")
+        written = await client.put("s", "new")
+        assert await cache.get("s") is None
+        assert [await cache.get("s", min_revision=written.revision) for _ in range(2)] == [b"new"] * 2
+        assert cache.stats().loads == 2
+        assert await cache.get("s", min_revision=(await client.delete("s")).revision) is None
