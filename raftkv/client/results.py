@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias, TypeVar
 
 from raftkv.client.codecs import Decoder
+from raftkv.common.pickles import loads_older_pickles
 
 T = TypeVar("T")
 
@@ -70,6 +71,7 @@ class KeyValue(_HasAge):
         return codec.loads(self.value)
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class RangeResult:
     """The result of a range read. Iterating over it yields its items."""
@@ -218,6 +220,7 @@ class CompactResult:
     """The store's current revision, not the revision that was compacted."""
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Member:
     """One member of the cluster, as its configuration lists it."""
@@ -237,6 +240,7 @@ class Member:
     """Whether this member is a learner that is promoted automatically after catching up."""
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Status:
     """What one node reports about itself, even without a quorum."""
@@ -307,6 +311,7 @@ class LostWrites:
     """False if the cluster may have had some of these revisions, or if the directory could not be read."""
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Alarm:
     """An active alarm."""

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client.status_errors import alarms_in
+from raftkv.common.pickles import loads_older_pickles
 from raftkv.local.errors import LocalClusterError
 from raftkv.local.process import NodeProcess
 
@@ -39,6 +40,7 @@ class NotAllowed(NoAnswer):
     """
 
 
+@loads_older_pickles
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeRow:
     """The status of one node. If the node did not respond, the fields from `member_id` to `lag` are None."""

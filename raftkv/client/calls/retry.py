@@ -23,10 +23,12 @@ from raftkv.client.connections.pool import Pool
 from raftkv.client.errors import ConfigError
 from raftkv.client.options import to_seconds
 from raftkv.common.backoff import Backoff
+from raftkv.common.pickles import loads_older_pickles
 
 UNCLASSIFIED_ATTEMPTS_MAX = 3  # for errors of no known kind; enough to try each node of a typical cluster once
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retry:
     """Backoff settings for retries. Retries always stop when the call's timeout expires.

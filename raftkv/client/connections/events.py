@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv.client.callbacks import call_logged
 from raftkv.client.connections.addresses import did_you_mean_hint
 from raftkv.client.errors import ConfigError
+from raftkv.common.pickles import loads_older_pickles
 
 if TYPE_CHECKING:
     from raftkv.client.connections.breaker import BreakerState
     from raftkv.client.connections.pool import ConnectionState
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class AttemptFailed:
     """Event `attempt_failed`: one attempt of a call failed. The client may retry the call.
@@ -38,6 +40,7 @@ class AttemptFailed:
     """The name of the member at `endpoint`, or "" if it is not known yet."""
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class BreakerChanged:
     """Event `breaker`: the circuit breaker of an endpoint changed its state."""
@@ -48,6 +51,7 @@ class BreakerChanged:
     """The name of the member at `endpoint`, or "" if it is not known yet."""
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class LeaderSeen:
     """Event `leader`: a new leader became known."""

@@ -21,6 +21,7 @@ from typing import Final
 from raftkv.client.connections.addresses import ENDPOINT_VARIABLES
 from raftkv.client.connections.credentials import VARIABLE_PREFIXES
 from raftkv.client.errors import ConfigError
+from raftkv.common.pickles import loads_older_pickles
 from raftkv.common.user_text import read_env_variable
 from raftkv.rpc import grpc_library
 from raftkv.rpc.dialing import ClientTls
@@ -34,6 +35,7 @@ LOG: Final = logging.getLogger("raftkv")
 _MARKERS: Final = {"ca": CERTIFICATE, "cert": CERTIFICATE, "key": PRIVATE_KEY}
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TLS:
     """How a client secures its connections. `ca`, `cert` and `key` are each a file's path, or the PEM text as bytes.

@@ -31,6 +31,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
 
 from raftkv.client import ConfigError, KeyValue, Text
 from raftkv.client.keys import to_bytes
+from raftkv.common.pickles import loads_older_pickles
 from raftkv.recipes.coordination import owing, timetables
 from raftkv.recipes.support.names import recipe_key_prefix
 
@@ -54,6 +55,7 @@ class JobFailed(Exception):
     """
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class JobRun:
     """One entry in the history of a job. All times are in UTC."""
@@ -78,6 +80,7 @@ class JobRun:
     """Whether a change of the schedule has cancelled this `missed` time, which may lie ahead. It needs no attention."""
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Job:
     """A `ScheduledTask`, `LeaderTask` or job of a `JobGroup`, as the cluster knew it at `as_of`. Times are in UTC."""

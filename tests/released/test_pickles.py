@@ -1,0 +1,56 @@
+"""What a release has pickled loads in this checkout, with nothing missing."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import pickle
+import pkgutil
+from collections.abc import Iterator
+
+import pytest
+
+import raftkv
+from tests.released import pickles
+from tests.support.released import Release
+
+pytestmark = pytest.mark.slow
+
+
+def is_promised(version: str, name: str, old: dict) -> bool:
+    """The exceptions are those of docs/operate/compatibility.md."""
+    if version in ("0.1.0", "0.2.0", "0.3.0") and ".recipes." in name:
+        return b"Client" not in bytes.fromhex(old["pickle"])
+    return version != "0.1.0"
+
+
+def missing(loaded: object, new: object, path: str, seen: set[int]) -> Iterator[str]:
+    """Yield the attributes that a new object and its parts have, but the loaded one lacks."""
+    is_client = isinstance(new, raftkv.Client | raftkv.AsyncClient)  # loading one calls its constructor
+    if id(new) in seen or is_client or not type(new).__module__.startswith("raftkv"):
+        return
+    seen.add(id(new))
+    fields = dataclasses.fields(new) if dataclasses.is_dataclass(new) else ()
+    for name in {*getattr(new, "__dict__", ()), *getattr(new, "__slots__", ()), *(each.name for each in fields)}:
+        if hasattr(loaded, name):
+            yield from missing(getattr(loaded, name), getattr(new, name), f"{path}.{name}", seen)
+        elif hasattr(new, name):
+            yield f"{path}.{name} is missing"
+
+
+def problems(name: str, old: dict) -> Iterator[str]:
+    try:
+        loaded = pickle.loads(bytes.fromhex(old["pickle"]))
+    except Exception as error:  # noqa: BLE001 - report all classes at once
+        yield f"{name} does not load: {error!r}"
+        return
+    yield from missing(loaded, pickles.example(name, pkgutil.resolve_name(name)), name, set())
+    yield from (f"{name}.{field} has changed" for field in old["fields"] if getattr(loaded, field, None) != field)
+
+
+def test_pickles_load_with_all_their_fields(version: str, release: Release) -> None:
+    pickled = json.loads(release.run(pickles.__file__))
+    assert {"raftkv.KeyValue", "raftkv.Unavailable", "raftkv.recipes.Instance"} <= pickled.keys()
+    promised = {name: old for name, old in pickled.items() if is_promised(version, name, old)}
+    found = sorted(problem for name, old in promised.items() for problem in problems(name, old))
+    assert not found, "\n".join(found)
