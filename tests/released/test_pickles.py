@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import json
 import pickle
 import pkgutil
@@ -17,10 +18,10 @@ from tests.support.released import Release
 pytestmark = pytest.mark.slow
 
 
-def is_promised(version: str, name: str, old: dict) -> bool:
+def is_promised(version: str, name: str) -> bool:
     """The exceptions are those of docs/operate/compatibility.md."""
     if version in ("0.1.0", "0.2.0", "0.3.0") and ".recipes." in name:
-        return b"Client" not in bytes.fromhex(old["pickle"])
+        return "client" not in inspect.signature(pkgutil.resolve_name(name).__init__).parameters
     return version != "0.1.0"
 
 
@@ -51,6 +52,6 @@ def problems(name: str, old: dict) -> Iterator[str]:
 def test_pickles_load_with_all_their_fields(version: str, release: Release) -> None:
     pickled = json.loads(release.run(pickles.__file__))
     assert {"raftkv.KeyValue", "raftkv.Unavailable", "raftkv.recipes.Instance"} <= pickled.keys()
-    promised = {name: old for name, old in pickled.items() if is_promised(version, name, old)}
+    promised = {name: old for name, old in pickled.items() if is_promised(version, name)}
     found = sorted(problem for name, old in promised.items() for problem in problems(name, old))
     assert not found, "\n".join(found)

@@ -28,13 +28,13 @@ from raftkv.client import (
 )
 from raftkv.client.codecs import check_decodable
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.ignored_fields import ignored_fields
 from raftkv.client.keys import to_bytes
 from raftkv.client.options import check_seconds
 from raftkv.common.user_text import decode_text
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.failures import LOG, FailureLog
+from raftkv.recipes.support.ignored_fields import ignored_fields
 from raftkv.recipes.support.names import Named, check_count
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import raise_on_timeout
@@ -69,7 +69,7 @@ class LiveSettings(Named, Generic[T]):
             check_decodable(type)
         except TypeError as error:
             raise ConfigError("type", str(error)) from None
-        self._client, self._name, self._codec = client, key, Json(type)
+        self._client, self._name, self._type, self._codec = client, key, type, Json(type)
         self._latest: tuple[T] | None = None if fallback is None else (fallback,)
         self._error: Exception | None = None
         self._item: KeyValue | None = None  # what was loaded last, valid or not
@@ -210,6 +210,6 @@ class LiveSettings(Named, Generic[T]):
             LOG.error("raftkv settings: not updated, because %s", self._error)
             return
         with suppress(Exception):  # pydantic may change its schemas, and the settings are valid all the same
-            if fields := ignored_fields(self._codec._type, data):
+            if fields := ignored_fields(self._type, data):
                 text = "raftkv settings: %r has fields that %r ignores: %r; a misspelt setting has its default value"
                 LOG.warning(text, self._name, self._codec, fields)

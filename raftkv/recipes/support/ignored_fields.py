@@ -44,7 +44,7 @@ def _in_type(kind: Any, stored: object, path: str) -> Iterator[str]:
                 yield from _in_type(kind.item_types[index], member, f"{path}.{index}")
         case inspect.DataclassType() | inspect.TypedDictType() | inspect.StructType(), dict(members):
             tag_field = getattr(kind, "tag_field", None)
-            if tag_field in members and members[tag_field] != kind.tag:
+            if tag_field in members and members[tag_field] != getattr(kind, "tag", None):
                 return
             fields = {field.encode_name: field.type for field in kind.fields}
             for name, member in members.items():
