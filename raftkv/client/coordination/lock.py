@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 from urllib.parse import quote_from_bytes, unquote_to_bytes
@@ -26,7 +26,7 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 from raftkv.client.coordination.base_lock import BaseLock
 from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.nesting import Place
-from raftkv.client.coordination.queue_keys import read_holder
+from raftkv.client.coordination.queue_keys import contenders_among, read_holder
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import (
@@ -101,6 +101,11 @@ class LockCalls:
             LockLost: at the start of the `async with`, if the lock was lost or adopted since the handover.
         """
         return must_use(AdoptedLock(self._context, token))
+
+
+async def lock_queue(client: LockCalls, prefix: bytes, items: Iterable[KeyValue]) -> list[KeyValue]:
+    """Return the holder and the waiters among `items`, which `client` has read below `prefix`, oldest first."""
+    return await contenders_among(client._context, prefix, items)
 
 
 class Lock(BaseLock[Contender]):

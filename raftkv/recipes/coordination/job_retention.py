@@ -10,7 +10,7 @@ from typing import Final
 
 from raftkv.client import AsyncClient, Branches, Closed, Delete, Duration, Get, Key, Put, RaftkvError, RangeResult
 from raftkv.client.coordination.expiry import SharedLease
-from raftkv.client.coordination.queue_keys import contenders_among
+from raftkv.client.coordination.lock import lock_queue
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S
 from raftkv.recipes.coordination.job_records import JobKeys
@@ -62,7 +62,7 @@ class Retention:
         with contextlib.suppress(*job_records.DAMAGE):
             if any(item.key == keys.record and job_records.decode_record(item.value).fence > fence for item in own):
                 return  # a successor has taken over
-        candidates = await contenders_among(client._context, queue, (item for items in queued for item in items))
+        candidates = await lock_queue(client, queue, (item for items in queued for item in items))
         has_standby = any(item.create_revision != fence for item in candidates)
         unchanged = (Key(keys.prefix, prefix=True).mod_revision <= result.revision,)
         runs = [item for item in own if item.key != keys.record]

@@ -20,7 +20,7 @@ from raftkv.client import (
     RangeResult,
     Text,
 )
-from raftkv.client.coordination.queue_keys import contenders_among
+from raftkv.client.coordination.lock import lock_queue
 from raftkv.client.keys import to_bytes
 from raftkv.recipes.coordination.job_recorder import with_room
 from raftkv.recipes.coordination.job_records import (
@@ -159,7 +159,7 @@ class Jobs:
             return None
         result = await self._client.commit(Branches(then=(Get(keys.control, prefix=True), *reads)))
         controls, own, *queued = (read.items for read in result.results if isinstance(read, RangeResult))
-        candidates = await contenders_among(self._client._context, queue, (item for items in queued for item in items))
+        candidates = await lock_queue(self._client, queue, (item for items in queued for item in items))
         plan = plan_in(next((item for item in own if item.key == keys.record), None)) if kind == "scheduled" else None
         if plan is None:
             return job_from(keys, own, candidates, datetime.now(UTC))
