@@ -306,7 +306,7 @@ class Contender(Acquisition):
         kvs: Sequence[common_pb2.KeyValue] = oldest.kvs
         if self._may_be_data(kvs):
             self._has_seen_data = True
-            kvs, _ = await read_contenders(self._context, self.prefix, timeout, self.fence)
+            kvs, _ = await read_contenders(self._context, self.prefix, timeout, self.fence, evict=True)
             if not kvs:  # not even our own key counts
                 self._lost_reason = KEY_GONE_REASON
                 raise self.not_held_error()
@@ -383,7 +383,7 @@ class Contender(Acquisition):
         older: Sequence[common_pb2.KeyValue] = response.kvs
         header = response.header
         if self._may_be_data(older):
-            older, header = await read_contenders(self._context, self.prefix, DEFAULT, self.fence - 1)
+            older, header = await read_contenders(self._context, self.prefix, DEFAULT, self.fence - 1, evict=True)
         if older:
             await wait_for_change(self._context, self.prefix, older[-1], header.revision)
         is_first, _ = await self._check_if_first()

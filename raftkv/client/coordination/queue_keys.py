@@ -2,7 +2,8 @@
 
 A *detached* key ends in what looks like a lease id, but does not have that lease. It is either data, such as
 `backups/20300131020000`, or the key of a holder that has overwritten it. It counts as a contender until the leader
-confirms that the lease does not exist.
+confirms that the lease does not exist. Whoever then passes a former holder's key deletes it, or its guards would
+still be accepted.
 """
 
 from __future__ import annotations
@@ -10,17 +11,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Iterable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from raftkv._pb import common_pb2, kv_pb2, lease_pb2
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.coordination.repeatable import TimeoutBudget
+from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.errors import Closed, Compacted, RaftkvError
 from raftkv.client.keys import Text, prefix_end, to_bytes
 from raftkv.client.methods import LEASE_TIME_TO_LIVE, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
 from raftkv.client.results import KeyValue
+from raftkv.client.txn import Guard
 from raftkv.common.lock_keys import is_contender, named_lease, oldest_key_request
 
 if TYPE_CHECKING:
@@ -33,46 +35,78 @@ QUERIES_AT_ONCE: Final = 32
 REMEMBERED_MAX: Final = 100_000
 
 
-def _known_data(_: Pool) -> set[tuple[int, int]]:
-    """The named lease and the mod revision of the keys that have turned out to be data."""
+class _Detached(NamedTuple):
+    lease: int  # the one that it names
+    create_revision: int
+    mod_revision: int
+    to_evict: bytes  # the key, if it has been overwritten and the caller is about to pass it
+
+
+def _known_data(_: Pool) -> set[_Detached]:
+    """The keys that have turned out to be data."""
     return set()
 
 
+async def _delete_if_former_contender(context: ClientContext, key: _Detached, budget: TimeoutBudget) -> None:
+    """Delete a key if it was created with the lease that it names, which data is not."""
+    read = kv_pb2.RangeRequest(key=key.to_evict, revision=key.create_revision)
+    try:
+        created = await context.call(RANGE, read, RoutingPurpose.READ, budget.remaining())
+    except Compacted:
+        return
+    if any(kv.lease == key.lease for kv in created.kvs):
+        delete = kv_pb2.RequestOp(request_delete_range=kv_pb2.DeleteRangeRequest(key=key.to_evict))
+        request = kv_pb2.TxnRequest(compare=[Guard(key.to_evict, key.create_revision).compare()], success=[delete])
+        await call_repeatable(context, TXN, request, RoutingPurpose.WRITE, budget)
+
+
 async def contenders_among(
-    context: ClientContext, prefix: bytes, items: Iterable[ItemT], timeout: TimeoutArg = DEFAULT
+    context: ClientContext, prefix: bytes, items: Iterable[ItemT], timeout: TimeoutArg = DEFAULT, *, evict: bool = False
 ) -> list[ItemT]:
-    """Return those of `items` that stand in the queue at `prefix`, oldest first. In doubt, a key counts."""
+    """Return those of `items` that stand in the queue at `prefix`, oldest first. In doubt, a key counts.
+
+    With `evict`, delete the keys that former contenders have left. `items` must then include the namespace.
+    """
+
+    def describe(lease: int, item: ItemT) -> _Detached:
+        return _Detached(
+            lease, item.create_revision, item.mod_revision, item.key if evict and item.version > 1 else b""
+        )
+
     known = context.pool.shared(_known_data)
     named = [(lease, item) for item in items if (lease := named_lease(prefix, item.key, item.lease))]
-    detached = {(lease, item.mod_revision) for lease, item in named if lease != item.lease}
+    detached = {describe(lease, item) for lease, item in named if lease != item.lease}
     data, unasked = detached & known, sorted(detached - known)
     budget = TimeoutBudget(timeout_from(timeout, context.timeout))
 
     async def ask() -> None:
         while unasked:
-            lease, revision = unasked.pop()
-            request = lease_pb2.LeaseTimeToLiveRequest(ID=lease)
+            key = unasked.pop()
+            request = lease_pb2.LeaseTimeToLiveRequest(ID=key.lease)
             try:
                 info = await context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, budget.remaining())
+                # On etcd, a deposed leader may answer, which has seen neither the lease nor the key.
+                is_current = context.pool.view.is_raftkv or info.header.revision >= key.mod_revision
+                is_gone = info.TTL < 0 and not info.grantedTTL and is_current
+                if is_gone and key.to_evict:
+                    await _delete_if_former_contender(context, key, budget)
             except Closed:
                 raise
             except RaftkvError:
                 return
-            # On etcd, a deposed leader may answer, which has seen neither the lease nor the key.
-            is_current = context.pool.view.is_raftkv or info.header.revision >= revision
-            if info.TTL < 0 and not info.grantedTTL and is_current:
-                data.add((lease, revision))
+            if is_gone:
+                data.add(key)
                 if len(known) >= REMEMBERED_MAX:
                     known.pop()
-                known.add((lease, revision))
+                known.add(key)
 
     await asyncio.gather(*(ask() for _ in unasked[:QUERIES_AT_ONCE]))
-    contenders = [item for lease, item in named if (lease, item.mod_revision) not in data]
+    contenders = [item for lease, item in named if describe(lease, item) not in data]
     return sorted(contenders, key=lambda item: item.create_revision)
 
 
 async def read_contenders(
-    context: ClientContext, prefix: bytes, timeout: TimeoutArg, max_create_revision: int = 0
+    context: ClientContext, prefix: bytes, timeout: TimeoutArg, max_create_revision: int = 0, *, evict: bool = False
 ) -> tuple[list[common_pb2.KeyValue], common_pb2.ResponseHeader]:
     """Return the keys of the contenders under `prefix`, oldest first, and the header of the read."""
     # The gap leaves out the recipes of the same name, which may have many keys. `keys_only` could drop the leases.
@@ -84,7 +118,7 @@ async def read_contenders(
     budget = TimeoutBudget(timeout_from(timeout, context.timeout))
     response = await context.call(TXN, request, RoutingPurpose.READ, timeout)
     kvs = (kv for each in response.responses for kv in each.response_range.kvs)
-    return await contenders_among(context, prefix, kvs, budget.remaining()), response.header
+    return await contenders_among(context, prefix, kvs, budget.remaining(), evict=evict), response.header
 
 
 async def _read_first(context: ClientContext, prefix: bytes, timeout: TimeoutArg) -> kv_pb2.RangeResponse:

@@ -128,3 +128,32 @@ async def test_the_lock_service_waits_for_data_as_in_etcd(virtual):
         waiter = await still_waiting(client.call(LOCK, LockRequest(name=b"a"), RoutingPurpose.WRITE, timeout=30))
         await client.delete(DATA)
         await waiter
+
+
+@pytest.mark.parametrize("timeout", [0, 20])
+async def test_the_guard_of_an_overwritten_key_fails_beside_the_next_holder(virtual, timeout):
+    await virtual.start(1)
+    async with virtual.client(namespace="app/") as client, virtual.client() as root:
+        first = await client.lock("a", ttl=3).acquire()
+        guard = first.guard()
+        await root.put(first.key, "mine")
+        first.hand_over()  # nobody renews it, as in a paused process
+        if not timeout:
+            await asyncio.sleep(5)
+            assert await client.lock("a").holder() is None
+            assert await root.get(guard.key)  # a reader deletes nothing
+        async with client.lock("a", timeout=timeout):
+            with pytest.raises(LockLost):
+                await client.put("k", "stale", guards=[guard])
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_data_that_was_written_twice_stays_and_holds_nothing(virtual, is_compacted):
+    await virtual.start(1)
+    async with virtual.client() as client:
+        await client.put(DATA, "running", ttl=600)
+        written = await client.put(DATA, "done")
+        if is_compacted:
+            await client.compact(written.revision)
+        async with client.lock("a", timeout=0):
+            assert (await client.get(DATA)).text == "done"
