@@ -129,6 +129,19 @@ async def next_within_deadline(iterator: AsyncIterator[Any]) -> Any:
     return await anext(iterator, None)
 
 
+def cleanup_limit_s() -> float:
+    """Return how long cleanup may wait: half of the time until an `async with deadline` cancels it, or infinity."""
+    loop, scope = asyncio.get_running_loop(), current_scope.get()
+    end, cancels = math.inf, False
+    while scope is not None:
+        cancels = cancels or scope.cancelling_loop is loop
+        if cancels:
+            end = min(end, scope.end)
+        scope = scope.outer
+    remaining_s = end - time.monotonic()
+    return remaining_s / 2 if remaining_s > 0 else math.inf  # a block cancels only once
+
+
 def _remaining_s(scope: DeadlineScope | None, loop: asyncio.AbstractEventLoop) -> float:
     """Return the seconds until the earliest deadline that the SDK call must enforce itself.
 

@@ -26,7 +26,7 @@ from raftkv.client.coordination.holds import Hold, Holds
 from raftkv.client.coordination.keepalive import REVOKED_REASON
 from raftkv.client.coordination.lease import Lease, LeaseState, check_ttl, log_unconfirmed_release
 from raftkv.client.coordination.nesting import Place, enter_block, waits_for_itself
-from raftkv.client.deadline_scope import cancel_on_caller_deadline, current_scope
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, cleanup_limit_s, current_scope
 from raftkv.client.errors import Closed, ConfigError, LockLost, RaftkvError
 from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg  # `DEFAULT` selects the client's own timeout
@@ -242,8 +242,10 @@ class Acquisition(abc.ABC):
             return
         # Wait for the release even after KeyboardInterrupt or SystemExit. The event loop may be about to stop, so a
         # background release might never run.
+        total_s = self.lease._context.timeout.total
+        limit_s = min(total_s or self.lease.ttl_s, cleanup_limit_s())
         try:
-            await self.release(DEFAULT if self.lease._context.timeout.total else self.lease.ttl_s)
+            await self.release(DEFAULT if limit_s == total_s else limit_s)
         except LockLost:
             self.was_lost_at_release = True
         except RaftkvError as failure:

@@ -43,7 +43,7 @@ from raftkv.client.coordination.holds import Holds
 from raftkv.client.coordination.keepalive import REVOKED_REASON, LeaseKeepAlive
 from raftkv.client.coordination.repeatable import ATTEMPTS_MAX, TimeoutBudget, call_repeatable, track_unknown_outcomes
 from raftkv.client.coordination.revoker import Revoker
-from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, cleanup_limit_s, no_deadline
 from raftkv.client.errors import (
     Closed,
     ConditionFailed,
@@ -513,6 +513,8 @@ class Lease:
     def _revoke_in_background(self) -> None:
         if not self._revoking and self._pid == os.getpid():
             self._revoking = True
+            if self._is_adopted and not self._context.pool.closed:  # it may be the lease of one of our locks
+                self._context.pool.shared(Holds).note(lease_pb2.LeaseRevokeRequest(ID=self.chosen))
             ttl_s = (self.ttl_s or self._requested_ttl_s) + self._linger_s
             revoke_in_background(
                 self._context, self.chosen, ttl_s, grants=self._grants, is_grant_in_doubt=self._is_grant_in_doubt
@@ -530,8 +532,9 @@ class Lease:
         if isinstance(error, asyncio.CancelledError):
             self.abandon()
             return
+        timeout_s, limit_s = REVOKE_TIMEOUT_S + 3 * self._context.pool.view.round_trip_s(), cleanup_limit_s()
         try:
-            await self._revoke(REVOKE_TIMEOUT_S + 3 * self._context.pool.view.round_trip_s(), REVOKE_PATIENCE_S)
+            await self._revoke(min(timeout_s, limit_s), min(REVOKE_PATIENCE_S, limit_s))
         except RaftkvError as failure:
             log_unconfirmed_release(f"lease {self.id:x}", failure)
 

@@ -12,7 +12,7 @@ from raftkv.client.calls.caller import RpcCaller
 from raftkv.client.coordination.holds import Holds
 from raftkv.client.coordination.lease import Lease
 from raftkv.client.methods import LEASE_REVOKE
-from raftkv.recipes import Bulkhead, DoubleBarrier, Queue, ReadWriteLock, Semaphore
+from raftkv.recipes import Bulkhead, DoubleBarrier, Queue, ReadWriteLock, Semaphore, deadline
 from tests.unit.client.application import count_traffic
 
 LOCKS = {
@@ -67,6 +67,23 @@ async def test_a_covered_body_ends_normally_without_a_quorum(client, member, kin
     member.start()
     await asyncio.sleep(15)
     assert not await client.leases()
+
+
+@pytest.mark.parametrize("kind", ["lock", "permit", "lease"])
+async def test_a_release_does_not_run_into_the_deadline(client, member, kind):
+    async with deadline(1):
+        await run_block(client, kind, lambda _: member.crash())
+    member.start()
+    await asyncio.sleep(15)
+    assert not await client.leases()
+
+
+@pytest.mark.parametrize("held_s", [0, 3])
+async def test_a_holder_may_abandon_its_own_lease(client, held_s):
+    async with client.lock("x", ttl=60) as lock:
+        await asyncio.sleep(held_s)
+        (await client.keep_alive((await client.get(lock.key)).lease)).abandon()
+        await asyncio.sleep(1)
 
 
 async def test_a_client_without_a_timeout_leaves_its_block_too(client, member):
