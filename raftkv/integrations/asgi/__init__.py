@@ -222,7 +222,10 @@ class IdempotencyMiddleware:
         is_put_off = False
         while True:  # it takes two calls to cancel a handler after its thread has ended
             await asyncio.sleep(self._cancel_after_s / (2 if is_put_off else 1))
-            is_put_off = not exchange.cancel_handler(id)
+            try:
+                is_put_off = not exchange.cancel_handler(id)
+            except Exception:  # it depends on asyncio's internals
+                LOG.exception("raftkv asgi: cannot cancel request %r; it keeps its key until it has ended", id)
 
     async def _decide(self, client: AsyncClient, id: str, fingerprint: str, exchange: _Exchange) -> None:
         send = exchange.send_to_caller
@@ -455,6 +458,7 @@ class _Exchange:
                 raise
 
     async def cancel(self) -> None:
+        self._canceller.close()
         if self._task is not None and self._task.cancel():
             await asyncio.wait([self._task])
 

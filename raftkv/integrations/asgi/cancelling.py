@@ -75,6 +75,8 @@ class Canceller:
     def cancel(self, task: asyncio.Task[None]) -> bool:
         """Cancel `task`, which is inside `scope`. Return False if a thread stands in the way."""
         tasks = self._find_tasks()
+        if not task.done() and task not in tasks:
+            raise RuntimeError(f"cannot read the context of {task!r}")
         was_in_thread, self._was_in_thread = self._was_in_thread, any(map(_waits_for_thread, tasks))
         if was_in_thread or self._was_in_thread:  # a thread that has just ended gets time to deliver its response
             return False
@@ -99,8 +101,15 @@ class Canceller:
             self._follow(self._find_tasks())
         return [*(task for task in self._tasks if not task.done()), *(job for job in self._jobs if not job.done())]
 
+    def close(self) -> None:
+        """Stop following tasks, which can outlive the request."""
+        self._tasks.clear()
+
     def _find_tasks(self) -> set[asyncio.Task[Any]]:
         tasks = [task for task in asyncio.all_tasks() if self._mark in waits.context_of(task).get(_REQUESTS, ())]
+        for task in tasks:  # a cancellation also reaches an awaited task that has another context
+            if isinstance(awaited := waits.future_of(task), asyncio.Task) and awaited not in tasks:
+                tasks.append(awaited)
         return {task for task in tasks if not waits.module_of(task).startswith(_CONNECTION_MODULES)}
 
     def _follow(self, tasks: set[asyncio.Task[Any]]) -> None:
@@ -110,7 +119,7 @@ class Canceller:
 
     def _note_jobs(self, task: asyncio.Task[Any]) -> None:
         """Look at `task` after each of its steps, as it can start a thread before the cancellation reaches it."""
-        if task.done():
+        if task.done() or task not in self._tasks:
             return
         self._jobs = {job for job in (*self._jobs, *waits.executor_jobs(task)) if not job.done()}
         if (future := waits.future_of(task)) is None:

@@ -12,11 +12,13 @@ import gc
 import inspect
 from collections.abc import Iterator
 from contextvars import Context
-from types import FrameType
+from types import FrameType, GeneratorType
 from typing import Any, Final
 
 # These have no attribute for the generator or coroutine that they drive.
 _WRAPPERS: Final = {"async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper"}
+_FUTURES: Final = (asyncio.Future, concurrent.futures.Future)
+_SAMPLE: Final = 100
 
 
 def context_of(task: asyncio.Task[Any]) -> Context:
@@ -31,8 +33,8 @@ def module_of(task: asyncio.Task[Any]) -> str:
 
 
 def future_of(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
-    """Return the future that will wake `task`."""
-    return getattr(task, "_fut_waiter", None)
+    """Return the future that will wake `task`. Raises `AttributeError` if this kind of task does not tell."""
+    return task._fut_waiter  # type: ignore[attr-defined, no-any-return]
 
 
 def is_in_asyncio_wait(task: asyncio.Task[Any]) -> bool:
@@ -50,7 +52,7 @@ def executor_jobs(task: asyncio.Task[Any]) -> Iterator[concurrent.futures.Future
     pending: list[object] = [future_of(task)]
     for frame in _frames(task):
         for value in frame.f_locals.values():
-            pending += value if type(value) in (list, set, tuple) else [value]
+            pending += _candidates(value)
     seen: set[object] = set()
     while pending:
         each: Any = pending.pop()
@@ -65,6 +67,21 @@ def executor_jobs(task: asyncio.Task[Any]) -> Iterator[concurrent.futures.Future
                     pending += gc.get_referents(*callback.__closure__ or ())
 
 
+def _candidates(value: Any) -> list[object]:
+    """Return what may be a future in a local variable."""
+    if type(value).__name__ == "_AsCompletedIterator":  # since Python 3.13
+        value = value._todo
+    if type(value) not in (list, set, tuple, dict):
+        return [value]
+    items = [*value, *value.values()] if type(value) is dict else [*value]
+    # Going through all of a handler's data would stall the event loop.
+    return items if any(issubclass(type(each), _FUTURES) for each in items[:_SAMPLE] + items[-_SAMPLE:]) else []
+
+
+def _is_as_completed(value: object) -> bool:
+    return type(value) is GeneratorType and value.gi_code is asyncio.as_completed.__code__
+
+
 def _frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
     pending: list[Any] = [task.get_coro()]
     while pending:
@@ -75,3 +92,4 @@ def _frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
             if (found := getattr(each, frame, None)) is not None:
                 yield found
                 pending.append(getattr(each, awaited, None))
+                pending += filter(_is_as_completed, gc.get_referents(each))  # a `for` loop holds it without a name

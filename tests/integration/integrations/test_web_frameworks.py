@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import threading
 import uuid
 
@@ -171,7 +172,21 @@ async def in_generator(function):
     return [each async for each in generate()]
 
 
+async def as_completed(function):
+    for each in asyncio.as_completed([in_executor(function)]):
+        await each
+
+
+async def in_dict(function):
+    jobs, done = {"pay": in_executor(function)}, asyncio.Event()
+    jobs["pay"].add_done_callback(lambda _: done.set())
+    await done.wait()
+
+
 WAITS = {
+    "as_completed": as_completed,
+    "dict": in_dict,
+    "own_context": lambda function: asyncio.create_task(asyncio.to_thread(function), context=contextvars.Context()),
     "executor": in_executor,
     "generator": in_generator,
     "shield": lambda function: asyncio.shield(in_executor(function)),

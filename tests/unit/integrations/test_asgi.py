@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import itertools
 import json
 import sys
@@ -15,7 +16,7 @@ from starlette.middleware import Middleware
 from starlette.middleware.base import BaseHTTPMiddleware
 
 import raftkv
-from raftkv.integrations.asgi import IdempotencyMiddleware
+from raftkv.integrations.asgi import IdempotencyMiddleware, waits
 from raftkv.recipes import current_attempt, deadline
 from tests.support.waiting import eventually
 
@@ -434,6 +435,41 @@ async def test_a_task_that_survives_the_cancellation_keeps_the_key(virtual, shop
     shop.open.set()
     await first.task
     assert ((await Call(app)).status, shop.runs) == (status, runs)
+
+
+@pytest.mark.parametrize(
+    ("name", "broken"), [("context_of", lambda _: contextvars.Context()), ("future_of", lambda task: task._renamed)]
+)
+async def test_a_handler_that_cannot_be_inspected_is_not_cancelled(virtual, shop, monkeypatch, caplog, name, broken):
+    monkeypatch.setattr(waits, name, broken)
+    first = await shop.start(app := shop.app(cancel_after=5))
+    first.disconnect()
+    await asyncio.sleep(20)
+    shop.open.set()
+    await first.task
+    assert ((await Call(app)).status, shop.runs) == (201, 1)
+    assert "cannot cancel request" in caplog.text
+
+
+async def test_a_task_is_not_inspected_after_its_request(virtual, shop, monkeypatch):
+    async def inner(*arguments):
+        tasks.append(asyncio.create_task(tick()))
+        try:
+            await shop.work()
+        finally:
+            await Response()(*arguments)
+
+    async def tick():
+        for _ in range(20):
+            await asyncio.sleep(1)
+
+    tasks, inspected = [], []
+    first = await shop.start(IdempotencyMiddleware(inner, shop.client, cancel_after=5))
+    first.disconnect()
+    await first.task
+    monkeypatch.setattr(waits, "executor_jobs", lambda task: inspected.append(task) or ())
+    await tasks[0]
+    assert not inspected
 
 
 async def test_a_client_that_a_cancelled_handler_has_connected_does_not_keep_the_key(virtual, shop):
