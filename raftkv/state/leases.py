@@ -174,15 +174,15 @@ class Leases:
         """Store how much time each lease in `request` has left."""
         if request.proposer_term != entry_term:
             return RefusalCode.STALE_TERM
+        change = LeaseChange.CHECKPOINTED
         for checkpoint in request.leases:
-            record = self.records.get(checkpoint.id)
+            lease, remaining_ms = checkpoint.id, checkpoint.remaining_ms
+            record = self.records.get(lease)
             if record is not None:
-                # The full time to live is stored as 0.
-                remaining_ms = checkpoint.remaining_ms if 0 < checkpoint.remaining_ms < record.ttl_ms else 0
+                if not 0 < remaining_ms < record.ttl_ms:
+                    remaining_ms = 0  # stands for the full time to live
                 if remaining_ms != record.remaining_ms:
-                    self._store_record(
-                        overlay, checkpoint.id, LeaseRecord(record.ttl_ms, remaining_ms), LeaseChange.CHECKPOINTED
-                    )
+                    self._store_record(overlay, lease, LeaseRecord(record.ttl_ms, remaining_ms), change)
         return None
 
     def restart_all(self, overlay: Overlay) -> None:

@@ -53,6 +53,20 @@ class Deadlines:
         self._heap_times.clear()
         self._heap.clear()
 
+    def first(self) -> int | None:
+        """Return the item with the earliest deadline, or None if there are no items."""
+        heap, heap_times = self._heap, self._heap_times
+        while heap:
+            heap_time, item = heap[0]
+            if heap_times.get(item) != heap_time:
+                heapq.heappop(heap)
+            elif (deadline := self._deadlines[item]) == heap_time:
+                return item
+            else:
+                heap_times[item] = deadline
+                heapq.heapreplace(heap, (deadline, item))
+        return None
+
     def pop_due(self, now: float, steps_max: int) -> list[int]:
         """Remove and return the items whose deadline has passed, in the order of their heap entries.
 

@@ -54,6 +54,9 @@ written at once, and the next ones often. This changes only when checkpoints are
 like any other, and then becomes an ordinary lease. The state does not record the mark. Instead, a new leader treats
 each lease that has a checkpoint this way, because nobody has renewed it since.
 
+A log entry costs every node as much as hundreds of the checkpoints in it. So those of timers are rewritten in
+*batches*: when one is due, the ones that are nearly due go with it. An early checkpoint does not change a deadline.
+
 The leases are never scanned. Their timers are kept in a heap (`Deadlines`), and each lease costs about two heap
 operations per TTL.
 """
@@ -83,7 +86,8 @@ EXPIRED_KEYS_MAX = 1_000
 """An expiry proposal is full once its leases hold this many keys. Deleting too many at once would delay heartbeats."""
 
 CHECKPOINTS_PER_SECOND = 1_000
-"""The rate limit for checkpoints. Excess checkpoints are delayed. Checkpoints due together share one log entry."""
+"""The rate limit for checkpoints. Excess checkpoints are delayed. Checkpoints due together share one log entry.
+Batches have a limit of their own at this rate, which first checkpoints also count against."""
 CHECKPOINT_TTL_FRACTION = 0.5
 """A lease is checkpointed after this fraction of its TTL passes without a renewal. Clients renew after a third of the
 TTL, so a lease in use normally needs no checkpoint."""
@@ -98,6 +102,9 @@ CHECKPOINT_INTERVAL_MAX_TTL_FRACTION = 1 / 16
 """
 NEVER_RENEWED_INTERVAL_TTL_FRACTION = 0.01
 """The longest interval for a lease that is never renewed. A restart of all nodes delays its expiry by at most that."""
+LEEWAY_FRACTION = 0.25
+"""A batch may take a checkpoint this fraction of its interval early. More leeway means fewer entries, but more
+checkpoints. The shortest leeway must cover the pause after a full batch, which is one second."""
 HURRIED_INTERVAL_MIN_S = 0.2
 """The first and shortest interval between the checkpoints of a leader that hurries."""
 
@@ -163,6 +170,7 @@ class _LeaseTimer:
         "expiring",
         "grace_s",
         "hurried_since",
+        "leeway_s",
         "never_renewed",
         "postponed_until",
         "queued",
@@ -192,32 +200,29 @@ class _LeaseTimer:
         self.never_renewed = never_renewed or record.remaining_ms > 0
         remaining_s = record.remaining_ms / 1000 or self.ttl_s
         self.deadline = start + remaining_s + self.grace_s  # when the lease expires
+        self.leeway_s = 0.0  # how much earlier a batch may take the next checkpoint; 0 if it is not batched
         if record.remaining_ms:
-            self.checkpoint_at = self._next_checkpoint_at(start)  # when to propose the next checkpoint
+            self._plan_checkpoint(start)
         elif never_renewed or hurry_from is not None:
-            self.checkpoint_at = start
+            self.checkpoint_at = start  # when to propose the next checkpoint
         else:
             self.checkpoint_at = start + CHECKPOINT_TTL_FRACTION * self.ttl_s
 
     def renew(self, now: float) -> None:
         self.deadline = max(self.deadline, now + self.ttl_s + self.grace_s)
         self.hurried_since, self.never_renewed = None, False
-        self.checkpoint_at = now + CHECKPOINT_TTL_FRACTION * self.ttl_s
+        self.checkpoint_at, self.leeway_s = now + CHECKPOINT_TTL_FRACTION * self.ttl_s, 0.0
 
     def checkpoint_proposed(self, now: float, checkpoint_number: int) -> None:
         self.checkpoint_number = checkpoint_number
-        self.checkpoint_at = self._next_checkpoint_at(now)
+        self._plan_checkpoint(now)
 
     def remaining_s(self, now: float) -> float:
         """Return the remaining time, excluding the grace period."""
         return max(0.0, self.deadline - self.grace_s - now)
 
-    def wake_at(self) -> float:
-        """Return when the lease expires or must be checkpointed, whichever comes first."""
-        return min(self.deadline, self.checkpoint_at)
-
-    def _next_checkpoint_at(self, now: float) -> float:
-        """Return the time of the next checkpoint, given a checkpoint at `now`."""
+    def _plan_checkpoint(self, now: float) -> None:
+        """Set the time of the next checkpoint, given a checkpoint at `now`."""
         remaining_s = self.remaining_s(now)
         shortest_s = min(CHECKPOINT_INTERVAL_MIN_S, CHECKPOINT_INTERVAL_MIN_TTL_FRACTION * self.ttl_s)
         longest_s = max(CHECKPOINT_INTERVAL_MAX_S, CHECKPOINT_INTERVAL_MAX_TTL_FRACTION * self.ttl_s)
@@ -226,7 +231,9 @@ class _LeaseTimer:
         interval_s = max(shortest_s, min(remaining_s / 2, longest_s))
         if self.hurried_since is not None:
             interval_s = min(interval_s, max(HURRIED_INTERVAL_MIN_S, (now - self.hurried_since) / 2))
-        return now + interval_s if interval_s < remaining_s else float("inf")  # inf: the lease expires first
+        self.checkpoint_at = now + interval_s if interval_s < remaining_s else float("inf")  # inf: it expires first
+        is_batched = self.never_renewed and CHECKPOINT_INTERVAL_MIN_S <= interval_s < remaining_s
+        self.leeway_s = LEEWAY_FRACTION * interval_s if is_batched else 0.0
 
 
 class Lessor:
@@ -249,7 +256,9 @@ class Lessor:
         self._inherited_sessions: list[int] = []
         self._renewed_early: dict[int, set[int]] = {}  # for at most one term; see `renew_before_promotion`
         self._timers: dict[int, _LeaseTimer] = {}
-        self._wakeups = Deadlines()  # `wake_at` of each timer
+        self._wakeups = Deadlines()  # when each lease expires, or needs a checkpoint that is not batched
+        self._batched_checkpoints = Deadlines()  # `checkpoint_at` of the timers that have leeway
+        self._no_batch_before = float("-inf")
         self._session_deadlines = Deadlines()
         # Leases and sessions that are due wait here until the rate limits allow a proposal.
         self._due_leases: deque[int] = deque()
@@ -350,6 +359,7 @@ class Lessor:
         self._inherited_leases, self._inherited_sessions = [], []
         self._timers = {}
         self._wakeups.clear()
+        self._batched_checkpoints.clear()
         self._session_deadlines.clear()
         for queue in (self._due_leases, self._due_checkpoints, self._due_rewrites, self._due_sessions):
             queue.clear()
@@ -389,8 +399,8 @@ class Lessor:
         if timer is not None and not timer.expiring:
             now = self._clock()
             timer.postponed_until = now + timer.ttl_s + timer.grace_s
-            timer.checkpoint_at = now + CHECKPOINT_TTL_FRACTION * timer.ttl_s
-            self._wakeups.set(lease, timer.wake_at())
+            timer.checkpoint_at, timer.leeway_s = now + CHECKPOINT_TTL_FRACTION * timer.ttl_s, 0.0
+            self._schedule(lease, timer)
 
     def renew(self, lease: int) -> LeaseTimeLeft:
         """Give a lease its full time to live again.
@@ -402,7 +412,7 @@ class Lessor:
         if timer is None or timer.expiring:
             return LeaseTimeLeft(lease, remaining_ms=0, granted_ms=0)
         timer.renew(self._clock())
-        self._wakeups.set(lease, timer.wake_at())
+        self._schedule(lease, timer)
         ttl_ms = round(timer.ttl_s * 1000)
         return LeaseTimeLeft(lease, ttl_ms, ttl_ms)
 
@@ -489,7 +499,7 @@ class Lessor:
             (self._due_rewrites if timer.checkpoint_number else self._due_checkpoints).append(lease)
             self._wakeups.set(lease, timer.deadline)
         else:
-            self._wakeups.set(lease, timer.wake_at())
+            self._schedule(lease, timer)
 
     def _take_expired(
         self, now: float, due_work: DueProposals, count_keys: Callable[[int], int], *, due_by: float
@@ -521,20 +531,42 @@ class Lessor:
 
     def _take_checkpoints(self, now: float, due_work: DueProposals) -> None:
         available_tokens = self._checkpoint_tokens.refill(now)
+        first_count = 0
         while (queue := self._due_checkpoints or self._due_rewrites) and len(due_work.checkpoints) < available_tokens:
             lease = queue.popleft()
             timer = self._timers.get(lease)
             if timer is None or timer.expiring or timer.checkpoint_at > now:
                 continue  # the lease is gone, or was renewed while it was queued
-            # The state machine treats a checkpoint with the full TTL as no checkpoint. So record at most the TTL minus
-            # one millisecond. The grace period makes up for that millisecond.
-            remaining_ms = min(int(timer.remaining_s(now) * 1000), round(timer.ttl_s * 1000) - 1)
-            if remaining_ms > 0:
-                self._last_checkpoint_number += 1
-                timer.checkpoint_proposed(now, self._last_checkpoint_number)
-                self._wakeups.set(lease, timer.wake_at())
-                due_work.checkpoints.append((lease, remaining_ms))
+            first_count += not timer.checkpoint_number
+            self._add_checkpoint(lease, timer, now, due_work)
         self._checkpoint_tokens.spend(len(due_work.checkpoints))
+        batch_size = self._take_batch(now, due_work) if now >= self._no_batch_before else 0
+        # The pause comes after a batch. Saving up tokens before it would make its checkpoints late.
+        pause_s = (first_count + batch_size) / CHECKPOINTS_PER_SECOND
+        self._no_batch_before = max(self._no_batch_before, now - BURST_S) + pause_s
+
+    def _take_batch(self, now: float, due_work: DueProposals) -> int:
+        """If a batched checkpoint is due, add it and the next ones that may be written early. Return their number."""
+        count = 0
+        while count < CHECKPOINTS_PER_SECOND and (lease := self._batched_checkpoints.first()) is not None:
+            timer = self._timers[lease]
+            if timer.checkpoint_at > (now + timer.leeway_s if count else now):
+                break
+            self._add_checkpoint(lease, timer, now, due_work)
+            count += 1
+        return count
+
+    def _add_checkpoint(self, lease: int, timer: _LeaseTimer, now: float, due_work: DueProposals) -> None:
+        # The state machine treats a checkpoint with the full TTL as no checkpoint. So record at most the TTL minus
+        # one millisecond. The grace period makes up for that millisecond.
+        remaining_ms = min(int(timer.remaining_s(now) * 1000), round(timer.ttl_s * 1000) - 1)
+        if remaining_ms > 0:
+            self._last_checkpoint_number += 1
+            timer.checkpoint_proposed(now, self._last_checkpoint_number)
+            self._schedule(lease, timer)
+            due_work.checkpoints.append((lease, remaining_ms))
+        else:
+            self._batched_checkpoints.discard(lease)
 
     # Timers.
 
@@ -574,12 +606,21 @@ class Lessor:
         self._last_checkpoint_number += 1
         timer = _LeaseTimer(record, start, self._last_checkpoint_number, hurry_from, lease in self._never_renewed)
         self._timers[lease] = timer
-        self._wakeups.set(lease, timer.wake_at())
+        self._schedule(lease, timer)
         return timer
+
+    def _schedule(self, lease: int, timer: _LeaseTimer) -> None:
+        if timer.leeway_s:
+            self._batched_checkpoints.set(lease, timer.checkpoint_at)
+            self._wakeups.set(lease, timer.deadline)
+        else:
+            self._batched_checkpoints.discard(lease)
+            self._wakeups.set(lease, min(timer.deadline, timer.checkpoint_at))
 
     def _stop_timer(self, lease: int) -> None:
         self._timers.pop(lease, None)
         self._wakeups.discard(lease)
+        self._batched_checkpoints.discard(lease)
 
     def _restart_session_timer(self, session: int, start: float) -> None:
         """Give a session its full time to live, counted from the time `start`."""

@@ -25,7 +25,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, LeaseRemaining, SessionExpire
+from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, SessionExpire
 from raftkv.raft.log import Log
 from raftkv.raft.types import NodeId
 from raftkv.replica.leases.lessor import EXPIRED_KEYS_MAX, DueProposals, LeaseTimeLeft, Lessor
@@ -406,10 +406,11 @@ class LeaseManager:
             leases: (lease id, remaining milliseconds) pairs. A remaining time of 0 clears the lease's checkpoint.
             then: see `LeaseHost.submit_as_leader`.
         """
-        payload = LeaseCheckpoints(
-            proposer_term=term,
-            leases=[LeaseRemaining(id=lease, remaining_ms=remaining_ms) for lease, remaining_ms in leases],
-        ).SerializeToString(deterministic=True)
+        command = LeaseCheckpoints(proposer_term=term)
+        add = command.leases.add  # builds each message in place, without a copy
+        for lease, remaining_ms in leases:
+            add(id=lease, remaining_ms=remaining_ms)
+        payload = command.SerializeToString(deterministic=True)
         self._host.submit_as_leader(CommandKind.LEASE_CHECKPOINT, payload, then)
 
     def _on_expiry_result(self, term: int, result: Result | None, leases: list[int], sessions: list[int]) -> None:

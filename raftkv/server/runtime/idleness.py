@@ -10,13 +10,18 @@ that is, without processing its ticks and without a turn.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from raftkv.raft.core import Raft
 from raftkv.raft.types import Role
+from raftkv.replica.effects import Apply
+from raftkv.state.commands import CommandKind
 
 IDLE_AFTER_TICKS: Final = 50
 """A node is idle after this many ticks without work. By then, the followers know the latest commit index."""
+SETTLE_TICKS: Final = 3
+"""A change of the log alone keeps a node awake for this long. Entries that somebody may wait for also count as work."""
 SLEEP_TICKS_MAX: Final = 10
 """The longest sleep. It keeps periodic work, such as lease expiry, on time even if the heartbeat interval is long."""
 PROLONG_BEFORE_TICKS: Final = 20
@@ -32,20 +37,27 @@ class Idleness:
         self._raft = raft
         self._last_index = 0  # the end of the log at the previous check
         self._busy_at_tick = 0  # Raft's tick count (`raft.now`) when the node last had work
+        self._log_changed_at_tick = 0
 
     def mark_busy(self) -> None:
         """Record work that Raft's state does not show, such as a client's request."""
         self._busy_at_tick = self._raft.now
+
+    def on_apply(self, applies: Sequence[Apply]) -> None:
+        """Count entries as work, except for the checkpoints of leases, which even an idle cluster writes."""
+        if not all(map(_has_only_checkpoints, applies)):
+            self.mark_busy()
 
     def ticks_to_sleep(self) -> int:
         """Return the number of ticks until the node must wake up. A result of 1 or less means that it cannot sleep."""
         raft, log = self._raft, self._raft.log
         # The node is busy if its log has changed, or if an entry is not yet durable (`stable`) or not yet applied. It
         # is also busy while there is no leader, and during a leadership transfer.
-        if not (self._last_index == log.last == log.stable == log.applied and raft.leader) or raft.lead_transferee:
-            self._last_index = log.last
+        if not self._last_index == log.last == log.stable == log.applied:
+            self._last_index, self._log_changed_at_tick = log.last, raft.now
+        if not raft.leader or raft.lead_transferee:
             self._busy_at_tick = raft.now
-        if raft.now - self._busy_at_tick < IDLE_AFTER_TICKS:
+        if raft.now - self._busy_at_tick < IDLE_AFTER_TICKS or raft.now - self._log_changed_at_tick < SETTLE_TICKS:
             return 1
         return self.ticks_until_due()
 
@@ -61,3 +73,11 @@ class Idleness:
         # the follower must wake up one tick before the election timeout.
         wake_after_ticks = min(config.heartbeat_ticks + HEARTBEAT_SLACK_TICKS, timeout_ticks - 1)
         return min(ticks_max, wake_after_ticks - raft.election_elapsed)
+
+
+def _has_only_checkpoints(apply: Apply) -> bool:
+    for group in apply.groups:
+        for _, kind, _ in group.commands:
+            if kind != CommandKind.LEASE_CHECKPOINT:
+                return False
+    return bool(apply.groups)

@@ -348,6 +348,7 @@ class Runtime:
             self._storage.exit_fatal(error)
         self._node.on_applied()
         self._compaction.installed(meta.index)
+        self._idleness.mark_busy()
         self._peer_events.update_links(meta.conf)
         self._health.update()
         self._storage.close_replaced_states()
@@ -385,6 +386,7 @@ class Runtime:
         if conf is not None:
             self._conf_changed(conf, applies)
         self._compaction.applied(applies)
+        self._idleness.on_apply(applies)
         if not self._tasks.stopping:  # `on_written` may start a task, which would delay a shutdown
             self._file_pins.on_written(byte_count := sum([len(apply.entry.data) for apply in applies]))
             self._node.space.on_written(byte_count)

@@ -46,6 +46,31 @@ async def test_a_ttl_and_a_delay_run_on(virtual: Cluster, count: int, ending: st
             assert TTL_S <= seconds <= TTL_S + late_s
 
 
+async def test_idle_timers_cost_few_entries_and_ticks_and_a_restart_adds_a_hundredth(virtual: Cluster) -> None:
+    members = await virtual.start(3)
+    async with virtual.client() as client:
+        ends_at = {}
+        for ttl_s in range(600, 900, 6):
+            end = virtual.scheduler.now + ttl_s
+            ends_at[(await client.grant_lease(ttl_s, never_renewed=True)).id, ttl_s] = end
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(4)
+        log = members[0].node.raft.log
+        first, awake = log.last, []
+        for _ in range(200):
+            await asyncio.sleep(0.053)
+            awake += [not member.node.runtime._ticker.skipped_ticks for member in members]
+        assert log.last - first <= 8
+        assert sum(awake) < 0.1 * len(awake)
+        crashed_at = virtual.scheduler.now
+        await restart(members, "crash")
+        await client.get("k")
+        down_s = virtual.scheduler.now - crashed_at
+        for (lease, ttl_s), end in ends_at.items():
+            remaining_s = (await client.lease_info(lease)).remaining_s
+            assert 0 <= virtual.scheduler.now + remaining_s - end <= down_s + ttl_s / 100 + 0.2
+
+
 async def test_a_lease_that_is_renewed_after_all_gets_its_whole_time(virtual: Cluster) -> None:
     await virtual.start(3)
     async with virtual.client() as client:

@@ -11,6 +11,7 @@ STEPS = st.lists(
     st.one_of(
         st.tuples(st.just("set"), st.integers(0, 9), st.integers(0, 100)),
         st.tuples(st.just("discard"), st.integers(0, 9), st.just(0)),
+        st.tuples(st.just("first"), st.just(0), st.just(0)),
         st.tuples(st.just("pass"), st.integers(1, 20), st.just(0)),
     ),
     max_size=60,
@@ -29,6 +30,8 @@ def test_it_is_a_dictionary_that_knows_what_is_due(steps: list[tuple[str, int, i
         elif step == "discard":
             deadlines.discard(first)
             plain.pop(first, None)
+        elif step == "first":
+            assert deadlines.first() == min(sorted(plain), key=plain.get, default=None)
         else:
             now += first
             found = deadlines.pop_due(now, 1_000)

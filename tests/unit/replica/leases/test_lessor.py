@@ -362,6 +362,64 @@ def test_the_checkpoints_of_many_timers_do_not_hold_up_the_first_of_another_leas
     assert 2 in dict(bench.pass_time(5).checkpoints)
 
 
+def rewrite_timers(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, count: int, ttls_s: tuple[int, int]
+) -> tuple[list[int], float]:
+    """Run timers at a limit of 100 a second. Return the sizes of a minute's entries, and the worst lateness."""
+    monkeypatch.setattr(module, "CHECKPOINTS_PER_SECOND", 100)
+    bench.lessor, rng = Lessor(lambda: bench.now), random.Random(1)
+    bench.lead()
+    ends_at, due_at, sizes, late_s = {}, {}, [], 0.0
+    for step in range(1_000):
+        for lease in range(1 + step, count + 1, 200) if step < 200 else ():
+            bench.grant(lease, ttl_s := rng.randint(*ttls_s), never_renewed=True)
+            ends_at[lease] = bench.now + ttl_s
+        checkpoints = bench.pass_time(0.1).checkpoints
+        if step >= 400:
+            sizes += [len(checkpoints)] if checkpoints else []
+            late_s = max(late_s, bench.now - min(due_at.values()))
+        for lease, left_ms in checkpoints:
+            assert abs(bench.now + left_ms / 1000 - ends_at[lease]) < 0.002
+            due_at[lease] = bench.now + max(5, bench.leases[lease].ttl_ms / 100_000)
+    return sizes, late_s
+
+
+@pytest.mark.parametrize(
+    ("count", "ttls_s", "entries_max"),
+    [(300, (600, 900), 45), (300, (3_600, 3_600), 7), (300, (200, 3_000), 48)],
+)
+def test_timers_share_few_entries_and_no_checkpoint_is_late(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, count: int, ttls_s: tuple[int, int], entries_max: int
+) -> None:
+    sizes, late_s = rewrite_timers(bench, monkeypatch, count, ttls_s)
+    assert len(sizes) <= entries_max
+    assert sum(sizes) <= 1.25 * sum(60 / max(5, record.ttl_ms / 100_000) for record in bench.leases.values())
+    assert late_s <= 0.101, "one call of take_due"
+
+
+@pytest.mark.parametrize(("count", "late_max_s"), [(700, 0.5), (1_500, 9)], ids=["at the limit", "twice the limit"])
+def test_many_timers_take_turns_in_one_entry_a_second(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch, count: int, late_max_s: float
+) -> None:
+    sizes, late_s = rewrite_timers(bench, monkeypatch, count, (600, 900))
+    assert set(sizes) == {100}
+    assert 59 <= len(sizes) <= 61
+    assert late_s < late_max_s
+
+
+def test_a_batch_leaves_out_leases_that_are_renewed_revoked_or_past_their_time(bench: Bench) -> None:
+    bench.lead()
+    for lease, ttl_s in enumerate((600, 600, 600, 30, 600), start=1):
+        bench.grant(lease, ttl_s, never_renewed=True)
+    bench.pass_time(1)
+    bench.lessor.renew(1)
+    bench.lessor.postpone_expiry(2)
+    bench.remove(3)
+    bench.now += 40
+    assert [lease for lease, _ in bench.work().checkpoints] == [5]
+    assert bench.pass_time(1).expired_leases == [4]
+
+
 def test_a_renewal_ends_the_hurry(bench: Bench) -> None:
     bench.leases[1] = LeaseRecord(60_000, 50_000)
     bench.follow(1)

@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from raftkv.raft.config import RaftConfig
-from raftkv.server.runtime.idleness import HEARTBEAT_SLACK_TICKS, IDLE_AFTER_TICKS, SLEEP_TICKS_MAX, Idleness
+from raftkv.replica.effects import Apply
+from raftkv.server.runtime.idleness import (
+    HEARTBEAT_SLACK_TICKS,
+    IDLE_AFTER_TICKS,
+    SETTLE_TICKS,
+    SLEEP_TICKS_MAX,
+    Idleness,
+)
+from raftkv.state.commands import CommandKind
 from tests.unit.raft.harness import Cluster
 
 LEADER, FOLLOWER = 1, 2
@@ -38,15 +48,26 @@ def test_rare_heartbeats_do_not_delay_periodic_work(node_id: int) -> None:
 
 
 @pytest.mark.parametrize("node_id", [LEADER, FOLLOWER])
-@pytest.mark.parametrize("work", ["request", "entry"])
-def test_work_keeps_a_node_awake_for_a_while(node_id: int, work: str) -> None:
+@pytest.mark.parametrize(
+    ("kinds", "ticks"),
+    [
+        (None, IDLE_AFTER_TICKS),  # a request without an entry
+        ([], IDLE_AFTER_TICKS),
+        ([CommandKind.LEASE_CHECKPOINT, CommandKind.PUT], IDLE_AFTER_TICKS),
+        ([CommandKind.LEASE_CHECKPOINT], SETTLE_TICKS),
+    ],
+)
+def test_work_keeps_a_node_awake_for_a_while(node_id: int, kinds: list[CommandKind] | None, ticks: int) -> None:
     cluster, idleness = idle_cluster(node_id)
-    if work == "request":
+    if kinds is None:
         idleness.mark_busy()
     else:
         cluster.propose("x")
         cluster.tick(5)
-    for _ in range(IDLE_AFTER_TICKS):
+        log = cluster[node_id].raft.log
+        groups = [SimpleNamespace(commands=[(1, kind, b"")]) for kind in kinds]
+        idleness.on_apply([Apply(log.slice(log.last, log.last + 1, 1_000)[0], groups)])
+    for _ in range(ticks):
         assert idleness.ticks_to_sleep() == 1
         cluster.tick()
     assert idleness.ticks_to_sleep() > 1
