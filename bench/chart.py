@@ -13,10 +13,10 @@ from bench.kit import growth_charts, growth_results
 PAGE = Path(__file__).parents[1] / "docs" / "start" / "performance.md"
 SYSTEMS = {"raftkv": "#0f9488", "etcd": "#64748b"}
 PANELS = [  # title, and the table's rows
-    ("Time without a write, ms (lower is better)", ["Leader killed", "Leader frozen", "Leader cut off"]),
+    ("Time without a write, ms: SDK on both", ["Leader killed", "Leader frozen", "Leader cut off"]),
     (
-        "Operations per second (higher is better)",
-        ["Puts, 16 processes", "Reads, 16 processes", "Lists of 1,000 keys", "Puts, one Python caller"],
+        "Calls a second: SDK on raftkv, grpcio on etcd",
+        ["Puts, 16 processes", "Gets, 16 processes", "Locks, 16 processes", "Puts, one caller, five nodes"],
     ),
 ]
 PANEL_WIDTH, BAR_WIDTH, PLOT_HEIGHT = 430, 210, 220
@@ -25,7 +25,7 @@ PANEL_WIDTH, BAR_WIDTH, PLOT_HEIGHT = 430, 210, 220
 def figures(row: str) -> list[int]:
     """The first figure of each system in a row. They have a cell each, or share one."""
     [cells] = re.findall(rf"^\| {re.escape(row)} \|(.*)", PAGE.read_text(), re.MULTILINE)
-    return [int(cell.replace(",", "")) for cell in re.split("[|/]", cells)[: len(SYSTEMS)]]
+    return [int(figure.replace(",", "")) for figure in re.findall(r"\b\d[\d,]*", cells)[: len(SYSTEMS)]]
 
 
 def draw() -> str:

@@ -1,16 +1,16 @@
 """raftkv beside etcd: throughput, one caller, lists, watchers, TLS, idle nodes and the command line, in one table.
 
-Both clusters run all the time, with their default settings. Their rounds alternate, so other work on the machine
-affects both alike. Each figure is the median of its rounds. The ratio is the median of the ratios of neighboring
-rounds, and the spread is their range. CPU time is the sum over the nodes, for one operation.
+The table is that of the manual. Both clusters run all the time, with their default settings. Their rounds alternate, so
+other work on the machine affects both alike. Each figure is the median of its rounds. CPU times are for one operation,
+summed over the nodes or over the clients. Values have 256 bytes, gets are linearizable, and each lock has a new name.
 
-Values have 256 bytes, reads are linearizable, and a transaction is a compare-and-swap. raftkv's SDK gets all endpoints
-and writes exactly once. etcd's clients connect to the leader, where they are fastest; pyetcd is the blocking client of
-etcd-sdk-python. Building the Go client needs Debian's packages golang-go and golang-etcd-server-dev.
+raftkv's SDK gets all endpoints and writes exactly once. It is never measured on etcd. etcd gets plain grpcio for
+blocking calls, and the faster of grpc.aio and etcd-client-py for asyncio. These connect to the leader, where they are
+fastest. Rows with grpcio or etcd's Go client on both systems compare the servers. Building the Go client needs Debian's
+packages golang-go and golang-etcd-server-dev.
 
-The rows from `list` on are the *shapes* of applications, and `--only shapes` selects them all. Each gets new clusters.
-Its callers are processes with one blocking client: the SDK on both systems, or plain grpcio as in etcd's clients. Each
-watcher has a connection of its own. `secure-*` has TLS on all ports, a user with one role, and on raftkv a quota.
+Each watcher has a connection of its own. `secure-*` has TLS on all ports, a user with one role, and on raftkv a quota.
+The rows after `idle` run only with --only or --quick.
 """
 
 from __future__ import annotations
@@ -19,63 +19,38 @@ import asyncio
 import contextlib
 import functools
 import os
+import resource
 import shutil
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any
 
-from bench.kit.clusters import cpu_s, leader_first, side_by_side, with_cpu
-from bench.kit.driver import Driver
-from bench.kit.load import CALLERS, alternating, turns_until
-from bench.kit.options import Option, Options, nodes
-from bench.kit.report import Report, median_ratio, quotient
+from bench.kit.clusters import cpu_s, kinds, leader_first, make_cluster, settle, with_cpu
+from bench.kit.load import alternating, turns_until
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, quotient
 from bench.kit.shape_callers import ShapeDriver
-from bench.kit.shapes import SHAPES, Shape, running
+from bench.kit.shape_clients import CLIENTS, VALUE, key, sdk_arguments
+from bench.kit.shapes import GO, PUBLISHED, SHAPES, Setup, Shape, prepare
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 
-
-class Row(NamedTuple):
-    title: str
-    goal: float | None  # for raftkv ÷ etcd
-    work: str
-    raftkv: str = ""  # the client on each system
-    etcd: str = ""
-    is_concurrent: bool = False
-
-
-ROWS = {
-    "puts": Row("puts a second, {} callers, SDK and aetcd", 3.5, "put", "asyncio", "aetcd", True),
-    "txns": Row("transactions a second, the same", 3, "txn", "asyncio", "aetcd", True),
-    "reads": Row("linearizable reads a second, the same", 5, "read", "asyncio", "aetcd", True),
-    "locks": Row("locks and unlocks of new names a second, SDK on both", 1, "new-lock", "asyncio", "asyncio", True),
-    "once": Row("calls of `once` a second, the same", 1, "once", "asyncio", "asyncio", True),
-    "one-put": Row("puts a second, one blocking caller, SDK and pyetcd", 1.25, "put", "blocking", "pyetcd"),
-    "one-read": Row("reads a second, the same", 1.25, "read", "blocking", "pyetcd"),
-    "one-lock": Row("locks and unlocks a second, the same", 1.25, "lock", "blocking", "pyetcd"),
-    "go-puts": Row("puts a second, {} callers, Go client on both", 1, "put", "go", "go", True),
-    "go-reads": Row("reads a second, {} callers, Go client on both", None, "read", "go", "go", True),
-    "idle": Row("CPU of the idle nodes, % of a core", 0.5, "idle"),
-    "command": Row("ms for one `raftkv get` and one `etcdctl get`", 8, "command"),
-}
-ALL_ROWS: dict[str, Row | Shape] = ROWS | SHAPES
 IDLE_AFTER_S = 15.0
+HEADING = "| Workload | Clients | raftkv | etcd | Ratio | Nodes' CPU | Clients' CPU |\n" + "|---" * 7 + "|"
 OPTIONS = [
-    nodes(3),
-    CALLERS,
-    Option(
-        "--only", None, "measure this row; repeatable", action="append", choices=[*ALL_ROWS, "shapes"], metavar="ROW"
-    ),
+    Option("--nodes", None, "number of nodes in each cluster, instead of the row's three or five", quick=1, type=int),
+    Option("--only", None, "measure this row; repeatable", action="append", choices=[*SHAPES], metavar="ROW"),
     Option("--rounds", 5, "rounds of each row on each cluster", quick=1),
-    Option("--seconds", 1.5, "length of a round", quick=0.05),
+    Option("--seconds", 1.0, "length of a round", quick=0.05),
     Option("--deadlines", False, "give each call of the Go client a deadline, so that headers differ"),
 ]
-__doc__ += "\n" + "\n".join(f"  {name:12} {row.title.format(100)}" for name, row in ALL_ROWS.items())
+__doc__ += "\n" + "\n".join(f"  {name:12} {shape.title}" for name, shape in SHAPES.items())
 Round = Callable[[float], dict[str, float]]
 """Measures for some seconds. The result has at least a `figure`."""
 
@@ -86,8 +61,8 @@ def build_go_client(program: Path) -> Path:
     return program
 
 
-def go_round(program: Path, endpoint: str, work: str, options: Options, seconds: float) -> dict[str, float]:
-    flags = {"endpoint": endpoint, "work": work, "callers": options.callers, "deadlines": options.deadlines}
+def go_round(program: Path, endpoint: str, shape: Shape, options: Options, seconds: float) -> dict[str, float]:
+    flags = {"endpoint": endpoint, "work": shape.work, "callers": shape.callers, "deadlines": options.deadlines}
     command = [program, f"-duration={seconds:f}s", *(f"-{flag}={value}" for flag, value in flags.items())]
     rate, calls = map(float, subprocess.check_output(command).split())
     return {"figure": rate, "operations": calls}
@@ -103,94 +78,130 @@ def command_round(kind: str, endpoint: str, seconds: float) -> dict[str, float]:
     program = Path(sys.executable).with_name("raftkv") if kind == "raftkv" else "etcdctl"
     durations_ms = []
     for began in turns_until(time.monotonic() + seconds / 2):
-        assert b"found" in subprocess.check_output([program, "get", f"--endpoints={endpoint}", "key"])
+        assert VALUE in subprocess.check_output([program, "get", f"--endpoints={endpoint}", key(0)])
         durations_ms.append((time.monotonic() - began) * 1000)
     return {"figure": statistics.median(durations_ms)}
 
 
-def compare(rounds: dict[str, Round], options: Options) -> dict[str, dict]:
-    """Warm up, and then run the rounds by turns."""
-    results: dict[str, list[dict[str, float]]] = {kind: [] for kind in rounds}
+def call_all(drivers: Sequence[ShapeDriver], method: str, *arguments: object) -> list[Any]:
+    with ThreadPoolExecutor(len(drivers)) as threads:
+        return list(threads.map(lambda driver: driver.call(method, *arguments), drivers))
+
+
+def python_round(drivers: Sequence[ShapeDriver], *arguments: object) -> dict[str, float]:
+    results = call_all(drivers, "measure", *arguments)
+    total = {name: sum(result[name] for result in results) for name in results[0]}
+    total["client_us"] = total.pop("client_s") / total["operations"] * 1e6
+    return total
+
+
+async def puts_applied(settings: dict[str, Any]) -> int:
+    async with AsyncClient(**sdk_arguments(settings)) as client:
+        return sum(each.version for each in await client.range("app/keys/", prefix=True))
+
+
+def compare(rounds: dict[tuple[str, str], Round], options: Options) -> dict[str, Any]:
+    """Warm up, and then run the rounds by turns. Return the figures by system and client."""
+    results: dict[tuple[str, str], list[dict[str, float]]] = {side: [] for side in rounds}
     for measure in rounds.values() if not options.quick else ():
         measure(options.seconds / 2)
     for number in range(options.rounds):
-        for kind, measure in alternating(rounds.items(), number):
-            results[kind].append(measure(options.seconds))
-    figures = {}
-    for kind, each in results.items():
-        figures[kind] = {key: round(statistics.median(result[key] for result in each), 2) for key in each[0]}
-        figures[kind]["errors"] = sum(result.get("errors", 0) for result in each)
-        figures[kind]["rounds"] = [round(result["figure"], 2) for result in each]
-    if "etcd" in figures:
-        ratios = [*map(quotient, figures["raftkv"]["rounds"], figures["etcd"]["rounds"])]
-        figures["ratio"] = {pick.__name__: round(pick(ratios), 2) for pick in (statistics.median, min, max)}
-        if "cpu_us" in figures["etcd"]:
-            costs = ([result["cpu_us"] for result in results[kind]] for kind in ("raftkv", "etcd"))
-            figures["ratio"]["cpu"] = round(median_ratio(*costs), 2)
+        for side, measure in alternating(rounds.items(), number):
+            results[side].append(measure(options.seconds))
+    figures: dict[str, Any] = {kind: {} for kind, _ in rounds}
+    for (kind, client), each in results.items():
+        figures[kind][client] = {
+            **{name: round(statistics.median(result[name] for result in each), 2) for name in each[0]},
+            "errors": sum(result.get("errors", 0) for result in each),
+            "rounds": [round(result["figure"], 2) for result in each],
+        }
     return figures
 
 
-def table_line(row: Row | Shape, figures: dict[str, dict], options: Options) -> str:
-    cells = [row.title.format(options.callers)]
-    for kind in ("raftkv", "etcd"):
-        figure = figures.get(kind, {}).get("figure")
-        cells.append("" if figure is None else f"{figure:,.{1 if figure < 100 else 0}f}")
-    ratio, is_cost = figures.get("ratio"), row.work in ("idle", "command")
-    cells += [f"{ratio['median']:.2f}", f"{ratio['min']:.2f} to {ratio['max']:.2f}"] if ratio else ["", ""]
-    cells.append(f"{'≤' if is_cost else '≥'} {row.goal:g}" if row.goal else "")
-    if ratio and row.goal and (ratio["median"] > row.goal if is_cost else ratio["median"] < row.goal):
-        cells[-1] += ", missed"
-    costs_us = [figures.get(kind, {}).get("cpu_us") for kind in ("raftkv", "etcd")]
-    cells += ["" if cost is None else f"{cost:,.0f}" for cost in costs_us]
-    cells.append(f"{ratio['cpu']:.2f}" if ratio and not is_cost else "")
+def table_line(title: str, figures: dict[str, Any]) -> str:
+    """A row of the table, with each system's fastest client."""
+    measured = (figures[kind] for kind in ("raftkv", "etcd") if kind in figures)
+    clients, best = zip(*(max(each.items(), key=lambda item: item[1]["figure"]) for each in measured), strict=True)
+    ours, theirs, *_ = *best, {}
+    cells = [title, " / ".join(clients)]
+    cells += [f"{each['figure']:,.{int(each['figure'] < 10)}f}" if each else "" for each in (ours, theirs)]
+    for name in ("figure", "cpu_us", "client_us"):
+        cells.append(f"{quotient(ours[name], theirs[name]):.2f}" if name in theirs else "")
     return f"| {' | '.join(cells)} |"
 
 
-async def measure_rows(rows: dict[str, Row], options: Options, report: Report) -> None:
-    if any(row.raftkv == "go" for row in rows.values()) and not shutil.which("go"):
-        sys.exit("the rows of the Go client need `go` on the PATH; install it, or choose other rows with --only")
-    async with contextlib.AsyncExitStack() as stack:
+class Runner:
+    """Measures rows. They share the callers' processes, which `stack` ends."""
+
+    def __init__(self, options: Options, stack: contextlib.ExitStack) -> None:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        go_client = functools.cache(lambda: build_go_client(directory / "go_client"))
-        driver = functools.cache(lambda kind, is_pyetcd: stack.enter_context(Driver()))
-        clusters = await stack.enter_async_context(side_by_side(options))
-        for cluster in clusters.values():
-            async with AsyncClient(cluster.endpoints, timeout=60) as client:
-                await client.put("key", "found")
-        # Idle nodes come first, because after a load both systems have work left to do.
-        await asyncio.sleep(options.scaled(IDLE_AFTER_S) if "idle" in rows else 0)
-        for name, row in sorted(rows.items(), key=lambda item: item[0] != "idle"):
-            rounds: dict[str, Round] = {}
-            drivers: dict[str, Driver] = {}
-            for kind, cluster in clusters.items():
-                endpoints, library = await leader_first(cluster), getattr(row, kind)
-                if row.work == "idle":
-                    rounds[kind] = functools.partial(idle_round, cluster)
-                elif row.work == "command":
-                    rounds[kind] = functools.partial(command_round, kind, endpoints[0])
-                elif library == "go":
-                    go_round(go_client(), endpoints[0], "put", options, 0)  # writes the keys that a read expects
-                    rounds[kind] = functools.partial(go_round, go_client(), endpoints[0], row.work, options)
-                else:
-                    each = drivers[kind] = driver(kind, library == "pyetcd")
-                    each.call("start", library, row.work, options.callers if row.is_concurrent else 1, endpoints)
-                    rounds[kind] = functools.partial(each.call, "measure")
-                if library:
-                    rounds[kind] = functools.partial(with_cpu, cluster, rounds[kind])
-            report.add(name, compare(rounds, options) | {"lost": sum(each.call("stop") for each in drivers.values())})
+        self._options = options
+        self._go_client = functools.cache(lambda: build_go_client(directory / "go_client"))
+        self._driver = functools.cache(lambda number: stack.enter_context(ShapeDriver()))
+        self._clusters: dict[str, AsyncLocalCluster] = {}
+        self._settings: dict[str, dict[str, Any]] = {}
+
+    async def start_clusters(self, setup: Setup, stack: contextlib.AsyncExitStack) -> None:
+        options = Options(**vars(self._options) | {"nodes": self._options.nodes or setup.nodes})
+        arguments = ["--bcrypt-cost=4"] if setup.is_secure else []  # logins are not measured
+        for kind in kinds(options):
+            cluster = await stack.enter_async_context(make_cluster(kind, options, arguments, tls=setup.is_secure))
+            self._clusters[kind], self._settings[kind] = cluster, await prepare(kind, cluster, setup, options)
+
+    async def measure(self, shape: Shape) -> dict[str, Any]:
+        for kind, cluster in self._clusters.items():
+            self._settings[kind]["endpoints"] = await leader_first(cluster)
+            await settle(cluster, self._options.scaled(5.0))
+        if shape.clients.raftkv[0] in CLIENTS:
+            return await self._measure_python(shape)
+        if shape.work == "idle":
+            await asyncio.sleep(self._options.scaled(IDLE_AFTER_S))
+        rounds = {(kind, *getattr(shape.clients, kind)): self._other_round(kind, shape) for kind in self._clusters}
+        return compare(rounds, self._options)
+
+    async def _measure_python(self, shape: Shape) -> dict[str, Any]:
+        options, rounds = self._options, {}
+        drivers = [self._driver(number) for number in range(options.scaled(shape.processes))]
+        watchers = shape.watchers and options.scaled(shape.watchers)
+        before = {kind: await puts_applied(each) for kind, each in self._settings.items() if shape.work == "put"}
+        for kind, cluster in self._clusters.items():
+            for client in getattr(shape.clients, kind):
+                call_all(drivers, "start", kind, client, shape.work, watchers, self._settings[kind])
+                measure = functools.partial(python_round, drivers, kind, client, shape.callers)
+                rounds[kind, client] = functools.partial(with_cpu, cluster, measure)
+        figures = compare(rounds, options) | {"lost": 0}
+        acknowledged = call_all(drivers, "stop")
+        for kind, count in before.items():
+            expected = count + sum(each[kind] for each in acknowledged)
+            figures["lost"] += max(0, expected - await puts_applied(self._settings[kind]))
+        return figures
+
+    def _other_round(self, kind: str, shape: Shape) -> Round:
+        cluster, leader = self._clusters[kind], self._settings[kind]["endpoints"][0]
+        if shape.work == "idle":
+            return functools.partial(idle_round, cluster)
+        if shape.work == "command":
+            return functools.partial(command_round, kind, leader)
+        go = functools.partial(go_round, self._go_client(), leader)
+        go(shape._replace(work="put"), self._options, 0)  # writes the keys that a get expects
+        return functools.partial(with_cpu, cluster, functools.partial(go, shape, self._options))
 
 
 async def run(options: Options, report: Report) -> None:
-    only = options.only or ALL_ROWS
-    names = [name for name in ALL_ROWS if name in only or (name in SHAPES and "shapes" in only)]
-    if rows := {name: ROWS[name] for name in names if name in ROWS}:
-        await measure_rows(rows, options, report)
-    with contextlib.ExitStack() as stack:
-        driver = functools.cache(lambda number: stack.enter_context(ShapeDriver()))
-        for name in filter(SHAPES.__contains__, names):
-            async with running(SHAPES[name], driver, options) as rounds:
-                report.add(name, compare(rounds, options))
-    report.line("\n| work | raftkv | etcd | raftkv ÷ etcd | spread | goal | CPU of raftkv, µs | of etcd | ratio |")
-    report.line("|---" * 9 + "|")
-    for name in names:
-        report.line(table_line(ALL_ROWS[name], report.content[name], options))
+    shapes = {name: SHAPES[name] for name in options.only or (SHAPES if options.quick else PUBLISHED)}
+    if any(shape.clients is GO for shape in shapes.values()) and not shutil.which("go"):
+        sys.exit("the rows of the Go client need `go` on the PATH; install it, or choose other rows with --only")
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # each watcher has a connection
+    with contextlib.ExitStack() as processes:
+        runner = Runner(options, processes)
+        for setup in dict.fromkeys(shape.setup for shape in shapes.values()):
+            async with contextlib.AsyncExitStack() as clusters:
+                await runner.start_clusters(setup, clusters)
+                # Idle nodes come first, because after a load both systems have work left to do.
+                for name in sorted(shapes, key=lambda name: name != "idle"):
+                    if shapes[name].setup == setup:
+                        report.add(name, await runner.measure(shapes[name]))
+    report.line(f"\n{HEADING}")
+    for name, shape in shapes.items():
+        report.line(table_line(shape.title, report.content[name]))

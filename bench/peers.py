@@ -3,7 +3,7 @@
 All systems run all the time, and their rounds alternate. Each figure is the median of its rounds, after a warm-up. A
 put writes 256 bytes to a new key, a read repeats one key, and nobody else wants the lock. Concurrent callers lock
 a new name each time, in threads if the client has no asyncio lock. Clients connect to the leader.
-Settings are the defaults, except for those below.
+The table gives rates as multiples of raftkv's. Settings are the defaults, except for those below.
 
     system      clients                  a write is acknowledged when it is
     raftkv      the SDK                  synced on a majority
@@ -34,11 +34,11 @@ from bench.kit.peer_systems import SYSTEMS, System
 from bench.kit.report import Report
 
 RATES = {
-    "puts": "puts a second, {} callers",
-    "locks": "locks and unlocks a second, the same",
-    "put": "puts a second, one blocking caller",
-    "read": "reads a second, the same",
-    "lock": "locks and unlocks a second, the same",
+    "puts": "puts, {} callers",
+    "locks": "locks and unlocks, the same",
+    "put": "puts, one blocking caller",
+    "read": "reads, the same",
+    "lock": "locks and unlocks, the same",
 }
 TITLES = RATES | {"gap": "ms without a write when the leader is killed"}
 OPTIONS = [
@@ -78,8 +78,11 @@ async def gaps(systems: dict[str, System], options: Options) -> Rounds:
     return rounds
 
 
-def cell(figures: dict[str, Any] | None) -> str:
-    return "" if figures is None else f"{figures['median']:,.{1 if figures['median'] < 10 else 0}f}"
+def cell(row: str, figures: dict[str, Any], name: str) -> str:
+    if name not in figures:
+        return ""
+    median = figures[name]["median"]
+    return f"{median / figures['raftkv']['median']:,.2f}" if row in RATES else f"{median:,.0f}"
 
 
 async def run(options: Options, report: Report) -> None:
@@ -107,5 +110,5 @@ async def run(options: Options, report: Report) -> None:
         report.add("read_back", read_back)
     report.line(f"\n| work | {' | '.join(systems)} |\n|---{'|---' * len(systems)}|")
     for row, title in TITLES.items():
-        cells = [title.format(options.callers), *(cell(report.content[row].get(name)) for name in systems)]
+        cells = [title.format(options.callers), *(cell(row, report.content[row], name) for name in systems)]
         report.line(f"| {' | '.join(cells)} |")

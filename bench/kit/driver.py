@@ -1,18 +1,16 @@
 """A process in which one client repeats one operation.
 
-aetcd and pyetcd cannot share a process, and a client's work can be counted only where nothing else runs. The process
-may use the raftkv of another checkout, so this module imports nothing from `bench`.
+A client's work can be counted only where nothing else runs. The process may use the raftkv of another checkout, so
+this module imports nothing from `bench`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import json
 import os
 import sys
-import uuid
 from collections.abc import Callable
 from pathlib import Path
 from subprocess import PIPE, Popen
@@ -20,7 +18,7 @@ from typing import Any
 
 import raftkv
 from raftkv import AsyncClient, Client
-from raftkv.bench.callers import Measurement, Operation, share_out
+from raftkv.bench.callers import Operation, share_out
 from raftkv.bench.keyspace import KEYS_MAX, Keyspace
 from raftkv.bench.workloads import Gets, Locks, Puts, Txns
 
@@ -29,17 +27,6 @@ VALUE_BYTES = 256
 KEYS = 1000  # for reads and transactions; each put writes a new key
 TIMEOUT_S = 60.0
 TTL_S = 3600  # etcd's clients never revoke a lock's lease, and its expiry would disturb a later round
-
-
-async def receipt(order: str) -> dict[str, str]:
-    return {"receipt": order}
-
-
-ON_NEW_NAMES = {
-    "new-lock": lambda client: client.lock(lambda order: f"order-{order}")(receipt),
-    "once": lambda client: importlib.import_module("raftkv.recipes").once(client, key="order", name="pay")(receipt),
-}
-"""Each makes a function of an order's id, as a service would have it."""
 
 
 class Driver(Popen[bytes]):
@@ -72,51 +59,34 @@ class Callers:
             await client.cluster.move_leader(name)
 
     async def start(self, library: str, work: str, callers: int, endpoints: list[str]) -> None:
-        """Connect. The first endpoint is the leader's: etcd's clients use only this one, where they are fastest."""
+        """Connect. The first endpoint is the leader's."""
         self._stack = stack = contextlib.AsyncExitStack()
         self._keys = keys = Keyspace("", KEYS_MAX if work == "put" else KEYS, VALUE_BYTES)
         self._callers, self._endpoints, self._work, self._acknowledged = callers, endpoints, work, 0
-        host, port = endpoints[0].rsplit(":", 1)
         if library in ("asyncio", "unary"):
             # Without retries, the SDK uses etcd's own calls instead of its session stream.
             client = AsyncClient(endpoints) if library == "asyncio" else AsyncClient(endpoints[0], retry=None)
             await stack.enter_async_context(client)
-            if work in ON_NEW_NAMES:
-                call = ON_NEW_NAMES[work](client)
-                self._operation = lambda _: call(uuid.uuid4().hex)
-            else:
-                self._operation = await stack.enter_async_context(WORKLOADS[work].start([client], keys, TIMEOUT_S))
+            self._operation = await stack.enter_async_context(WORKLOADS[work].start([client], keys, TIMEOUT_S))
             return
         if work == "read":
             async with AsyncClient(endpoints, timeout=TIMEOUT_S) as filler:
                 await keys.fill(filler)
-        if library == "aetcd":
-            client = await stack.enter_async_context(importlib.import_module("aetcd").Client(host, int(port)))
-            self._operation = await self._like_workload(client, lambda caller: self._aetcd_lock(client, caller))
-            return
-        client = Client(endpoints) if library == "blocking" else importlib.import_module("pyetcd").client(host, port)
-        stack.enter_context(client)
-        call = await self._like_workload(client, lambda caller: self._blocking_lock(client, caller))
+        call = await self._like_workload(stack.enter_context(Client(endpoints)))
 
         async def blocking(caller: int) -> None:
             call(caller)
 
         self._operation = blocking
 
-    async def _like_workload(self, client: Any, lock: Operation) -> Operation:
-        """The operation of the SDK's workload, for another client."""
+    async def _like_workload(self, client: Any) -> Operation:
+        """The operation of the workload, for the blocking client."""
         keys = self._keys
         if self._work == "lock":
-            return lock
+            return lambda caller: self._blocking_lock(client, caller)
         if self._work == "read":
             return lambda _: client.get(keys.next_key())
-        if self._work == "txn" and not isinstance(client, Client):
-            return lambda _: swap(client, keys.next_key(), keys.next_value())
         return await self._stack.enter_async_context(WORKLOADS[self._work].start([client], keys, TIMEOUT_S))
-
-    async def _aetcd_lock(self, client: Any, caller: int) -> None:
-        async with client.lock(b"%s%d" % (self._keys.locks_prefix, caller), TTL_S):
-            pass
 
     def _blocking_lock(self, client: Any, caller: int) -> None:
         with client.lock(f"{self._keys.prefix}locks/{caller}", TTL_S):
@@ -127,15 +97,6 @@ class Callers:
         await share_out(self._operation, (number % self._callers for number in range(count)), self._callers)
         self._acknowledged += count
 
-    async def measure(self, seconds: float) -> dict[str, float]:
-        """Run a closed loop."""
-        calls = Measurement(Exception, times_failures=False)
-        rate = await calls.closed_loop(self._operation, self._callers, seconds)
-        assert calls.succeeded, calls.first_errors
-        self._acknowledged += calls.succeeded
-        p50_ms = calls.latency.percentile_s(50) * 1000
-        return {"figure": rate, "operations": calls.succeeded, "p50_ms": p50_ms, "errors": calls.failed}
-
     async def stop(self) -> int:
         """Disconnect, and return the number of acknowledged puts that are missing."""
         await self._stack.aclose()
@@ -144,12 +105,6 @@ class Callers:
         async with AsyncClient(self._endpoints, timeout=TIMEOUT_S) as client:
             found = await client.range(self._keys.keys_prefix, prefix=True, count_only=True)
         return max(0, self._acknowledged - found.count)
-
-
-def swap(client: Any, key: bytes, value: bytes) -> Any:
-    """The transaction of `Txns`, for etcd's clients."""
-    make = client.transactions
-    return client.transaction([make.mod(key) < 1 << 62], [make.put(key, value)], [make.get(key)])
 
 
 async def serve(callers: object) -> None:

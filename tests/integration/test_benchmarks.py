@@ -14,9 +14,8 @@ import pytest
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300), pytest.mark.failover]
 
-BESIDE_ETCD = {"etcd"}
-NEED_PROGRAMS = {"kubernetes", *BESIDE_ETCD}
-APART = {"fleet", "peers", "work"}  # these have tests of their own
+NEED_PROGRAMS = {"kubernetes"}
+APART = {"etcd", "fleet", "peers", "work"}  # these have tests of their own
 NO_FIGURES = {"benchmark", "settings", "machine", "goals", "took_s"}
 
 
@@ -36,8 +35,7 @@ NAMES = re.findall(r"^  (\w+) +\S", bench().stdout, re.MULTILINE)
 
 def test_the_list_has_every_benchmark_of_the_manual() -> None:
     page = (Path(__file__).parents[2] / "docs" / "start" / "performance.md").read_text()
-    named = set(re.findall(r"(?:\| |`, )`(\w+)[^`|]*`(?= \|$|, `)", page, re.MULTILINE))
-    named |= set(re.findall(r"`(\w+)`", page.partition("no figures for")[2].partition("\n\n")[0]))
+    named = set(re.findall(r"`(\w+)`", page.partition("no figures for")[2].partition("\n\n")[0]))
     named |= set(re.findall(r"^## .*\n\n`(\w+)", page, re.MULTILINE))
     assert {"failover", "etcd", "endurance"} <= named <= set(NAMES)
 
@@ -53,7 +51,7 @@ def test_an_unknown_name_is_an_error() -> None:
 )
 def test_a_benchmark_reports_figures(name: str, tmp_path: Path) -> None:
     file = tmp_path / "results.json"
-    result = bench(name, "--quick", f"--json={file}", *([] if name in BESIDE_ETCD else ["--no-etcd"]))
+    result = bench(name, "--quick", f"--json={file}", "--no-etcd")
     assert result.returncode == 0, result.stdout + result.stderr
     figures = {key: value for key, value in json.loads(file.read_text()).items() if key not in NO_FIGURES}
     assert any(numbers(figures)), figures
@@ -106,6 +104,14 @@ def test_fleet_takes_both_clients_through_every_step(tmp_path: Path) -> None:
         assert any(step["puts"] > step["failed_puts"] for step in busy)
         assert any(step["elections"] for step in busy)
     assert re.search(r"^\| busy \| connections_per_client \| \S+ \(\S+\) \| \S+ \|$", result.stdout, re.MULTILINE)
+
+
+@pytest.mark.system
+def test_etcd_measures_every_row_on_both_systems() -> None:
+    result = bench("etcd", "--quick")
+    assert result.returncode == 0, result.stdout + result.stderr
+    rows = re.findall(r"^\| .+ / .+ \| [\d,.]+ \| [\d,.]+ \|", result.stdout, re.MULTILINE)
+    assert len(rows) == result.stdout.count(": {'raftkv': ") > 20
 
 
 @pytest.mark.system

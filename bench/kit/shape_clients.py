@@ -1,0 +1,172 @@
+"""The Python clients of the benchmark `etcd`. Each connects, and returns its operations by name.
+
+`settings` are those of the SDK's client. The first endpoint is the leader's, and the other clients call only this one.
+"""
+
+from __future__ import annotations
+
+import functools
+import random
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from bench.kit.driver import TIMEOUT_S, TTL_S, VALUE_BYTES
+from raftkv import TLS, AsyncClient, Client, Key, Put
+from raftkv._pb import auth_pb2, kv_pb2, lease_pb2
+
+KEYS = 1000
+VALUE = b"v" * VALUE_BYTES
+OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
+WATCHED = b"app/config"
+Operations = dict[str, Callable[[], Awaitable[object]]]
+
+
+def key(number: int) -> bytes:
+    return b"app/keys/%07d" % number
+
+
+def item(number: int) -> bytes:
+    return b"app/queue/%019d" % number
+
+
+def any_key() -> bytes:
+    return key(random.randrange(KEYS))
+
+
+def new_order() -> bytes:
+    return b"app/orders/%d" % random.getrandbits(60)
+
+
+def sdk_arguments(settings: dict[str, Any]) -> dict[str, Any]:
+    return settings | {"timeout": TIMEOUT_S, "tls": TLS(**settings["tls"]) if "tls" in settings else None}
+
+
+async def blocking_sdk(stack: AsyncExitStack, settings: dict[str, Any]) -> Operations:
+    client = stack.enter_context(Client(**sdk_arguments(settings)))
+
+    async def put() -> None:
+        client.put(any_key(), VALUE)
+
+    async def get() -> None:
+        assert client.get(any_key()).value == VALUE
+
+    async def list_keys() -> None:
+        assert {each.key: each.value for each in client.range("app/keys/", prefix=True)}
+
+    async def swap() -> None:
+        name = any_key()
+        assert client.txn().when(Key(name).version > 0).then(Put(name, VALUE)).commit().succeeded
+
+    async def lock() -> None:
+        with client.lock(new_order(), ttl=30):
+            pass
+
+    async def queue() -> None:
+        client.put(item(time.time_ns()), VALUE)
+        client.delete(client.range("app/queue/", prefix=True, limit=1).items[0].key)
+
+    return {"put": put, "get": get, "list": list_keys, "swap": swap, "lock": lock, "queue": queue}
+
+
+async def asyncio_sdk(stack: AsyncExitStack, settings: dict[str, Any]) -> Operations:
+    client = await stack.enter_async_context(AsyncClient(**sdk_arguments(settings)))
+
+    async def get() -> None:
+        assert (await client.get(any_key())).value == VALUE
+
+    async def lock() -> None:
+        async with client.lock(new_order(), ttl=30):
+            pass
+
+    return {"put": lambda: client.put(any_key(), VALUE), "get": get, "lock": lock}
+
+
+def open_channel(library: Any, settings: dict[str, Any]) -> Any:
+    if "tls" not in settings:
+        return library.insecure_channel(settings["endpoints"][0], OWN_CONNECTION)
+    files = (Path(settings["tls"][name]).read_bytes() for name in ("ca", "key", "cert"))
+    return library.secure_channel(settings["endpoints"][0], grpc.ssl_channel_credentials(*files), OWN_CONNECTION)
+
+
+async def grpcio(library: Any, stack: AsyncExitStack, settings: dict[str, Any]) -> Operations:
+    """`library` is `grpc` or `grpc.aio`. python-etcd3, aetcd and etcd3aio add their own work to these calls."""
+    channel, is_blocking, metadata = open_channel(library, settings), library is grpc, []
+    (stack.callback if is_blocking else stack.push_async_callback)(channel.close)
+
+    def method(service: str, messages: Any, name: str) -> Callable[..., Awaitable[Any]]:
+        request, response = getattr(messages, f"{name}Request"), getattr(messages, f"{name}Response")
+        send = channel.unary_unary(f"/etcdserverpb.{service}/{name}", request.SerializeToString, response.FromString)
+
+        async def call(**fields: object) -> Any:
+            result = send(request(**fields), timeout=TIMEOUT_S, metadata=metadata or None)
+            return result if is_blocking else await result
+
+        return call
+
+    put, read, delete, txn = (method("KV", kv_pb2, name) for name in ("Put", "Range", "DeleteRange", "Txn"))
+    if "user" in settings:
+        login = await method("Auth", auth_pb2, "Authenticate")(name=settings["user"], password=settings["password"])
+        metadata.append(("token", login.token))
+    lease = (await method("Lease", lease_pb2, "LeaseGrant")(TTL=TTL_S)).ID
+
+    async def get() -> None:
+        assert (await read(key=any_key())).kvs[0].value == VALUE
+
+    async def list_keys() -> None:
+        assert {each.key: each.value for each in (await read(key=b"app/keys/", range_end=b"app/keys0")).kvs}
+
+    async def put_if_version(relation: str, name: bytes, **fields: object) -> None:
+        compare = {"key": name, "result": relation, "version": 0}
+        assert (await txn(compare=[compare], success=[{"request_put": {"key": name, **fields}}])).succeeded
+
+    async def lock() -> None:
+        """The least that a lock takes: two writes. The libraries also grant a lease each time."""
+        await put_if_version("EQUAL", name := new_order(), lease=lease)
+        assert (await delete(key=name)).deleted
+
+    async def queue() -> None:
+        await put(key=item(time.time_ns()), value=VALUE)
+        await delete(key=(await read(key=b"app/queue/", range_end=b"app/queue0", limit=1)).kvs[0].key)
+
+    return {
+        "put": lambda: put(key=any_key(), value=VALUE),
+        "watched-put": lambda: put(key=WATCHED, value=VALUE),
+        "get": get,
+        "list": list_keys,
+        "swap": lambda: put_if_version("GREATER", any_key(), value=VALUE),
+        "lock": lock,
+        "queue": queue,
+    }
+
+
+async def etcd_client_py(stack: AsyncExitStack, settings: dict[str, Any]) -> Operations:
+    """A binding of Rust's client. It has no blocking calls and no TLS, and connects anew for a lock with a TTL."""
+    import etcd_client
+
+    client, free = etcd_client.Client([f"http://{settings['endpoints'][0]}"]), []
+
+    async def call(method: str, *arguments: bytes) -> Any:
+        # A connection makes one call at a time, so each concurrent caller gets its own.
+        connection = free.pop() if free else await stack.enter_async_context(client.connect())
+        result = await getattr(connection, method)(*arguments)
+        free.append(connection)
+        return result
+
+    async def get() -> None:
+        assert bytes(await call("get", any_key())) == VALUE
+
+    return {"put": lambda: call("put", any_key(), VALUE), "get": get}
+
+
+CLIENTS = {
+    "SDK": blocking_sdk,
+    "asyncio SDK": asyncio_sdk,
+    "grpcio": functools.partial(grpcio, grpc),
+    "grpc.aio": functools.partial(grpcio, grpc.aio),
+    "etcd-client-py": etcd_client_py,
+}
