@@ -122,9 +122,11 @@ def table_line(title: str, figures: dict[str, Any]) -> str:
     """A row of the table, with each system's fastest client."""
     measured = (figures[kind] for kind in ("raftkv", "etcd") if kind in figures)
     clients, best = zip(*(max(each.items(), key=lambda item: item[1]["figure"]) for each in measured), strict=True)
-    ours, theirs, *_ = *best, {}
+    # Round first, so that the ratio is that of the printed figures.
+    rounded = [each | {"figure": round(each["figure"], 1 if each["figure"] < 10 else None)} for each in best]
+    ours, theirs, *_ = *rounded, {}
     cells = [title, " / ".join(clients)]
-    cells += [f"{each['figure']:,.{int(each['figure'] < 10)}f}" if each else "" for each in (ours, theirs)]
+    cells += [f"{each['figure']:,}" if each else "" for each in (ours, theirs)]
     for name in ("figure", "cpu_us", "client_us"):
         cells.append(f"{quotient(ours[name], theirs[name]):.2f}" if name in theirs else "")
     return f"| {' | '.join(cells)} |"
