@@ -3,19 +3,19 @@
 A watch is *unsynced* while it is behind the current revision, because it started in the past or its client was slow.
 The *hub* (`WatchHub`) owns all watches of a node. It uses this module to bring unsynced watches up to date.
 
-A *chunk* is the unit of reading: a run of consecutive revisions, read once for a group of watches at similar revisions.
+A *chunk* is the unit of reading: a run of consecutive revisions, read once for all the watches that it reaches.
 A revision that is too large for a chunk is *packed*: its events are encoded at once, and kept in no other form.
-A *slice* is the unit of rate limiting: about `SLICE_BYTES` of delivered changes.
+A *slice* is the unit of rate limiting: the work of reading and delivering about `SLICE_BYTES` of changes.
 
 Sending a thousand clients their whole backlog at once would delay puts. So while the node is receiving writes, it
-pauses after each slice. The hub serves unsynced watches round-robin, but for every second chunk it prefers a watch
-that has nearly caught up. A short backlog thus clears quickly, even if many other watches are far behind.
+pauses after each slice.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.common.unreadable import Unreadable
@@ -48,12 +48,18 @@ CHUNK_WATCHES_MAX = 1_024
 
 READ_COST_BYTES = 8 * 1024
 """Reading a chunk counts as delivering this many bytes, so a read is rate-limited even if it finds no changes."""
+WATCH_COST_BYTES = 16
+"""Each watch that a chunk is read for adds this much."""
+
+SHARED_BYTES_PER_COST = 16
+EVENT_COST_BYTES = 16
+"""Events are read and encoded once. For each further watch, they count as a fraction of their size, plus this much."""
 
 SLICE_BYTES = 64 * 1024
 """The size of a slice. That much data fills four watch responses, and takes about a millisecond to build and send."""
 
 PAUSE_S = 0.010
-"""The pause after each slice while writes are arriving. It caps the total catch-up rate at 6.5 MB/s."""
+"""The pause after each slice while writes are arriving. It caps the reading of events at 6.5 MB/s."""
 PAUSE_HALVES_EVERY_S = 120.0
 """While any watch remains unsynced, the pause halves each time this many seconds pass. With a fixed pause, the
 catch-up rate would stay capped, and even a fast client would never catch up if writes arrived faster than that cap."""
@@ -70,7 +76,8 @@ class HistoryPacer:
         self._busy_until = 0.0
         self._paused_until = 0.0
         self._unsynced_since = float("inf")  # infinite while there are no unsynced watches
-        self._slice_bytes = 0  # bytes delivered in the current slice
+        self._slice_bytes = 0  # the cost of the current slice
+        self._step_bytes = 0  # bytes delivered in the current step, shared or not
 
     def set_any_unsynced(self, any_unsynced: bool) -> None:
         """Record whether there are unsynced watches now."""
@@ -83,14 +90,21 @@ class HistoryPacer:
     def count_delivered(self, size: int) -> None:
         """Count `size` bytes as delivered."""
         self._slice_bytes += size
+        self._step_bytes += size
 
-    def slice_is_full(self) -> bool:
-        """Return whether a whole slice was delivered."""
-        return self._slice_bytes >= SLICE_BYTES
+    def count_shared(self, size: int, events: int) -> None:
+        """Count the delivery of events that another watch has paid for."""
+        self._slice_bytes += min(size, size // SHARED_BYTES_PER_COST + events * EVENT_COST_BYTES)
+        self._step_bytes += size
+
+    def step_is_full(self) -> bool:
+        """Return whether other work must run now, including the writers that drain the sinks."""
+        return max(self._slice_bytes, self._step_bytes) >= SLICE_BYTES
 
     def end_step(self) -> None:
         """Start a pause if the current slice is full. The hub calls this after each *step*, a batch of deliveries."""
-        if self.slice_is_full():
+        self._step_bytes = 0
+        if self._slice_bytes >= SLICE_BYTES:
             now = self._time()
             halvings = max(0.0, now - self._unsynced_since) / PAUSE_HALVES_EVERY_S
             # After two days with unsynced watches, `factor` harmlessly underflows to 0. Do not write
@@ -122,10 +136,13 @@ class HistoryChunk(NamedTuple):
     upper bound."""
     packed: dict[Shape, list[WatchChange] | None] | None = None
     """In place of `changes`, if the chunk is one packed revision. None marks events that exceed the limit."""
+    size: int = 0  # roughly that of all its events, each counted once
 
     def covers(self, watch: Watcher) -> bool:
-        """Return whether the chunk was read for this watch."""
-        return self.packed is None or (_shape_of(watch) in self.packed and watch.next_revision == self.last_revision)
+        """Return whether the chunk has the next revision of a watch that it was planned for."""
+        if self.packed is None:
+            return watch.next_revision <= self.last_revision
+        return _shape_of(watch) in self.packed and watch.next_revision == self.last_revision
 
     def is_too_large_for(self, watch: Watcher, bytes_max: int) -> bool:
         if self.packed is None:
@@ -154,6 +171,7 @@ class ChunkPlan:
     __slots__ = (
         "_first_watches",
         "_matcher",
+        "_needed_from",
         "_prev_kv",
         "_revision_bytes_max",
         "_revisions_max",
@@ -164,8 +182,10 @@ class ChunkPlan:
     def __init__(self, watches: Sequence[Watcher], revisions_max: int, revision_bytes_max: int = 1 << 30) -> None:
         self.first_revision = min(watch.next_revision for watch in watches)  # the first revision to read
         self.watches = watches
-        one_watch_per_range = {(watch.key, watch.stop): watch for watch in watches}
-        self._matcher = Matcher(one_watch_per_range.values())  # finds the ranges that contain a given key
+        newest_first = sorted(watches, key=attrgetter("next_revision"), reverse=True)
+        oldest_per_range = {(watch.key, watch.stop): watch for watch in newest_first}.values()
+        self._matcher = Matcher(oldest_per_range)  # finds the ranges that contain a given key
+        self._needed_from = {watch: watch.next_revision for watch in oldest_per_range}
         self._prev_kv = any(watch.prev_kv for watch in watches)
         self._revisions_max = revisions_max
         self._revision_bytes_max = revision_bytes_max
@@ -183,7 +203,7 @@ class ChunkPlan:
         match, is_watched = self._matcher.match, self._matcher.watched_predicate()
         changes: dict[tuple[bytes, bytes | None], list[WatchChange]] = {}
         remaining_revisions = self._revisions_max
-        matched_bytes = last_revision = 0
+        matched_bytes = matched_count = last_revision = 0
         try:
             for last_revision, events in reader.changes(
                 self.first_revision,
@@ -193,18 +213,23 @@ class ChunkPlan:
                 cost_max=cost_max / self._matcher.lookup_cost,
             ):
                 for event in events:
-                    change = WatchChange(last_revision, event)
+                    change, is_needed = WatchChange(last_revision, event), False
                     for watch in match(event.kv.key):
-                        changes.setdefault((watch.key, watch.stop), []).append(change)
-                    matched_bytes += len(event.kv.key) + len(event.kv.value) + len(event.prev_kv.value)
+                        if last_revision >= self._needed_from[watch]:
+                            changes.setdefault((watch.key, watch.stop), []).append(change)
+                            is_needed = True
+                    if is_needed:
+                        matched_bytes += len(event.kv.key) + len(event.kv.value) + len(event.prev_kv.value)
+                        matched_count += 1
                 remaining_revisions -= 1
                 if not remaining_revisions or matched_bytes > CHUNK_BYTES_MAX:
-                    return HistoryChunk(last_revision, changes)
+                    break
+            else:
+                last_revision = reader.revision
         except (TooMuchWork, Unreadable):
             if not last_revision:
                 raise
-            return HistoryChunk(last_revision, changes)
-        return HistoryChunk(reader.revision, changes)
+        return HistoryChunk(last_revision, changes, size=matched_bytes + matched_count * EVENT_COST_BYTES)
 
     def _pack_first_revision(self, reader: Reader) -> HistoryChunk:
         revision = self.first_revision
@@ -226,7 +251,8 @@ class ChunkPlan:
                 elif (shared_bytes := shared_bytes + len(encoded)) > PACKED_BYTES_MAX:
                     shared_bytes -= packs.pop(watch).size
                     matcher.discard(watch)
-        return HistoryChunk(revision, {}, {_shape_of(watch): pack.finish() for watch, pack in packs.items()})
+        size = sum(pack.size for pack in packs.values())
+        return HistoryChunk(revision, {}, {_shape_of(watch): pack.finish() for watch, pack in packs.items()}, size)
 
 
 class _Pack:
@@ -254,9 +280,10 @@ class _Pack:
 class ChunkDelivery:
     """A chunk that is being delivered, and the watches that are still waiting for their changes from it."""
 
-    __slots__ = ("chunk", "waiting_watches", "watches")
+    __slots__ = ("chunk", "unpaid_bytes", "waiting_watches", "watches")
 
-    def __init__(self, plan: ChunkPlan, chunk: HistoryChunk) -> None:
+    def __init__(self, watches: Sequence[Watcher], chunk: HistoryChunk) -> None:
         self.chunk = chunk
-        self.watches = plan.watches
-        self.waiting_watches = deque(plan.watches)
+        self.unpaid_bytes = chunk.size  # what the pacer has yet to count in full
+        self.watches = watches
+        self.waiting_watches = deque(watches)

@@ -11,7 +11,7 @@ After entries are applied, the hub reads the new changes from the state once and
 that is too much for one turn, it only *sorts out* the watches that the changes concern, in steps, and makes them
 unsynced.
 
-Unsynced watches are served round-robin from the history, one *chunk* of consecutive revisions at a time. Small chunks
+Unsynced watches are served in `turns` from the history, one *chunk* of consecutive revisions at a time. Small chunks
 are read on the event loop and large ones in a thread. A *pacer* limits the rate of this catching up. A watch that
 starts in the past is initially unsynced.
 
@@ -42,16 +42,19 @@ from raftkv.rpc.buffers import ROOM_POLL_S, SMALL_BYTES_MAX
 from raftkv.server.errors import Stopping
 from raftkv.server.watch.change import WatchChange
 from raftkv.server.watch.history import (
+    CHUNK_BYTES_MAX,
     CHUNK_WATCHES_MAX,
     LOOP_COST_MAX,
     READ_COST_BYTES,
     THREAD_REVISIONS_MAX,
+    WATCH_COST_BYTES,
     ChunkDelivery,
     ChunkPlan,
     HistoryChunk,
     HistoryPacer,
 )
 from raftkv.server.watch.matcher import Matcher, remove_from_group
+from raftkv.server.watch.turns import watches_for_turn
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 from raftkv.state.steps import BYTES_PER_COST, Steps, TooMuchWork
@@ -112,7 +115,19 @@ class Sink(Protocol):
 class Watcher:
     """One watch on a key or a range; created by `WatchHub.add`."""
 
-    __slots__ = ("key", "next_revision", "no_delete", "no_put", "prev_kv", "sink", "start_revision", "state", "stop")
+    __slots__ = (
+        "is_quiet",
+        "key",
+        "last_turn",
+        "next_revision",
+        "no_delete",
+        "no_put",
+        "prev_kv",
+        "sink",
+        "start_revision",
+        "state",
+        "stop",
+    )
 
     def __init__(
         self, sink: Sink, key: bytes, stop: bytes | None, start_revision: int, prev_kv: bool, filters: tuple[bool, bool]
@@ -125,6 +140,8 @@ class Watcher:
         self.prev_kv = prev_kv
         self.no_put, self.no_delete = filters  # the event types to filter out
         self.state = State.GONE
+        self.last_turn = 0  # the hub's turn when the watch was added, or last got a chunk
+        self.is_quiet: bool | None = None  # False if its changes helped to fill that chunk; None before the first
 
     def wants(self, event: Event) -> bool:
         """Return whether the event passes this watch's type filters. The key is not checked."""
@@ -198,7 +215,7 @@ class WatchHub:
         self._blocked: dict[Sink, dict[Watcher, None]] = {}  # blocked watches, grouped by their full sink
         self._pacer = HistoryPacer(loop.time)  # rate-limits the deliveries to unsynced watches
         self._delivery: ChunkDelivery | None = None  # the chunk that is currently being delivered
-        self._prefer_nearly_synced = False  # toggled for each chunk; see `_next_watches`
+        self._turn = 0  # counts the chunks
         self._step_scheduled = False
         self._reading = False  # whether a thread is reading a chunk
         self._closed = False  # whether the node is shutting down
@@ -238,6 +255,7 @@ class WatchHub:
             self._on_watched(True)
         watch = Watcher(sink, key, stop, start_revision, prev_kv, (no_put, no_delete))
         watch.next_revision = start_revision or self.revision + 1
+        watch.last_turn = self._turn
         self._watches[watch] = None
         self._insert(watch)
         return watch
@@ -523,38 +541,30 @@ class WatchHub:
                 self._insert(watch)
             else:
                 lagging.append(watch)
-        chunk_revisions = self._loop_revisions_max
-        chosen_index = 0
-        # On alternate calls, prefer a watch that has nearly caught up, so that long backlogs do not delay it.
-        self._prefer_nearly_synced = not self._prefer_nearly_synced
-        if self._prefer_nearly_synced:
-            chosen_index = next(
-                (index for index, watch in enumerate(lagging) if self.revision - watch.next_revision < chunk_revisions),
-                0,
-            )
-        if lagging and lagging[chosen_index] in self._read_alone:
-            return [lagging[chosen_index]]
-        return [
-            watch
-            for watch in lagging[chosen_index:]
-            if 0 <= watch.next_revision - lagging[chosen_index].next_revision < chunk_revisions
-        ]
+        if not lagging:
+            return []
+        if len(self._unsynced) > len(lagging):  # the next turn looks at the others
+            for watch in lagging:
+                self._unsynced[watch] = self._unsynced.pop(watch)
+        self._turn += 1
+        watches = watches_for_turn(self._turn, lagging, self.revision - self._loop_revisions_max)
+        return watches[:1] if watches[0] in self._read_alone else watches
 
     def _read_chunk(self) -> None:
         """Read the next chunk, or begin to read it in a thread."""
         watches = self._next_watches()
         if not watches:
             return
-        plan = ChunkPlan(watches, self._loop_revisions_max)  # which revisions and key ranges to read
         packed = self._last_packed
         if packed is not None and packed.covers(watches[0]):
-            self._delivery = ChunkDelivery(plan, packed)
+            self._delivery = ChunkDelivery(watches, packed)
             return
         # Each read has a fixed cost, even if the chunk has no matching changes.
-        self._pacer.count_delivered(READ_COST_BYTES)
-        if self.revision - plan.first_revision < self._loop_revisions_max:
+        self._pacer.count_delivered(READ_COST_BYTES + WATCH_COST_BYTES * len(watches))
+        if self.revision - watches[0].next_revision < self._loop_revisions_max:
+            plan = ChunkPlan(watches, self._loop_revisions_max)
             with contextlib.suppress(TooMuchWork, Unreadable):
-                self._delivery = ChunkDelivery(plan, plan.read_small(self._machine.reader(), LOOP_COST_MAX))
+                self._delivery = ChunkDelivery(watches, plan.read_small(self._machine.reader(), LOOP_COST_MAX))
                 return
         plan = ChunkPlan(watches, THREAD_REVISIONS_MAX, self._revision_bytes_max)
         try:
@@ -570,7 +580,7 @@ class WatchHub:
         if self._closed or job.cancelled():
             return
         try:
-            self._delivery = ChunkDelivery(plan, job.result())
+            self._delivery = ChunkDelivery(plan.watches, job.result())
         except Stopping:
             return
         except Unreadable:
@@ -603,14 +613,14 @@ class WatchHub:
             watch.sink.on_undeliverable(watch, reason)
 
     def _deliver_chunk(self, delivery: ChunkDelivery) -> None:
-        """Deliver a chunk to its waiting watches, until the pacer's byte budget (a *slice*) is used up.
+        """Deliver a chunk to its waiting watches, until the pacer ends the step.
 
         Skip watches that were removed or blocked after the chunk was planned. For all other watches, `next_revision`
         has not changed since then, so the chunk is still valid for them.
         """
         pacer = self._pacer
         chunk = delivery.chunk
-        while delivery.waiting_watches and not pacer.slice_is_full():
+        while delivery.waiting_watches and not pacer.step_is_full():
             watch = delivery.waiting_watches.popleft()
             if watch.state is not State.UNSYNCED or not chunk.covers(watch):
                 continue
@@ -622,10 +632,17 @@ class WatchHub:
                 )
                 continue
             changes = chunk.changes_for(watch)
-            pacer.count_delivered(chunk.candidates_for(watch))  # the work counts even if nothing is delivered
+            candidates = chunk.candidates_for(watch)
+            watch.last_turn, watch.is_quiet = self._turn, not candidates or chunk.size <= CHUNK_BYTES_MAX
+            pacer.count_delivered(candidates)  # the work counts even if nothing is delivered
             if changes:
-                pacer.count_delivered(self._deliver(watch, changes, chunk.last_revision))
-            if watch in self._unsynced and watch.next_revision <= chunk.last_revision:
+                size = self._deliver(watch, changes, chunk.last_revision)
+                # The gateway shares nothing, because it converts the events to JSON for each stream.
+                own_bytes = size if watch.sink.response_cost > 1 else min(size, delivery.unpaid_bytes)
+                delivery.unpaid_bytes = max(0, delivery.unpaid_bytes - size)
+                pacer.count_delivered(own_bytes)
+                pacer.count_shared(size - own_bytes, len(changes))
+            if watch in self._unsynced:
                 watch.next_revision = chunk.last_revision + 1
                 self._detach(watch)
                 self._insert(watch)  # an unsynced watch goes to the end of the queue

@@ -83,3 +83,12 @@ def test_a_stuck_watch_reports_no_progress_and_goes_on_after_a_snapshot(node):
     node.machine = fill(Node()).machine
     node.hub.deliver_changes()
     assert outcome(client) == ([[10]], [])
+
+
+def test_a_shared_pass_ends_only_the_watches_that_must_cross_the_damage(node):
+    client, starts = Client(node), [*range(20, 1, -2), *range(3, 20, 2)]
+    for start in starts:
+        client.watch(b"20", start_revision=start)
+    revisions, cancelled = outcome(client)
+    assert revisions == [[20] if start > 10 else [] for start in starts]
+    assert sorted(starts[watch_id] for watch_id in cancelled) == list(range(2, 11))

@@ -280,25 +280,29 @@ def test_clients_that_catch_up_and_never_read_are_bounded_together() -> None:
     assert len(last.events[0]) == 300
 
 
-def test_history_is_delivered_slowly_while_writes_arrive_and_otherwise_at_once() -> None:
+@pytest.mark.parametrize(("response_cost", "sharing"), [(1, 16), (4, 1)], ids=["grpc", "gateway"])
+def test_history_is_delivered_slowly_while_writes_arrive_and_otherwise_at_once(
+    response_cost: int, sharing: int
+) -> None:
     """Otherwise a thousand watches that catch up would use all of the event loop's time, and puts would wait."""
     node = Node(loop_revisions_max=1_000)
     for number in range(50):
         node.put(b"k", b"%03d" % number + bytes(1000))
-    clients = [Client(node) for _ in range(100)]
+    clients = [Client(node) for _ in range(200)]
     for client in clients:
+        client.buffer.response_cost = response_cost
         client.watch(b"k", start_revision=2)
     begun = node.steps.now
-    while node.steps.now < begun + 0.2:
+    while node.steps.now < begun + 0.08:
         node.put(b"other")
         node.steps.run(0.001)
         slices = (node.steps.now - begun) / PAUSE_S + 2
-        assert node.hub.buffered_bytes <= slices * (SLICE_BYTES + 52_000), (
+        assert node.hub.buffered_bytes <= slices * (sharing * SLICE_BYTES + 52_000), (
             "no more than a slice, and what the last gets"
         )
-    assert node.hub.buffered_bytes > 0.2 / PAUSE_S * SLICE_BYTES / 2, "and not much less"
+    assert node.hub.buffered_bytes > 0.08 / PAUSE_S * sharing * SLICE_BYTES / 2, "and not much less"
     assert node.hub.behind_count
-    node.steps.run(BUSY_AFTER_WRITE_S + PAUSE_S)  # there are no more writes
+    node.steps.run(BUSY_AFTER_WRITE_S + 2 * PAUSE_S)  # there are no more writes
     node.steps.run(0.0)
     assert node.hub.behind_count == 0
     for client in clients:
@@ -337,7 +341,7 @@ def test_a_watch_that_has_nearly_caught_up_does_not_wait_for_those_far_behind() 
         node.put(b"k", b"%04d" % number + bytes(1000))
     far = [Client(node) for _ in range(20)]
     for number, client in enumerate(far):
-        client.watch(b"k", start_revision=2 + 70 * number)  # each needs its own chunk
+        client.watch(b"k", start_revision=2 + 70 * number)
     near = Client(node)
     near.watch(b"k", start_revision=node.machine.revision - 3)
     for _ in range(4):
@@ -355,7 +359,8 @@ def test_a_watch_that_has_nearly_caught_up_does_not_wait_for_those_far_behind() 
         turns += 1
         ahead = [client.watches[0].next_revision for client in far]
         if turns == 100:
-            assert all(revision > 2 + 70 * number for number, revision in enumerate(ahead)), "each has had its turn"
+            assert ahead[0] > 2
+            assert ahead[-1] > 2 + 70 * 19, "the shortest backlog has had a turn before the pass reaches it"
     for number, client in enumerate(far):
         client.read()
         assert len(client.events[0]) == 2_000 + 4 - 70 * number

@@ -1,0 +1,151 @@
+"""What it costs to bring many watches up to date, who waits for whom, and that sharing changes no watch's events."""
+
+import random
+
+import pytest
+
+from raftkv._pb.common_pb2 import Event
+from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from raftkv.common.unreadable import Unreadable
+from raftkv.server.watch import history, hub, turns
+from raftkv.state.mvcc import Reader
+from tests.unit.server.watch.stepped import Client, Node
+
+
+@pytest.fixture
+def revisions_read(monkeypatch):
+    """Makes chunks short, and lists every revision that is read."""
+    for module in (hub, turns):
+        monkeypatch.setattr(module, "THREAD_REVISIONS_MAX", 50)
+    read, changes = [], Reader.changes
+
+    def counted(*args, **kwargs):
+        for revision, events in changes(*args, **kwargs):
+            read.append(revision)
+            yield revision, events
+
+    monkeypatch.setattr(Reader, "changes", counted)
+    return read
+
+
+def node_with_history(count, size=1):
+    node = Node()
+    node.apply(*[PutRequest(key=b"busy", value=bytes(size))] * count)
+    return node
+
+
+@pytest.mark.parametrize(("is_busy", "groups"), [(False, 1), (True, 1), (False, 4)])
+def test_watches_from_different_revisions_share_a_pass(revisions_read, monkeypatch, is_busy, groups):
+    monkeypatch.setattr(hub, "CHUNK_WATCHES_MAX", 80 // groups)
+    node = node_with_history(1000)
+    for start in random.Random(0).sample(range(2, 802, 10), 80):
+        Client(node).watch(b"busy" if is_busy else b"%d" % start, start_revision=start)
+    node.settle()
+    assert not node.hub.behind_count
+    assert len(revisions_read) <= 1400 * groups
+
+
+def test_new_watches_of_old_revisions_starve_no_other(revisions_read):
+    node = node_with_history(1000)
+    watch = Client(node).watch(b"busy", start_revision=900)
+    for _ in range(200):
+        Client(node).watch(b"other", start_revision=2)
+        node.steps.step()
+        node.run_job()
+    assert node.hub.is_up_to_date(watch)
+
+
+def test_a_quiet_watch_overtakes_a_busy_one():
+    node = node_with_history(200, 20_000)
+    busy, quiet = (Client(node, 1 << 30).watch(key, start_revision=2) for key in (b"busy", b"quiet"))
+    while not node.hub.is_up_to_date(quiet):
+        node.steps.step()
+        node.run_job()
+    assert busy.next_revision < 40
+
+
+@pytest.mark.parametrize("streams", [50, 1])
+def test_watches_that_share_events_catch_up_with_a_writer(streams):
+    node = Node(loop_revisions_max=64)
+    node.apply(*[PutRequest(key=b"doc", value=bytes(25_000))] * 30)
+    clients = [Client(node, 256 << 10) for _ in range(streams)]
+    for number in range(50):
+        clients[number % streams].watch(b"doc", b"doc%d" % number, start_revision=2)
+    writes = 0
+    while node.hub.behind_count:
+        assert node.steps.now < 1.5, "the sum of the pauses"
+        if node.steps.now >= writes / 10:
+            node.put(b"doc", bytes(25_000))
+            writes += 1
+        before = node.hub.buffered_bytes
+        node.steps.step()
+        node.run_job()
+        assert node.hub.buffered_bytes - before < 3 * history.SLICE_BYTES, "heartbeats wait for one step"
+        for client in clients:
+            while client.buffer.pop():
+                pass
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_each_watch_of_a_crowd_gets_exactly_its_events(seed, monkeypatch):
+    rng = random.Random(seed)
+    for module, name, values in (
+        (hub, "THREAD_REVISIONS_MAX", (7, 4096)),
+        (hub, "CHUNK_WATCHES_MAX", (5, 1024)),
+        (history, "CHUNK_BYTES_MAX", (40, 400, 65536)),
+        (history, "SLICE_BYTES", (200, 65536)),
+        (history, "THREAD_COST_MAX", (4, 60, 20_000)),
+    ):
+        monkeypatch.setattr(module, name, rng.choice(values))
+    node, keys = Node(rng.choice((4, 64))), [b"a", b"a1", b"a2", b"b", b"b1", b"c"]
+    clients = [Client(node, rng.choice((1, 300, 1 << 20))) for _ in range(6)]
+    damaged, read_event = rng.sample(range(2, 150), seed % 2 * 3), Reader.event
+    past, present = [], set()  # the model: (revision, type, key, value) of all events, and the keys that exist
+
+    def event(reader, revision, position, record, key, prev_kv):
+        if prev_kv and revision in damaged:
+            raise Unreadable("a previous value")
+        return read_event(reader, revision, position, record, key, prev_kv)
+
+    def write():
+        key, value, revision = rng.choice(keys), rng.randbytes(rng.randrange(30)), node.machine.revision + 1
+        if rng.random() < 0.8:
+            node.put(key, value)
+            present.add(key)
+            past.append((revision, Event.PUT, key, value))
+        else:
+            node.apply(DeleteRangeRequest(key=key, range_end=b"\0"))
+            for each in sorted(each for each in present if each >= key):
+                present.remove(each)
+                past.append((revision, Event.DELETE, each, b""))
+
+    def add_watch():
+        key, options = rng.choice(keys), {name: rng.random() < 0.3 for name in ("prev_kv", "no_put", "no_delete")}
+        start = rng.randint(1, node.machine.revision + 3)
+        rng.choice(clients).watch(key, rng.choice((b"", b"\0", key + b"2", b"d")), start_revision=start, **options)
+
+    def compact():
+        node.apply(CompactionRequest(revision=rng.randint(1, node.machine.revision // 2)))
+        node.machine.sweep(1 << 30)
+
+    monkeypatch.setattr(Reader, "event", event)
+    moves = (write, add_watch, compact, node.steps.step, node.run_job, lambda: rng.choice(clients).read(2))
+    for move in [write] * 100 + [add_watch] * 15 + rng.choices(moves, (20, 5, 0.5, 60, 30, 20), k=400):
+        move()
+    node.settle()
+    while node.hub.buffered_bytes:
+        for client in clients:
+            client.read()
+        node.settle()
+
+    for client in clients:
+        for watch_id, watch in client.watches.items():
+            in_range = [e for e in past if e[0] >= watch.start_revision and watch.key <= e[2] < (watch.stop or b"z")]
+            wanted = [e for e in in_range if not (watch.no_delete if e[1] == Event.DELETE else watch.no_put)]
+            if watch_id in client.compacted:  # cancelled, which needs a reason
+                end = watch.next_revision
+                wanted = [e for e in wanted if e[0] < end]
+                needs_damage = watch.prev_kv and any(e[0] == max(2, end) and e[0] in damaged for e in in_range)
+                assert end < client.compacted[watch_id] or needs_damage
+            assert [(e.kv.mod_revision, e.type, e.kv.key, e.kv.value) for e in client.events[watch_id]] == wanted
+            assert not (watch.prev_kv and any(e[0] in damaged for e in wanted))
