@@ -11,7 +11,7 @@ Compacted. A slow reader only fills its own queue and does not affect other watc
 from __future__ import annotations
 
 import weakref
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self, TypeAlias
 
@@ -203,35 +203,57 @@ class Watch:
         return self
 
     async def __anext__(self) -> Event:
+        while (event := self._take_event()) is None:
+            await self._wait_for_events()
+        return event
+
+    async def _wait_for_events(self) -> None:
         while not self._events:
             batch = await self._next_batch()
             # Several tasks may read one watch, so `_events` may no longer be empty.
-            self._events[:0] = reversed(batch.events)
-        event = self._events.pop()
-        # While `_events` is not empty, it may hold more events of `event.revision`. Then only the revision before that
-        # one counts as fully read.
-        self._revision = max(self._revision, event.revision - bool(self._events))
+            self._events[:0] = batch.events[::-1]
+
+    def _take_event(self) -> Event | None:
+        """Return the next of `_events`, if any. It is safe in any thread, and loses nothing to a signal handler."""
+        if not (events := self._events):
+            return None
+        event: Event | None = None
+        try:
+            # In `event = events.pop()`, a signal handler could run between the call and the assignment.
+            for event in map(list.pop, (events,)):
+                # The remaining events may include more of `event.revision`, which is then not fully read.
+                self._revision = max(self._revision, event.revision - bool(events))
+        except BaseException as error:
+            if event is not None:
+                self._put_back((event,))
+            elif isinstance(error, IndexError):  # another thread took the last one
+                return None
+            raise
         return event
 
-    def _put_back(self, event: Event | None) -> None:
-        """Push an event back for the next read.
-
-        The blocking client calls this if a thread requested the event but was interrupted before receiving it.
-        """
-        if event is not None:
-            self._events.append(event)
-            self._revision = min(self._revision, event.revision - 1)
+    def _put_back(self, events: Sequence[Event]) -> None:
+        """Keep events for the next read, because their reader was interrupted before it received them."""
+        if events:
+            self._events += events[::-1]
+            self._revision = min(self._revision, events[0].revision - 1)
 
     async def batches(self) -> AsyncIterator[WatchBatch]:
         """Yield the events in the batches in which they arrived. Each batch holds one or more whole revisions."""
+        while (batch := await self._take_batch()) is not None:
+            yield batch
+
+    async def _take_batch(self) -> WatchBatch | None:
+        """Wait for the next batch to yield. Return None if the watch is closed."""
+        if self._events and (unread := tuple(iter(self._take_event, None))):
+            return WatchBatch(unread, unread[-1].revision)
         while True:
             try:
                 batch = await self._next_batch()
             except StopAsyncIteration:
-                return
+                return None
             if batch.events or self._progress:
                 self._revision = batch.revision
-                yield batch
+                return batch
 
     @cancel_on_caller_deadline
     async def _next_batch(self) -> WatchBatch:

@@ -9,11 +9,13 @@ import signal
 import threading
 import timeit
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
+from unittest import mock
 
 import pytest
 
-from raftkv.client import Client, Event, KeyValue, LockState
+from raftkv.client import Client, Event, KeyValue, LockState, WatchBatch
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.recipes.blocking import Registry
 from tests.support.waiting import until
@@ -155,11 +157,62 @@ def test_a_block_that_was_left_without_its_exit_is_released(create, client: Clie
     until(lambda: not node.cluster.leases)
 
 
-def test_an_event_that_the_thread_did_not_get_is_read_again(client: Client) -> None:
+def watch_with_backlog(client: Client, revisions: range, batch_size: int):
+    """Return a watch that has received an event for each revision, and then ends."""
+    events = [Event("put", KeyValue(b"k", b"v", create_revision=1, mod_revision=n, version=1)) for n in revisions]
+    parts = [tuple(events[n : n + batch_size]) for n in range(0, len(events), batch_size)]
+
+    async def next_batch() -> WatchBatch:
+        await asyncio.sleep(0)
+        if not parts:
+            raise StopAsyncIteration
+        return WatchBatch(part := parts.pop(0), part[-1].revision)
+
     watch = client.watch("k")
-    event = Event("put", KeyValue(b"k", b"v", create_revision=7, mod_revision=7, version=1))
-    watch._wrapped._put_back(event)
-    assert watch.get() is event
+    watch._wrapped._next_batch = next_batch
+    assert client.loop_thread.loop  # starts the thread
+    return watch
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("in_batches", [False, True])
+def test_an_interrupted_iteration_loses_no_event(client: Client, in_batches: bool) -> None:
+    revisions, seen, interrupted = range(1, 20_000), [], 0
+    watch = watch_with_backlog(client, revisions, 50)
+    while True:
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 1e-5 * (1 + interrupted))
+            for item in watch.batches() if in_batches else watch:
+                seen += item.events if in_batches else (item,)  # no call, so no handler runs here
+            signal.setitimer(signal.ITIMER_REAL, 0)
+            break
+        except TimeLimitError:
+            interrupted += 1
+            assert in_batches or watch.revision <= len(seen)
+    assert interrupted
+    assert [event.revision for event in seen] == list(revisions)
+
+
+def test_a_watch_enters_the_loop_thread_once_for_each_batch(client: Client) -> None:
+    watch = watch_with_backlog(client, range(1, 301), 100)
+    with mock.patch.object(LoopThread, "run", autospec=True, side_effect=LoopThread.run) as run:
+        assert len(list(watch)) == watch.revision == 300
+    assert run.call_count == 3 + 1
+
+
+def test_batches_begin_with_the_events_that_get_has_left(client: Client) -> None:
+    watch = watch_with_backlog(client, range(1, 6), 3)
+    assert watch.get().revision == 1
+    assert [[event.revision for event in batch] for batch in watch.batches()] == [[2, 3], [4, 5]]
+
+
+def test_threads_that_share_a_watch_get_each_event_once(client: Client) -> None:
+    watch = watch_with_backlog(client, range(1, 10_000), 100)
+    with ThreadPoolExecutor(4) as pool:
+        shares = list(pool.map(lambda _: [event.revision for event in watch], range(4)))
+    assert all(share == sorted(share) for share in shares)
+    assert sorted(revision for share in shares for revision in share) == list(range(1, 10_000))
 
 
 def test_a_call_that_exits_leaves_the_loop_running() -> None:

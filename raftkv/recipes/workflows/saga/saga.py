@@ -23,7 +23,7 @@ import inspect
 import random
 import time
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from typing import Final, Literal, TypeAlias, get_args
@@ -245,8 +245,13 @@ class Saga(Named):
 
     async def states(self) -> AsyncGenerator[SagaState, None]:
         """Yield the states of all sagas, sorted by id as text."""
-        async for item in self._client.scan(self._keys.states_prefix, page_size=100, serializable=False):
-            yield saga_state.from_json(item.value)
+        async for page in self._state_pages():
+            for state in page:
+                yield state
+
+    async def _state_pages(self) -> AsyncGenerator[Iterator[SagaState], None]:
+        async for page in self._client.pages(self._keys.states_prefix, page_size=100, serializable=False):
+            yield (saga_state.from_json(item.value) for item in page)
 
     @cancel_on_caller_deadline
     async def wait(self, id: SagaId, *, timeout: Duration | None = None) -> SagaState:
