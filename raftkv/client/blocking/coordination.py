@@ -225,9 +225,10 @@ class BlockingWatch(Block):
         self._loop_thread.run(self._wrapped.aclose())
 
     def __iter__(self) -> Iterator[Event]:
+        self._loop_thread._usable_thread()  # as in `get`, but too slow to repeat for each event
         # With the call in the loop's condition, a signal handler could run between it and the `yield`.
         while True:
-            if (event := self.get()) is None:
+            if (event := self._wrapped._take_event()) is None and (event := self.get()) is None:
                 return
             yield event
 
