@@ -20,8 +20,9 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from raftkv import host_process
-from raftkv.client.blocking import dropped
+from raftkv.client.blocking import dropped, waking
 from raftkv.client.callbacks import LOG
+from raftkv.client.calls.taskless import Taskless
 from raftkv.client.errors import Closed, RaftkvError
 from raftkv.host_process import ctrl_c, real_time
 
@@ -47,7 +48,8 @@ class _Call(Generic[T]):
         self._undo = undo
         # `_run` clears this reference, so that the task is freed in the loop thread. If the waiting thread freed it, a
         # KeyboardInterrupt could be raised inside a finalizer, where Python ignores exceptions.
-        self._task: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | Taskless | None = None
+        self._completed: asyncio.Event | None = None  # created by `wait`
         self._has_started = False  # whether `_task` has taken its first step
         self._results: list[T] = []  # holds the single result once the call has succeeded
         self._error: BaseException | None = None  # set if the call failed
@@ -57,12 +59,16 @@ class _Call(Generic[T]):
 
     # --- called in the loop thread ----------------------------------------------------------------------------------
 
-    def start(self, running_calls: set[_Call[Any]]) -> None:
+    def start(self, shared: _SharedThread, taskless: bool) -> None:
         """Start the call unless it was abandoned, and keep it in `running_calls` until it completes."""
         if self.abandoned:
             return
-        running_calls.add(self)
-        self._task = asyncio.get_running_loop().create_task(self._run(running_calls))
+        shared.running_calls.add(self)
+        if taskless:
+            self._task = Taskless(shared.loop, self._run(shared.running_calls))
+            self._task.step()
+        else:
+            self._task = shared.loop.create_task(self._run(shared.running_calls))
 
     async def _run(self, running_calls: set[_Call[Any]]) -> None:
         # The task itself wakes the caller. A done callback would run one iteration of the event loop later.
@@ -80,6 +86,8 @@ class _Call(Generic[T]):
         finally:
             self._task = None
             running_calls.discard(self)
+            if self._completed is not None:
+                self._completed.set()
             self._completion_lock.release()
         if self.abandoned:
             self._undo_if_succeeded()
@@ -102,7 +110,8 @@ class _Call(Generic[T]):
     async def wait(self) -> None:
         """Wait until the call completes."""
         if self._task is not None:
-            await asyncio.wait((self._task,))
+            self._completed = self._completed or asyncio.Event()
+            await self._completed.wait()
 
     def fail_in_child(self) -> None:
         """End the wait of a caller that a fork has copied."""
@@ -139,6 +148,7 @@ class _SharedThread:
         self._closed_at_exit: list[AsyncClient] | None = None  # by `shut_down`
         self.loop: Final = ctrl_c.new_background_loop()
         real_time.protect(self.loop)
+        waking.use_eventfd(self.loop)
         self._start()
         host_process.register_for_fork(self)
 
@@ -174,6 +184,7 @@ class _SharedThread:
     def _after_fork(self) -> None:
         """Under gevent, threads survive a fork. The loop must not touch the parent's sockets, nor its callers wait."""
         if isinstance(loop := self.loop, asyncio.BaseEventLoop):  # gevent cannot run another
+            waking.undo_in_child(loop)
             vars(loop)["_process_events"] = lambda _: threading.Event().wait()
             queued = [getattr(handle._callback, "__self__", None) for handle in vars(loop)["_ready"]]
             for call in {*self.running_calls, *(each for each in queued if isinstance(each, _Call))}:
@@ -319,7 +330,9 @@ class LoopThread:
         """Run `coroutine` in the loop and wait for its result. An exception during the wait cancels the coroutine."""
         return self.run(coroutine)
 
-    def run(self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], object] | None = None) -> T:
+    def run(
+        self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], object] | None = None, *, taskless: bool = False
+    ) -> T:
         """Run `coroutine` in the loop and return its result. An exception during the wait cancels the coroutine.
 
         `__call__` cannot support `undo`. Python may run a signal handler just after a `__call__` method has returned,
@@ -327,12 +340,13 @@ class LoopThread:
 
         Args:
             undo: called with the result, in the loop thread, if the coroutine succeeded but the caller was interrupted.
+            taskless: start without a task, which is cheaper. The coroutine must keep the rule of `calls.taskless`.
         """
         call: _Call[T] | None = None
         try:
             shared = self._usable_thread()
             call = _Call(coroutine, undo)
-            shared.loop.call_soon_threadsafe(call.start, shared.running_calls)
+            shared.loop.call_soon_threadsafe(call.start, shared, taskless)
             if shared.is_threadless:
                 shared.loop.run_until_complete(call.wait())
             return call.result()

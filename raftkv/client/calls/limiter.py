@@ -17,6 +17,7 @@ from typing import Any, Final
 from raftkv.client.calls.faults import Fault
 from raftkv.client.calls.retry import Retries, Retry
 from raftkv.client.calls.session import ServerSession
+from raftkv.client.calls.taskless import Taskless, ensure_task
 from raftkv.client.calls.tracing import traceparent
 from raftkv.client.errors import DeadlineExceeded
 from raftkv.client.methods import RANGE, Method
@@ -28,7 +29,7 @@ class PendingCall:
 
     __slots__ = (
         "attempts", "deadline", "fault", "future", "id", "is_in_flight", "is_read", "method",
-        "payload", "perhaps_done", "retries", "retry", "seq", "session", "traceparent",
+        "payload", "perhaps_done", "retries", "retry", "seq", "session", "taskless", "traceparent",
     )  # fmt: skip
 
     def __init__(
@@ -45,6 +46,7 @@ class PendingCall:
         self.deadline = deadline  # in `loop.time()`; None: no deadline
         self.retry = retry  # the backoff settings
         self.future = future  # resolves to the response message
+        self.taskless: Taskless | None = None  # what awaits `future`, unless a task does
         # The W3C trace header. It is taken from the caller's context here, because another task sends the call.
         self.traceparent = traceparent.get()
         self.id = 0  # the request id of the latest attempt
@@ -101,6 +103,7 @@ class CallLimiter:
         Raises:
             DeadlineExceeded: no slot became free before the call's deadline. Do not call `leave` then.
         """
+        await ensure_task()
         if not self._free_slots:
             await self._wait_for_slot(call.deadline)
             self._free_slots += 1  # the slot that was handed to this call, which takes it at once

@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import itertools
 import re
 from collections import deque
@@ -33,6 +34,7 @@ from typing import TYPE_CHECKING, Final
 from google.protobuf.message import DecodeError
 
 from raftkv._pb import session_pb2
+from raftkv.client.calls import taskless
 from raftkv.client.calls.attempt import Attempt, blame_outage, count_failure
 from raftkv.client.calls.faults import (
     NO_ANSWER,
@@ -111,6 +113,8 @@ class Pipeline:
         self._cancelled_ids: list[int] = []  # request ids to cancel in the next message
         self._ids = itertools.count(1)  # request ids
         self._wake_sender = asyncio.Event()  # set when there may be something to send
+        self._was_batch = False  # whether the latest message had several calls
+        self._answered: list[taskless.Taskless] = []  # to be resumed once the current message is handled
         self._stream: SessionStream | None = None
         self._attempt: Attempt | None = None  # of the latest stream, for all its calls
         pool.disconnect_callbacks.append(self.close)
@@ -141,7 +145,10 @@ class Pipeline:
                 if self._shutdown_error is not None:  # the pipeline stopped while this call waited in the limiter
                     raise self._shutdown_error
                 (self._reads if call.is_read else self._queue).append(call)
-                self._wake_sender.set()
+                call.taskless = taskless.running.get(self._loop)
+                # The timers that sending starts serve all callers, so they must not inherit the context of this one.
+                if call.taskless is None or not contextvars.Context().run(self._send_if_alone):
+                    self._wake_sender.set()
                 return await future
             finally:
                 limiter.leave(call)
@@ -390,30 +397,42 @@ class Pipeline:
     def _is_bulk_next(self) -> bool:
         return bool(self._queue) and len(self._queue[0].payload) >= BULK_BYTES
 
+    def _should_leave(self, stream: SessionStream) -> bool:
+        return self._is_token_rejected or (
+            bool(self._queue or self._reads)
+            and (self._stream_had_response or stream.endpoint.suspect)
+            and not self._sessions.pending_open_ids
+            and (self._route.has_better() or (self._is_bulk_next() and self._route.is_shared))
+        )
+
+    def _send_if_alone(self) -> bool:
+        """Send now, unless other calls suggest that a batch will form. Return False if work is left for `_send`."""
+        stream = self._stream
+        if self._in_flight or self._was_batch:
+            return False
+        if stream is None or not stream.is_writable or self._should_leave(stream):
+            return False
+        if (message := self._next_message(stream)) is not None:
+            stream.send_nowait(message)
+        return not (self._queue or self._reads)
+
     async def _send(self, stream: SessionStream) -> None:
         while True:
-            is_switching_streams = self._is_token_rejected or (
-                (self._queue or self._reads)
-                and (self._stream_had_response or stream.endpoint.suspect)
-                and not self._sessions.pending_open_ids
-                and (self._route.has_better() or (self._is_bulk_next() and self._route.is_shared))
-            )
+            is_switching_streams = self._should_leave(stream)
             if is_switching_streams and not self._in_flight:
                 self._is_moving = True
                 stream.close()
                 return
             # Before switching streams, send nothing more and let the calls in flight finish.
-            message = None if is_switching_streams else self._next_message()
+            message = None if is_switching_streams else self._next_message(stream)
             if message is None:
                 self._wake_sender.clear()
                 await self._wake_sender.wait()
                 continue
-            if message.requests:
-                self._lateness.asked(stream.endpoint, self._pool.view.term)
             if not await stream.send(message):
                 return  # the receiver learns why the stream has ended
 
-    def _next_message(self) -> session_pb2.SessionRequests | None:
+    def _next_message(self, stream: SessionStream) -> session_pb2.SessionRequests | None:
         """Build a message from the calls and cancellations that can be sent now. Return None if there are none."""
         if not (self._queue or self._reads or self._cancelled_ids):
             return None
@@ -432,7 +451,11 @@ class Pipeline:
             if not call.future.done():
                 self._add_request(message, call, now)
                 count += 1
-        return message if count or message.requests or message.cancelled else None
+        if count or message.requests:
+            self._was_batch = count > 1
+            self._lateness.asked(stream.endpoint, self._pool.view.term)
+            return message
+        return message if message.cancelled else None
 
     def _add_mutations(self, message: session_pb2.SessionRequests, calls_max: int, now: float) -> int:
         """Add queued mutations to a message while sequence numbers are available. Return how many were added."""
@@ -495,14 +518,19 @@ class Pipeline:
 
     def _on_message(self, attempt: Attempt, message: session_pb2.SessionResponses) -> None:
         self._stream_had_response, self._is_bulk_late, sample = True, False, None
-        for response in message.responses:
-            if (result := self._on_response(attempt, response)) is not None:
-                sample = result
-        self._lateness.answered(awaits_more=bool(self._in_flight))
-        self._pool.view.on_session_message(attempt.endpoint)
-        attempt.answered(None if sample is None else sample.header)  # one header is enough to learn who leads
-        if self._queue or self._reads or self._cancelled_ids or self._is_token_rejected:
-            self._wake_sender.set()  # the responses may have freed sequence numbers for queued calls
+        try:
+            for response in message.responses:
+                if (result := self._on_response(attempt, response)) is not None:
+                    sample = result
+            self._lateness.answered(awaits_more=bool(self._in_flight))
+            self._pool.view.on_session_message(attempt.endpoint)
+            attempt.answered(None if sample is None else sample.header)  # one header is enough to learn who leads
+            if self._queue or self._reads or self._cancelled_ids or self._is_token_rejected:
+                self._wake_sender.set()  # the responses may have freed sequence numbers for queued calls
+        finally:
+            answered, self._answered = self._answered, []
+            for caller in answered:
+                caller.step()
 
     def _on_response(self, attempt: Attempt, response: session_pb2.SessionResponse) -> ResponseWithHeader | None:
         """Handle one response. Return the result of its call, if the call has succeeded."""
@@ -525,6 +553,8 @@ class Pipeline:
         if call.session is not None:
             call.session.complete(call.seq)
         if not call.future.done():
+            if call.taskless is not None and call.taskless.detach_from(call.future):
+                self._answered.append(call.taskless)
             call.future.set_result(result)
         return result
 

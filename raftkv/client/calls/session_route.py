@@ -26,6 +26,7 @@ class SessionRoute:
     def __init__(self, pool: Pool, purpose: RoutingPurpose) -> None:
         self._pool: Final = pool
         self._purpose: Final = purpose
+        self._accepts_leader: Final = purpose is RoutingPurpose.SESSION  # with any `routing`
         self._shunned: dict[Endpoint, float] = {}  # until when
 
     async def choose(self, tried: Collection[Endpoint], *, sends_bulk: bool) -> Endpoint:
@@ -57,8 +58,10 @@ class SessionRoute:
         if self.endpoint is home:
             if self._is_crowded():
                 self._pool.monitor.open_bypass(home)
-            if self._bypass():
+            if home.bypass is not None and self._bypass():
                 return True
+        if self._accepts_leader and home.member_id == view.leader_id and not any(home.troubles()):
+            return False  # a shortcut, because this runs before each message
         return view.has_better_node(home) or (
             view.should_move(self._purpose, home) and not self._is_shunned(view.leader())
         )

@@ -130,7 +130,7 @@ class BeatWorld(World):
         self.schedulers = {}
         start_thread = threading.Thread.start
 
-        def call(_, coroutine, undo=None):
+        def call(_, coroutine, undo=None, taskless=False):
             try:
                 return cluster.scheduler.run(self.loops[self.current].create_task(coroutine), 60)
             finally:
