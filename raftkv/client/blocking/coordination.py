@@ -19,6 +19,7 @@ notice that a lock's key was deleted.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import threading
 from collections.abc import Awaitable, Callable, Collection, Iterator
@@ -367,9 +368,14 @@ class BlockingBaseLock(Block):
 
         return call
 
+    def _warn_if_nested(self, timeout: object = DEFAULT) -> None:
+        if self._wrapped._is_nested(thread := threading.current_thread(), timeout):
+            self._loop_thread.run(asyncio.sleep(0))  # the release of an interrupted block may still be queued
+            self._wrapped._warn_if_nested(thread, timeout)
+
     def __enter__(self) -> Self:
         self._release_if_dropped(self._wrapped, self._wrapped.abandon, is_open=self._wrapped.remaining)
-        self._wrapped._warn_if_nested(threading.current_thread())
+        self._warn_if_nested()
         self._acquire(self._wrapped.acquire)
         try:
             self._wrapped._note_block(threading.current_thread())
@@ -406,7 +412,7 @@ class BlockingLock(BlockingBaseLock):
             LockLost: the lease expired while waiting.
             Unavailable: the cluster did not respond within `timeout`, or within the client's own timeout.
         """
-        self._wrapped._warn_if_nested(threading.current_thread(), timeout)
+        self._warn_if_nested(timeout)
         self._acquire(lambda: self._lock.acquire(timeout=timeout))
         return self
 

@@ -387,11 +387,14 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     async def acquire(self) -> Self:
         """Wait for the lock and hold it until `release`."""
 
-    def _warn_if_nested(self, runner: object, timeout: object = DEFAULT) -> None:
-        """Warn if `runner`, the caller's thread or task, is about to wait for itself forever."""
+    def _is_nested(self, runner: object, timeout: object) -> bool:
+        """Return whether `runner`, the caller's thread or task, is about to wait for itself forever."""
         if self.held or current_scope.get() is not None:  # a ConfigError follows, or a deadline ends the wait
-            return
-        if (place := self._place()) and waits_for_itself(runner, place) and self._waits_forever(timeout):
+            return False
+        return (place := self._place()) is not None and waits_for_itself(runner, place) and self._waits_forever(timeout)
+
+    def _warn_if_nested(self, runner: object, timeout: object = DEFAULT) -> None:
+        if self._is_nested(runner, timeout):
             warn_at_caller(
                 f"raftkv: this code waits without a timeout for {self._noun_in_errors} {self._name!r} inside its own "
                 "block of it, so it waits for itself; locks are not reentrant"

@@ -15,7 +15,6 @@ Common parameters:
 from __future__ import annotations
 
 import copy
-import threading
 from collections.abc import Iterator, Mapping
 from types import TracebackType
 from typing import ClassVar, Self
@@ -80,7 +79,7 @@ class BlockingHolding(BlockingBaseLock):
             LockLost: the lease expired during the wait.
             Unavailable: the cluster did not respond in time.
         """
-        self._wrapped._warn_if_nested(threading.current_thread(), timeout)
+        self._warn_if_nested(timeout)
         self._acquire(lambda: self._recipe_lock.acquire(timeout=timeout))
         return self
 

@@ -114,6 +114,13 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(
     work(client)
 
 
+def test_a_lock_whose_release_is_still_queued_is_not_taken_for_an_outer_block(client: Client) -> None:
+    with client.lock("x") as lock:
+        client.loop_thread.loop.call_soon_threadsafe(threading.Event().wait, 0.1)
+        lock.abandon()
+        hold(client)  # a warning would be an error
+
+
 def test_an_interrupted_waiter_leaves_the_queue(client: Client, node: LeasingNode) -> None:
     with client.lock("x") as lock:
         waiter = client.lock("x", timeout=600)
@@ -151,6 +158,7 @@ def test_a_block_that_was_left_without_its_exit_is_released(create, client: Clie
     block = create(client)
     block.__enter__()
     assert node.cluster.leases
+    client.loop_thread.run(asyncio.sleep(0))  # the loop thread may still refer to the block when `__enter__` returns
     with pytest.warns(RuntimeWarning, match="dropped"):  # noqa: PT031
         del block
         gc.collect()
