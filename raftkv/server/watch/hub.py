@@ -547,7 +547,7 @@ class WatchHub:
             for watch in lagging:
                 self._unsynced[watch] = self._unsynced.pop(watch)
         self._turn += 1
-        watches = watches_for_turn(self._turn, lagging, self.revision - self._loop_revisions_max)
+        watches = watches_for_turn(self._turn, lagging, self.revision, self._loop_revisions_max)
         return watches[:1] if watches[0] in self._read_alone else watches
 
     def _read_chunk(self) -> None:

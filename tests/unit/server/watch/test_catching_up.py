@@ -55,6 +55,19 @@ def test_new_watches_of_old_revisions_starve_no_other(revisions_read):
     assert node.hub.is_up_to_date(watch)
 
 
+@pytest.mark.parametrize("backlogs", [[990], [990, 200]])
+def test_a_short_backlog_does_not_grow_while_long_ones_are_read(backlogs):
+    node = node_with_history(1000, 10_000)
+    for backlog in (*backlogs, 20):
+        watch = Client(node, 1 << 30).watch(b"busy", start_revision=1000 - backlog)
+    while not node.hub.is_up_to_date(watch):
+        assert node.steps.now < 0.3, "the sum of the pauses"
+        while node.machine.revision - 1001 <= node.steps.now * 100:
+            node.put(b"busy", bytes(10_000))
+        node.steps.step()
+        node.run_job()
+
+
 def test_a_quiet_watch_overtakes_a_busy_one():
     node = node_with_history(200, 20_000)
     busy, quiet = (Client(node, 1 << 30).watch(key, start_revision=2) for key in (b"busy", b"quiet"))
