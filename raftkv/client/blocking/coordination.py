@@ -206,6 +206,7 @@ class BlockingWatch(Block):
         while True:  # see `__iter__`
             if (batch := self._loop_thread.run(self._wrapped._take_batch(), undo=self._put_back)) is None:
                 return
+            self._wrapped._revision = batch.revision  # only now, because an interrupted caller may resume from it
             yield batch
 
     def _put_back(self, batch: WatchBatch | None) -> None:

@@ -10,6 +10,7 @@ Compacted. A slow reader only fills its own queue and does not affect other watc
 
 from __future__ import annotations
 
+import contextlib
 import weakref
 from collections.abc import AsyncIterator, Collection, Sequence
 from types import TracebackType
@@ -240,19 +241,23 @@ class Watch:
     async def batches(self) -> AsyncIterator[WatchBatch]:
         """Yield the events in the batches in which they arrived. Each batch holds one or more whole revisions."""
         while (batch := await self._take_batch()) is not None:
+            self._revision = batch.revision
             yield batch
 
     async def _take_batch(self) -> WatchBatch | None:
-        """Wait for the next batch to yield. Return None if the watch is closed."""
-        if self._events and (unread := tuple(iter(self._take_event, None))):
-            return WatchBatch(unread, unread[-1].revision)
+        """Wait for the next batch, but do not count it as read. Return None if the watch is closed."""
+        unread: list[Event] = []
+        while self._events:
+            with contextlib.suppress(IndexError):  # another thread took the last one
+                unread.append(self._events.pop())
+        if unread:
+            return WatchBatch(tuple(unread), unread[-1].revision)
         while True:
             try:
                 batch = await self._next_batch()
             except StopAsyncIteration:
                 return None
             if batch.events or self._progress:
-                self._revision = batch.revision
                 return batch
 
     @cancel_on_caller_deadline

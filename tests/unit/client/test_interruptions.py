@@ -197,7 +197,7 @@ def test_an_interrupted_iteration_loses_no_event(client: Client, in_batches: boo
             break
         except TimeLimitError:
             interrupted += 1
-            assert in_batches or watch.revision <= len(seen)
+            assert watch.revision <= len(seen)
     assert interrupted
     assert [event.revision for event in seen] == list(revisions)
 
@@ -213,6 +213,7 @@ def test_batches_begin_with_the_events_that_get_has_left(client: Client) -> None
     watch = watch_with_backlog(client, range(1, 6), 3)
     assert watch.get().revision == 1
     assert [[event.revision for event in batch] for batch in watch.batches()] == [[2, 3], [4, 5]]
+    assert watch.revision == 5
 
 
 def test_threads_that_share_a_watch_get_each_event_once(client: Client) -> None:
