@@ -74,6 +74,8 @@ fits no matter how low that limit is set.
 CLOSE_TIMEOUT_S: Final = 0.25  # the timeout for sending the request that closes our sessions
 BULK_BYTES: Final = 64 << 10  # requests of this size would hold up the other calls on a slow connection
 LATE_BULK_BYTES: Final = 4 << 10  # the same, once the connection has shown that it may be very slow
+QUIET_S: Final = 0.25  # after this long without a response, calls take no shortcut
+TIMEOUT_MS_MAX: Final = 2**32 - 1  # the most that a request can state
 _AUTH_FAULTS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
 
 
@@ -114,6 +116,7 @@ class Pipeline:
         self._ids = itertools.count(1)  # request ids
         self._wake_sender = asyncio.Event()  # set when there may be something to send
         self._was_batch = False  # whether the latest message had several calls
+        self._quiet_at = float("inf")  # `QUIET_S` after the latest response
         self._answered: list[taskless.Taskless] = []  # to be resumed once the current message is handled
         self._stream: SessionStream | None = None
         self._attempt: Attempt | None = None  # of the latest stream, for all its calls
@@ -134,11 +137,16 @@ class Pipeline:
         """
         pool = self._pool
         pool.counters.calls += 1
-        deadline = None if timeout.total is None else self._loop.time() + timeout.total
+        now = self._loop.time()
+        deadline = None if timeout.total is None else now + timeout.total
         future: asyncio.Future[ResponseT] = self._loop.create_future()
         call = PendingCall(method, payload, deadline, retry, future)
         limiter = self._limiter
         try:
+            if now > self._quiet_at:
+                # The loop may have been held up, as under gevent. Let it read first: a write that is sent on a stream
+                # that the node has ended loses its outcome.
+                await taskless.ensure_task()
             if not limiter.try_enter(call):
                 await limiter.enter(call)  # waits for one of the CALLS_MAX slots
             try:
@@ -510,14 +518,15 @@ class Pipeline:
         if call.traceparent:
             request.traceparent = call.traceparent
         if call.deadline is not None:
-            timeout_ms = int((call.deadline - now) * 1000)
-            request.timeout_ms = timeout_ms if timeout_ms > 0 else 1
+            timeout_ms = (call.deadline - now) * 1000
+            request.timeout_ms = TIMEOUT_MS_MAX if timeout_ms > TIMEOUT_MS_MAX else max(1, int(timeout_ms))
         return request
 
     # Handling responses.
 
     def _on_message(self, attempt: Attempt, message: session_pb2.SessionResponses) -> None:
         self._stream_had_response, self._is_bulk_late, sample = True, False, None
+        self._quiet_at = self._loop.time() + QUIET_S
         try:
             for response in message.responses:
                 if (result := self._on_response(attempt, response)) is not None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import AsyncClient, DeadlineExceeded, OutcomeUnknown
+from raftkv.client import AsyncClient, DeadlineExceeded, OutcomeUnknown, Retry
 from raftkv.client.calls import pipeline
 from raftkv.client.calls.taskless import Taskless, ensure_task
 from raftkv.client.deadline_scope import TimeIsUp
@@ -129,3 +129,21 @@ async def test_a_cancellation_at_any_step_arrives_in_the_callers_context(iterati
     call.driver.cancel()
     assert isinstance(await call.outcome, asyncio.CancelledError)
     assert seen == ["outer"]
+
+
+async def test_a_put_after_a_pause_is_not_sent_on_a_stream_whose_end_is_unread(
+    leader: SessionNode, make_client: MakeClient
+) -> None:
+    client = make_client(leader, retry=Retry(attempts_max=1))
+    await client.put("k", "1")
+    await asyncio.sleep(0.3)
+    call = Started(client.put("k", "2"))
+    # The loop runs the callbacks of other threads before those of its sockets.
+    asyncio.get_running_loop().call_soon(client._context.pool.shared(pipeline.Pipeline)._stream.close)
+    assert (await call.outcome).revision
+
+
+async def test_a_timeout_may_exceed_what_a_request_can_state(leader: SessionNode, make_client: MakeClient) -> None:
+    client = make_client(leader, timeout=365 * 86_400)
+    await client.put("k", "1")
+    assert (await Started(client.get("k")).outcome).text == "1"
