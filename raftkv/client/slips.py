@@ -12,7 +12,7 @@ from typing import Final, TypeVar
 T = TypeVar("T")
 # The instructions that follow a call in `call().name` and `with call():`, in the supported versions of Python.
 _USES: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD", "BEFORE_WITH", "BEFORE_ASYNC_WITH", "COPY"})
-_UNUSED: Final = "raftkv: this `{}()` did nothing, because its result was dropped; use it in `with` or `async with`"
+_UNUSED: Final = "raftkv: this `{}()` did nothing, because its result was dropped; use it as a context manager"
 _unused: Final = weakref.WeakKeyDictionary[object, "weakref.finalize[..., object]"]()
 
 
