@@ -18,14 +18,17 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
 
 PRIVATE = "uses what is not public"
-# Not public, but they only find free ports and start commands, which every test of a process needs.
+# Not public, but they only find free ports and start commands or clusters, which every test of a process needs.
 SCAFFOLDING = (
     "raftkv.cli",
     "raftkv.cli.run",
     "raftkv.local.ports.is_free",
     "raftkv.local.ports.reserve_free",
     "raftkv.local.supervisor.NODE_COMMAND",
+    "raftkv.testing.plugin._running_cluster",
 )
+HOUSEKEEPING = {"_idle_clusters_stop"}
+"""Every test gets this fixture, which says nothing about what the test uses."""
 VIRTUAL = "tests/support/virtual"
 """Stands for a cluster, and is built from the nodes' private parts. So the tests of a release get today's."""
 OTHER_SUBJECTS = re.compile(r"tests[./](browser|released|sim|soak)[./]")
@@ -233,7 +236,10 @@ class Suite:
             return [found for name in names for scope in self._scopes(path) for found in self._named(scope, name)]
 
         always = [
-            part for each in self._scopes(path) for part in self.files.get(each, ()) if "autouse" in part.decorators
+            part
+            for each in self._scopes(path)
+            for part in self.files.get(each, ())
+            if "autouse" in part.decorators and part.binds != HOUSEKEEPING
         ]
         parts = []
         for part in self._closure([test, *always], fixtures):
