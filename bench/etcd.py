@@ -10,7 +10,6 @@ fastest. Rows with grpcio or etcd's Go client on both systems compare the server
 packages golang-go and golang-etcd-server-dev.
 
 Each watcher has a connection of its own. `secure-*` has TLS on all ports, a user with one role, and on raftkv a quota.
-The rows after `idle` run only with --only or --quick.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from bench.kit.options import Option, Options
 from bench.kit.report import Report, quotient
 from bench.kit.shape_callers import ShapeDriver
 from bench.kit.shape_clients import CLIENTS, VALUE, key, sdk_arguments
-from bench.kit.shapes import GO, PUBLISHED, SHAPES, Setup, Shape, prepare
+from bench.kit.shapes import GO, SHAPES, Setup, Shape, prepare
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 
@@ -148,7 +147,7 @@ class Runner:
         arguments = ["--bcrypt-cost=4"] if setup.is_secure else []  # logins are not measured
         for kind in kinds(options):
             cluster = await stack.enter_async_context(make_cluster(kind, options, arguments, tls=setup.is_secure))
-            self._clusters[kind], self._settings[kind] = cluster, await prepare(kind, cluster, setup, options)
+            self._clusters[kind], self._settings[kind] = cluster, await prepare(kind, cluster, setup)
 
     async def measure(self, shape: Shape) -> dict[str, Any]:
         for kind, cluster in self._clusters.items():
@@ -190,7 +189,7 @@ class Runner:
 
 
 async def run(options: Options, report: Report) -> None:
-    shapes = {name: SHAPES[name] for name in options.only or (SHAPES if options.quick else PUBLISHED)}
+    shapes = {name: SHAPES[name] for name in options.only or SHAPES}
     if any(shape.clients is GO for shape in shapes.values()) and not shutil.which("go"):
         sys.exit("the rows of the Go client need `go` on the PATH; install it, or choose other rows with --only")
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -1,7 +1,7 @@
 """Unary puts and gets over one HTTP/2 connection, without retries, deadlines or routing.
 
 A complete Python client needs more CPU time for such a call than a node does, so raftkv and etcd would both show the
-client's rate. Unlike `unary_callers`, this one has flow control, and fits the workloads of `raftkv bench`.
+client's rate. This one fits the workloads of `raftkv bench`.
 """
 
 from __future__ import annotations
@@ -9,19 +9,37 @@ from __future__ import annotations
 import asyncio
 import itertools
 import struct
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import cast
 
 from hyperframe.frame import DataFrame, HeadersFrame, PingFrame, RstStreamFrame, SettingsFrame, WindowUpdateFrame
 
-from bench.kit.unary_callers import ACK, HEADERS, PREFACE, pop_frames
 from raftkv._pb.kv_pb2 import PutRequest, RangeRequest, RangeResponse
 from raftkv.rpc.frames import END_HEADERS, END_STREAM, frame_header
 from raftkv.rpc.header_codec import HeaderDecoder, HeaderEncoder
 
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + SettingsFrame().serialize() + WindowUpdateFrame(0, 1 << 30).serialize()
+FRAME_HEADER_BYTES = 9
+ACK = 1
+HEADERS = {
+    ":method": "POST",
+    ":scheme": "http",
+    ":path": "/etcdserverpb.KV/Put",
+    ":authority": "raftkv",
+    "te": "trailers",
+    "content-type": "application/grpc",
+}
 DEFAULT_WINDOW, FRAME_BYTES_MAX = 65_535, 16_384  # HTTP/2's
 WINDOW_STEP = 1 << 24  # what a response may take, and how often the connection's window is refilled
 PUT, RANGE = (tuple((HEADERS | {":path": f"/etcdserverpb.KV/{name}"}).items()) for name in ("Put", "Range"))
+
+
+def pop_frames(buffer: bytearray) -> Iterator[tuple[int, int, int, bytes]]:
+    """Remove the complete frames from `buffer`, and yield each as (type, flags, stream id, body)."""
+    while len(buffer) >= (end := FRAME_HEADER_BYTES + int.from_bytes(buffer[:3])):
+        yield buffer[3], buffer[4], int.from_bytes(buffer[5:FRAME_HEADER_BYTES]), bytes(buffer[FRAME_HEADER_BYTES:end])
+        del buffer[:end]
 
 
 class CallFailed(Exception):

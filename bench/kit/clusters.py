@@ -1,25 +1,18 @@
-"""Clusters of raftkv and etcd, what their nodes use, and a node that joins."""
+"""Clusters of raftkv and etcd, and what their nodes use."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import shutil
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from bench.kit.options import Options
-from raftkv import AsyncClient, Member
 from raftkv.local import AsyncLocalCluster
-from raftkv.local.ports import reserve_free
-from raftkv.local.process import NodeProcess
-from raftkv.local.supervisor import NODE_COMMAND
 from tests.support.clusters import ETCD_COMMAND
 
-POLL_S = 0.1  # how often the list of members is read
-NEW_NODE = "n6"
 QUIET_S, QUIET_SHARE = 0.2, 0.1  # a node is quiet if it uses less than this share of a core for this long
 
 
@@ -35,24 +28,10 @@ def make_cluster(kind: str, options: Options, arguments: Sequence[str] = (), **m
     return AsyncLocalCluster(options.nodes, arguments=[*options.node_argument, *arguments], **more)
 
 
-@contextlib.asynccontextmanager
-async def side_by_side(options: Options) -> AsyncIterator[dict[str, AsyncLocalCluster]]:
-    """Run a cluster of each kind. If their rounds alternate, other work on the machine affects both alike."""
-    async with contextlib.AsyncExitStack() as stack:
-        yield {kind: await stack.enter_async_context(make_cluster(kind, options)) for kind in kinds(options)}
-
-
 async def leader_first(cluster: AsyncLocalCluster) -> list[str]:
     """The endpoints, beginning with the leader's."""
     leader = await cluster.wait_leader()
     return [cluster.endpoint(name) for name in sorted(cluster.names, key=lambda name: name != leader)]
-
-
-def aetcd_client(endpoint: str) -> Any:
-    import aetcd  # not above, because it cannot share a process with etcd3aio
-
-    host, port = endpoint.rsplit(":", 1)
-    return aetcd.Client(host, int(port))
 
 
 def cpu_s(cluster: AsyncLocalCluster, *names: str) -> float:
@@ -96,39 +75,3 @@ def rss_mb(cluster: AsyncLocalCluster) -> list[float]:
 
 async def highest_term(cluster: AsyncLocalCluster) -> int:
     return max(row.term or 0 for row in await cluster.status(timeout_s=10))
-
-
-async def wait_member(client: AsyncClient, name: str, condition: Callable[[Member], object], limit_s: float) -> None:
-    """Wait until the cluster lists a member with this name for which `condition` is true."""
-    members = client.cluster.members
-    async with asyncio.timeout(limit_s):
-        while not any(each.name == name and condition(each) for each in await members()):  # noqa: ASYNC110 - no event
-            await asyncio.sleep(POLL_S)
-
-
-def votes(member: Member) -> bool:
-    """Whether the member's votes count."""
-    return not (member.is_learner or member.joining or member.standing)
-
-
-@contextlib.asynccontextmanager
-async def new_node(cluster: AsyncLocalCluster) -> AsyncIterator[NodeProcess]:
-    """A node that joins the cluster once the caller starts it."""
-    reserved = reserve_free(2)
-    client_port, peer_port = reserved.ports
-    directory = cluster.directory / NEW_NODE
-    flags = {
-        "name": NEW_NODE,
-        "data-dir": str(directory / "data"),
-        "listen-client": f"127.0.0.1:{client_port}",
-        "listen-peer": f"127.0.0.1:{peer_port}",
-        "join": cluster.endpoints[0],
-    }
-    command = [*NODE_COMMAND, *(f"--{flag}={value}" for flag, value in flags.items())]
-    process = NodeProcess(NEW_NODE, command, directory / "node.log")
-    try:
-        yield process
-    finally:
-        await process.end()
-        await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
-        reserved.release()

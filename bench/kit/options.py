@@ -43,13 +43,9 @@ def nodes(default: int = 5, quick: int = 1) -> Option:
     return Option("--nodes", default, "number of nodes in each cluster", quick)
 
 
-def node_arguments(quick: Sequence[str] = ()) -> Option:
-    return Option("--node-argument", [], "an argument for every raftkv node; repeatable", [*quick], action="append")
-
-
 COMMON = [
     nodes(),
-    node_arguments(),
+    Option("--node-argument", [], "an argument for every raftkv node; repeatable", action="append"),
     Option("--no-etcd", False, "measure only raftkv, even if etcd is installed"),
     Option("--json", None, "write the results to FILE", type=Path, metavar="FILE"),
     Option("--quick", False, "run for a moment with the smallest sizes, to see that the benchmark works"),

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
-from bench.kit.clusters import aetcd_client
 from bench.kit.driver import TIMEOUT_S, TTL_S, VALUE_BYTES, Driver, serve
 from raftkv import AsyncClient, Client
 from raftkv.bench.callers import Measurement
@@ -80,7 +79,10 @@ async def etcd(stack: Stack, endpoints: list[str]) -> Calls:
 
 
 async def async_etcd(stack: Stack, endpoints: list[str]) -> Calls:
-    client = await stack.enter_async_context(aetcd_client(endpoints[0]))
+    import aetcd
+
+    host, port = endpoints[0].rsplit(":", 1)
+    client = await stack.enter_async_context(aetcd.Client(host, int(port)))
     return Calls(
         lambda key, value: client.put(key.encode(), value), async_lock=lambda name: client.lock(name.encode(), TTL_S)
     )

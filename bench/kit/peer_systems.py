@@ -11,7 +11,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from bench.kit.clusters import POLL_S, make_cluster
+from bench.kit.clusters import make_cluster
 from bench.kit.driver import TIMEOUT_S
 from bench.kit.options import Options
 from bench.kit.peer_clients import PeerDriver
@@ -20,6 +20,7 @@ from raftkv.local.process import NodeProcess
 from tests.support import ROOT
 
 HOST = "127.0.0.1"
+POLL_S = 0.1
 ZOOKEEPER_JAR = Path("/usr/share/java/zookeeper.jar")  # Debian's; it names the other jars
 VALKEY = shutil.which(ROOT / ".venv-servers/bin/valkey-server") or "valkey-server"
 

@@ -67,13 +67,6 @@ def median_ratio(ours: Sequence[float], theirs: Sequence[float]) -> float:
     return statistics.median(quotient(*pair) for pair in zip(ours, theirs, strict=True))
 
 
-def paired_cost(rates: Sequence[float], without: Sequence[float]) -> tuple[float, float]:
-    """The share of the rate that a feature costs, and its standard error. `without` has the paired rounds."""
-    usual = statistics.mean(without)
-    costs = [(other - rate) / usual for rate, other in zip(rates, without, strict=True)]
-    return statistics.mean(costs), statistics.stdev(costs) / len(costs) ** 0.5
-
-
 class Report:
     """The results of a benchmark. It prints them as they come, and writes them as JSON at the end."""
 

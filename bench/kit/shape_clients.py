@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import functools
 import random
-import time
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -16,7 +15,7 @@ from typing import Any
 import grpc
 
 from bench.kit.driver import TIMEOUT_S, TTL_S, VALUE_BYTES
-from raftkv import TLS, AsyncClient, Client, Key, Put
+from raftkv import TLS, AsyncClient, Client
 from raftkv._pb import auth_pb2, kv_pb2, lease_pb2
 
 KEYS = 1000
@@ -28,10 +27,6 @@ Operations = dict[str, Callable[[], Awaitable[object]]]
 
 def key(number: int) -> bytes:
     return b"app/keys/%07d" % number
-
-
-def item(number: int) -> bytes:
-    return b"app/queue/%019d" % number
 
 
 def any_key() -> bytes:
@@ -58,19 +53,11 @@ async def blocking_sdk(stack: AsyncExitStack, settings: dict[str, Any]) -> Opera
     async def list_keys() -> None:
         assert {each.key: each.value for each in client.range("app/keys/", prefix=True)}
 
-    async def swap() -> None:
-        name = any_key()
-        assert client.txn().when(Key(name).version > 0).then(Put(name, VALUE)).commit().succeeded
-
     async def lock() -> None:
         with client.lock(new_order(), ttl=30):
             pass
 
-    async def queue() -> None:
-        client.put(item(time.time_ns()), VALUE)
-        client.delete(client.range("app/queue/", prefix=True, limit=1).items[0].key)
-
-    return {"put": put, "get": get, "list": list_keys, "swap": swap, "lock": lock, "queue": queue}
+    return {"put": put, "get": get, "list": list_keys, "lock": lock}
 
 
 async def asyncio_sdk(stack: AsyncExitStack, settings: dict[str, Any]) -> Operations:
@@ -120,27 +107,19 @@ async def grpcio(library: Any, stack: AsyncExitStack, settings: dict[str, Any]) 
     async def list_keys() -> None:
         assert {each.key: each.value for each in (await read(key=b"app/keys/", range_end=b"app/keys0")).kvs}
 
-    async def put_if_version(relation: str, name: bytes, **fields: object) -> None:
-        compare = {"key": name, "result": relation, "version": 0}
-        assert (await txn(compare=[compare], success=[{"request_put": {"key": name, **fields}}])).succeeded
-
     async def lock() -> None:
         """The least that a lock takes: two writes. The libraries also grant a lease each time."""
-        await put_if_version("EQUAL", name := new_order(), lease=lease)
+        name = new_order()
+        is_free = {"key": name, "result": "EQUAL", "version": 0}
+        assert (await txn(compare=[is_free], success=[{"request_put": {"key": name, "lease": lease}}])).succeeded
         assert (await delete(key=name)).deleted
-
-    async def queue() -> None:
-        await put(key=item(time.time_ns()), value=VALUE)
-        await delete(key=(await read(key=b"app/queue/", range_end=b"app/queue0", limit=1)).kvs[0].key)
 
     return {
         "put": lambda: put(key=any_key(), value=VALUE),
         "watched-put": lambda: put(key=WATCHED, value=VALUE),
         "get": get,
         "list": list_keys,
-        "swap": lambda: put_if_version("GREATER", any_key(), value=VALUE),
         "lock": lock,
-        "queue": queue,
     }
 
 

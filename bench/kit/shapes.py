@@ -2,42 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from bench.kit.driver import TIMEOUT_S
 from bench.kit.load import commit_all
-from bench.kit.options import Options
-from bench.kit.shape_clients import KEYS, VALUE, item, key
-from raftkv import AsyncClient, Delete, Put
+from bench.kit.shape_clients import KEYS, VALUE, key
+from raftkv import AsyncClient, Put
 from raftkv.local import AsyncLocalCluster
 
 LOGIN = {"user": "app", "password": "example"}
-
-
-async def plain_keys(client: AsyncClient, options: Options) -> None:
-    await commit_all(client, (Put(key(number), VALUE) for number in range(KEYS)))
-
-
-async def overwritten_keys(client: AsyncClient, options: Options) -> None:
-    await commit_all(client, (Put(key(number), VALUE) for number in range(200)))
-    for _ in range(options.scaled(200)):
-        await commit_all(client, (Put(key(number), "1") for number in range(100)))
-
-
-async def used_queue(client: AsyncClient, options: Options) -> None:
-    """29,000 items have passed, and 1,000 wait."""
-    step = options.scaled(1000)
-    for first in range(0, 30 * step, step):
-        await commit_all(client, (Put(item(number), VALUE) for number in range(first, first + step)))
-        await commit_all(client, (Delete(item(number)) for number in range(max(0, first - step), first)))
 
 
 class Setup(NamedTuple):
     """Rows with the same setup share their clusters."""
 
     nodes: int = 3
-    fill: Callable[[AsyncClient, Options], Awaitable[None]] = plain_keys
     is_secure: bool = False
 
 
@@ -63,7 +42,7 @@ class Shape(NamedTuple):
     watchers: int = 0
 
 
-PUBLISHED = {
+SHAPES = {
     "app-put": Shape("Puts, 16 processes", "put", 16),
     "app-get": Shape("Gets, 16 processes", "get", 16),
     "app-lock": Shape("Locks, 16 processes", "lock", 16),
@@ -82,23 +61,12 @@ PUBLISHED = {
     "command": Shape("One `get` command, ms", "command", clients=Clients(("raftkv",), ("etcdctl",)), setup=FIVE),
     "idle": Shape("Five idle nodes, % of a core", "idle", clients=NONE, setup=FIVE),
 }
-ON_REQUEST = {
-    "asyncio-put": Shape("Puts, 16 processes with one task each", "put", 16, ASYNCIO),
-    "asyncio-get": Shape("Gets, 16 processes with one task each", "get", 16, ASYNCIO),
-    "grpc-get": Shape("Gets, 16 processes, same client", "get", 16, GRPCIO),
-    "watch-1000": Shape("Puts that 1,000 watchers see", "watched-put", clients=GRPCIO, watchers=1000),
-    "secure-swap": Shape("Compare-and-swaps, 16 processes, TLS", "swap", 16, setup=SECURE),
-    "secure-lock": Shape("Locks, 16 processes, TLS", "lock", 16, setup=SECURE),
-    "list-hot": Shape("Lists of 200 keys, half often overwritten", "list", 4, setup=Setup(fill=overwritten_keys)),
-    "queue": Shape("Puts and takes on a queue that 29,000 items have passed", "queue", setup=Setup(fill=used_queue)),
-}
-SHAPES = PUBLISHED | ON_REQUEST
 
 
-async def prepare(kind: str, cluster: AsyncLocalCluster, setup: Setup, options: Options) -> dict[str, Any]:
+async def prepare(kind: str, cluster: AsyncLocalCluster, setup: Setup) -> dict[str, Any]:
     """Fill the cluster, and return the settings of its clients."""
     async with AsyncClient(cluster.endpoints, tls=cluster.tls, timeout=TIMEOUT_S) as client:
-        await setup.fill(client, options)
+        await commit_all(client, (Put(key(number), VALUE) for number in range(KEYS)))
         if not setup.is_secure:
             return {}
         if kind == "raftkv":  # etcd has no quotas for prefixes

@@ -33,11 +33,11 @@ def numbers(value: object) -> list[float]:
 NAMES = re.findall(r"^  (\w+) +\S", bench().stdout, re.MULTILINE)
 
 
-def test_the_list_has_every_benchmark_of_the_manual() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "start" / "performance.md").read_text()
-    named = set(re.findall(r"`(\w+)`", page.partition("no figures for")[2].partition("\n\n")[0]))
-    named |= set(re.findall(r"^## .*\n\n`(\w+)", page, re.MULTILINE))
-    assert {"failover", "etcd", "endurance"} <= named <= set(NAMES)
+def test_the_benchmarks_are_those_that_the_manual_cites() -> None:
+    docs = Path(__file__).parents[2] / "docs"
+    named = {name for page in docs.rglob("*.md") for name in re.findall(r"-m bench ([a-z]+)", page.read_text())}
+    named |= set(re.findall(r"^## .*\n\n`(\w+)", (docs / "start" / "performance.md").read_text(), re.MULTILINE))
+    assert named == set(NAMES)
 
 
 def test_an_unknown_name_is_an_error() -> None:
@@ -111,7 +111,7 @@ def test_etcd_measures_every_row_on_both_systems() -> None:
     result = bench("etcd", "--quick")
     assert result.returncode == 0, result.stdout + result.stderr
     rows = re.findall(r"^\| .+ / .+ \| [\d,.]+ \| [\d,.]+ \|", result.stdout, re.MULTILINE)
-    assert len(rows) == result.stdout.count(": {'raftkv': ") > 20
+    assert len(rows) == result.stdout.count(": {'raftkv': ") > 15
 
 
 @pytest.mark.system

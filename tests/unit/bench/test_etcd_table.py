@@ -1,7 +1,7 @@
 """The table of the benchmark `etcd` is fair to etcd, and is the one in the manual."""
 
 from bench.etcd import HEADING, table_line
-from bench.kit.shapes import PUBLISHED, SHAPES
+from bench.kit.shapes import SHAPES
 from tests.support import ROOT
 
 
@@ -23,6 +23,6 @@ def test_a_row_has_the_fastest_client_of_etcd() -> None:
 def test_the_manual_has_the_rows_and_clients_of_the_benchmark() -> None:
     page = (ROOT / "docs" / "start" / "performance.md").read_text()
     lines = page.partition(f"{HEADING}\n")[2].partition("\n\n")[0].splitlines()
-    for line, shape in zip(lines, PUBLISHED.values(), strict=True):
+    for line, shape in zip(lines, SHAPES.values(), strict=True):
         starts = (f"| {shape.title} | {shape.clients.raftkv[0]} / {client} |" for client in shape.clients.etcd)
         assert line.startswith(tuple(starts))
