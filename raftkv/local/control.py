@@ -26,8 +26,8 @@ import tempfile
 from pathlib import Path
 from typing import Any, Self
 
+from raftkv.common import supervisor_record
 from raftkv.local import layout as layouts
-from raftkv.local import supervisor_record
 from raftkv.local.errors import ClusterNotRunning, ClusterUnreachable, LocalClusterError, UnknownNode
 from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import AsyncLocalCluster

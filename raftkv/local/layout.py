@@ -27,19 +27,24 @@ from typing import TYPE_CHECKING, Any
 from raftkv.common.file_sync import sync_descriptor
 from raftkv.common.host_port import join_host_port
 from raftkv.common.private_files import owner_only_opener
+from raftkv.common.stored_cluster import (
+    STATE_FILE,
+    STATE_FILE_VERSION,
+    TLS_FOLDER,
+    NodeSpec,
+    StoredCluster,
+    UnsupportedVersion,
+    directory_from_environment,
+)
 from raftkv.common.user_text import read_env_variable, read_toml, shell_word
 from raftkv.local.errors import LocalClusterError
 
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
 
-# This folder is deleted with the cluster. Its name is not plain "tls", because a user may have a folder of that name.
-TLS_FOLDER = "cluster-tls"
-STATE_FILE = "cluster.json"
 LOCK_FILE = "cluster.lock"
 UPGRADE_LOCK_FILE = "upgrade.lock"
 SUPERVISOR_LOG_FILE = "supervisor.log"
-STATE_FILE_VERSION = 1
 # Appended to error messages about an unusable cluster directory.
 _CHOOSE_DIRECTORY_HINT = "choose a cluster directory with --dir or RAFTKV_CLUSTER_DIR"
 DEFAULT_BASE_PORT = 2379
@@ -47,32 +52,13 @@ DEFAULT_BASE_PORT = 2379
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class NodeSpec:
-    """One node: its name and ports."""
-
-    name: str
-    client_port: int
-    peer_port: int
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Layout:
+class Layout(StoredCluster):
     """The directory, host and nodes of a cluster. The state file keeps the layout for the next start."""
-
-    directory: Path
-    host: str
-    nodes: tuple[NodeSpec, ...]
-    tls: bool = False
-    """Whether all ports have mutual TLS."""
 
     @property
     def names(self) -> tuple[str, ...]:
         """The nodes' names, in order."""
         return tuple(node.name for node in self.nodes)
-
-    def client(self, node: NodeSpec) -> str:
-        """Return the node's client address (host:port)."""
-        return join_host_port(self.host, node.client_port)
 
     def peer(self, node: NodeSpec) -> str:
         """Return the node's peer address (host:port)."""
@@ -106,14 +92,6 @@ class Layout:
         node_files, _client_files = cluster_certificates(self.directory / TLS_FOLDER, self.host)
         return node_files.node_arguments()
 
-    def client_files(self) -> dict[str, str]:
-        """Return the client's TLS file paths, keyed by "cacert", "cert" and "key". Return {} without TLS.
-
-        "root" in the file names is the user that the certificate identifies.
-        """
-        names = {"cacert": "ca.pem", "cert": "root.pem", "key": "root-key.pem"} if self.tls else {}
-        return {option: str(self.directory / TLS_FOLDER / name) for option, name in names.items()}
-
     def client_tls(self) -> TLS | None:
         """Return SDK TLS settings that authenticate as the user root, or None without TLS."""
         if not (files := self.client_files()):
@@ -121,13 +99,6 @@ class Layout:
         from raftkv.client.connections.tls import TLS
 
         return TLS(ca=files["cacert"], cert=files["cert"], key=files["key"])
-
-    def client_environment(self) -> dict[str, str]:
-        """Return the environment variables that point the CLI and the SDK at this cluster."""
-        endpoints = ",".join(("https://" if self.tls else "") + self.client(node) for node in self.nodes)
-        return {
-            f"RAFTKV_{name.upper()}": text for name, text in {"endpoints": endpoints, **self.client_files()}.items()
-        }
 
     def client_flags(self) -> str:
         """Return the flags that point a printed client command here, each after a space, or "" if it needs none."""
@@ -242,11 +213,9 @@ def read_state_file(directory: Path) -> tuple[Layout | None, dict[str, Any] | No
     """
     path = directory / STATE_FILE
     try:
-        content = json.loads(path.read_text())
-        if content["version"] != STATE_FILE_VERSION:
-            raise LocalClusterError(f"{path}: unsupported version {content['version']} (expected {STATE_FILE_VERSION})")
-        nodes = tuple(NodeSpec(node["name"], node["client_port"], node["peer_port"]) for node in content["nodes"])
-        return Layout(directory, content["host"], nodes, content.get("tls", False)), content["supervisor"]
+        return Layout.read(directory)
+    except UnsupportedVersion as error:
+        raise LocalClusterError(f"{path}: {error}") from None
     except FileNotFoundError:
         return None, None
     except (ValueError, KeyError, TypeError) as error:
@@ -294,15 +263,12 @@ def create_directory(directory: Path) -> None:
 
 
 def default_directory() -> Path:
-    """Return $RAFTKV_CLUSTER_DIR if it is set, otherwise $XDG_STATE_HOME/raftkv/cluster.
+    """Return the directory of a cluster for which none is given.
 
     Raises:
         LocalClusterError: the user has no home directory.
     """
     try:
-        if configured_directory := read_env_variable("RAFTKV_CLUSTER_DIR"):
-            return Path(configured_directory).expanduser()
-        state_home = read_env_variable("XDG_STATE_HOME") or Path.home() / ".local" / "state"
-        return Path(state_home).expanduser() / "raftkv" / "cluster"
+        return directory_from_environment()
     except RuntimeError:
         raise LocalClusterError(f"this user has no home directory: {_CHOOSE_DIRECTORY_HINT}") from None

@@ -5,8 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 from raftkv.local import layout as layouts
-from raftkv.local import supervisor_record
-from raftkv.local.errors import LocalClusterError
 
 
 def running_endpoints() -> list[str]:
@@ -17,10 +15,4 @@ def running_endpoints() -> list[str]:
 
 def running_layout(directory: Path | None = None) -> layouts.Layout | None:
     """Return the nodes and ports of the cluster running in `directory` or the default one, or None. Never raises."""
-    try:
-        layout, supervisor = layouts.read_state_file(directory or layouts.default_directory())
-        if layout is None or not supervisor or not supervisor_record.is_alive(supervisor):
-            return None
-    except (OSError, LocalClusterError, ValueError, KeyError, TypeError, AttributeError):
-        return None
-    return layout
+    return layouts.Layout.find_running(directory)

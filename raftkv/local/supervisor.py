@@ -33,10 +33,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from raftkv.common import time_limits
+from raftkv.common import supervisor_record, time_limits
 from raftkv.common.cluster_size import MEMBERS_MAX
+from raftkv.common.stored_cluster import STATE_FILE, TLS_FOLDER, NodeSpec
 from raftkv.local import layout as layouts
-from raftkv.local import node_code, ports, supervisor_record
+from raftkv.local import node_code, ports
 from raftkv.local.errors import (
     ClusterRunning,
     ClusterUnreachable,
@@ -49,7 +50,7 @@ from raftkv.local.errors import (
 )
 from raftkv.local.faults.injector import Injector
 from raftkv.local.faults.kinds import Fault, make_fault
-from raftkv.local.layout import Layout, NodeSpec
+from raftkv.local.layout import Layout
 from raftkv.local.process import NodeProcess
 from raftkv.local.status import NoAnswer, NodeRow, NotAllowed, Probe, is_healthy, leader_of, make_rows, summarize_rows
 from raftkv.local.upgrade import NODE_TIMEOUT_S, StepCallback, Upgrade
@@ -769,8 +770,8 @@ def _remove_files(layout: Layout) -> None:
     for name in layout.names:
         shutil.rmtree(layout.directory / name, ignore_errors=True)
     shutil.rmtree(layout.directory / node_code.CODE_FOLDER, ignore_errors=True)  # the raftkv copies that nodes run
-    shutil.rmtree(layout.directory / layouts.TLS_FOLDER, ignore_errors=True)
-    files = [layouts.STATE_FILE, layouts.SUPERVISOR_LOG_FILE]
+    shutil.rmtree(layout.directory / TLS_FOLDER, ignore_errors=True)
+    files = [STATE_FILE, layouts.SUPERVISOR_LOG_FILE]
     files += [path.name for path in layout.directory.glob("cluster*.sock")]  # left by supervisors that were killed
     # Delete the lock files last, because another supervisor can start here as soon as they are gone.
     for file in (*files, layouts.UPGRADE_LOCK_FILE, layouts.LOCK_FILE):

@@ -27,8 +27,9 @@ from typing import Any
 
 import psutil
 
+from raftkv.common import supervisor_record
 from raftkv.local import layout as layouts  # the alias leaves the name `layout` free for variables
-from raftkv.local import ports, supervisor_record
+from raftkv.local import ports
 from raftkv.local.control import ask_supervisor, supervisor_records
 from raftkv.local.errors import ClusterNotRunning, ClusterRunning, FaultsActive, LocalClusterError
 from raftkv.local.layout import Layout

@@ -27,12 +27,12 @@ class LocalNodes:
 
 def find_local_nodes() -> LocalNodes:
     """Read the local cluster's state file. Never raises."""
-    from raftkv.local.running import running_layout  # not needed by a client that has endpoints and reaches them
+    from raftkv.common.stored_cluster import StoredCluster  # not needed by a client that reaches its endpoints
 
-    layout = running_layout()
-    if layout is None:
+    stored = StoredCluster.find_running()
+    if stored is None:
         return LocalNodes({}, {})
-    return LocalNodes({_numeric(layout.client(node)): node.name for node in layout.nodes}, layout.client_environment())
+    return LocalNodes({_numeric(stored.client(node)): node.name for node in stored.nodes}, stored.client_environment())
 
 
 def _numeric(address: str) -> str:

@@ -7,7 +7,7 @@ import pickle
 import pytest
 
 from raftkv.client import AsyncClient, DeadlineExceeded, NoLeaderInTime, OutcomeUnknown, RaftkvError, Retry, Unavailable
-from raftkv.local import supervisor_record
+from raftkv.common import supervisor_record
 from raftkv.local.layout import Layout, NodeSpec
 from raftkv.server.settings.config import NodeConfig
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.common.supervisor_record import is_alive, of_this_process
 from raftkv.local.layout import Layout, nodes_from_port
 from raftkv.local.running import running_endpoints
-from raftkv.local.supervisor_record import is_alive, of_this_process
 
 
 def test_this_process_is_alive() -> None:
