@@ -7,13 +7,15 @@ import os
 import secrets
 import signal
 import sys
+import time
 
 import click
 
 from tests.soak.parts import PARTS
-from tests.soak.workers import Job, Totals, Workers
+from tests.soak.workers import Job, Note, Totals, Workers
 
 SEEDS_PER_JOB = 10_000_000
+REASON_LINES, REASON_COLUMNS = 12, 500
 
 
 def plan(names: list[str], seed: int, minutes: float, workers: int, cases: int | None) -> list[Job]:
@@ -30,15 +32,28 @@ def plan(names: list[str], seed: int, minutes: float, workers: int, cases: int |
     return jobs
 
 
+def _list(heading: str, notes: dict[str, list[Note]]) -> None:
+    if any(notes.values()):
+        print(f"\n{heading}")
+    for name, of_part in notes.items():
+        for reason, replay in of_part:
+            lines = [line[:REASON_COLUMNS] for line in f"{name}: {reason}".splitlines() if line]
+            if len(lines) > REASON_LINES:
+                lines[REASON_LINES // 2 : -REASON_LINES // 2] = ["[more above]"]
+            print("  " + "\n    ".join([*lines, replay]))
+
+
 def summarize(totals: dict[str, Totals]) -> None:
     print()
     for name, part in totals.items():
         counts = ", ".join(f"{count:,} {what}" for what, count in sorted(part.counts.items()))
-        print(f"{name}: {part.cases:,} cases, {len(part.replays)} failed, {part.cpu_s / 60:.1f} min of CPU; {counts}")
-    if gaps := [replay for part in totals.values() for replay in part.gaps]:
-        print("\n    ".join(["\nGaps in the tests. Replay with:", *gaps]))
-    replays = [replay for part in totals.values() for replay in part.replays]
-    print("\n    ".join(["\nFAILED. Replay with:", *replays]) if replays else "\nNo failure.")
+        print(f"{name}: {part.cases:,} cases, {len(part.failures)} failed, {part.cpu_s / 60:.1f} min of CPU; {counts}")
+    _list("Not finished in time:", {name: part.unfinished for name, part in totals.items()})
+    _list("Gaps in the tests:", {name: part.gaps for name, part in totals.items()})
+    _list("FAILED:", {name: part.failures for name, part in totals.items()})
+    if not any(part.failures for part in totals.values()):
+        partial = [name for name, part in totals.items() if part.unfinished or not part.cases]
+        print(f"\nNo failure, but not finished: {', '.join(partial)}." if partial else "\nNo failure.")
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
@@ -50,16 +65,17 @@ def summarize(totals: dict[str, Totals]) -> None:
 def main(minutes: float, only: tuple[str, ...], seed: int | None, cases: int | None, workers: int) -> None:
     names = [name for name in PARTS if name in only or not only]
     seed = secrets.randbelow(2**30) if seed is None else seed
-    running = Workers(plan(names, seed, minutes, workers, cases), workers)
+    running = Workers(plan(names, seed, minutes, workers, cases), workers, math.inf if cases else minutes * 60)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    code = 0
+    code, began = 0, time.monotonic()
     try:
         running.run()
     except KeyboardInterrupt:
         code = 130
+    print(f"== ended after {(time.monotonic() - began) / 60:.1f} min, at a load of {os.getloadavg()[1]:.1f}")
     summarize(running.totals)
-    sys.exit(1 if any(part.replays for part in running.totals.values()) else code)
+    sys.exit(1 if any(part.failures for part in running.totals.values()) else code)
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ class Part:
     run: Run
     open_ended: bool = False
     cases: int | None = None
-    """The number of different cases, if they are few. All are played, however long that takes."""
+    """The number of different cases, if they are few. The part goes on into its overtime to play them all."""
 
 
 def _package(name: str) -> Run:
