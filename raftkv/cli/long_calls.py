@@ -14,14 +14,14 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from raftkv._pb.cluster_pb2 import MemberListRequest
-from raftkv._pb.maintenance_pb2 import MaintenanceProgress, StatusRequest
+from raftkv._pb.maintenance_pb2 import MaintenanceProgress
 from raftkv.cli.common import calls
 from raftkv.cli.common.options import Settings
 from raftkv.cli.printing.output import format_size
 from raftkv.cli.printing.progress import progress
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError
-from raftkv.client.methods import MEMBER_LIST, STATUS, Method, RequestT, ResponseT
+from raftkv.client.methods import MEMBER_LIST, Method, RequestT, ResponseT
 from raftkv.common import time_limits
 
 T = TypeVar("T")
@@ -132,7 +132,7 @@ class _Work:
             try:
                 async with calls.NodeClient(self._settings, address) as node:
                     while True:
-                        status = await node.call(STATUS, StatusRequest())
+                        status = await node.status()
                         self.latest[address] = status.progress
                         # Within one part of a defragmentation, only the size of the files shows that it goes on.
                         state = (status.progress, status.progress.defragment_bytes_left and status.dbSize)

@@ -10,7 +10,6 @@ import time
 from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest
 from raftkv._pb.auth_pb2 import AuthStatusRequest
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
-from raftkv._pb.maintenance_pb2 import StatusRequest
 from raftkv._pb.usage_pb2 import LargestRequest, LargestResponse
 from raftkv.cli.admin.doctor_findings import Answer, Survey
 from raftkv.cli.admin.doctor_space import ABOUT_THE_QUOTA
@@ -20,7 +19,7 @@ from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoi
 from raftkv.cli.common.options import Settings
 from raftkv.client.calls.one_node import prepare_stream
 from raftkv.client.errors import AuthError, DeadlineExceeded, RaftkvError
-from raftkv.client.methods import AUTH_STATUS, MEMBER_LIST, STATUS, Method
+from raftkv.client.methods import AUTH_STATUS, MEMBER_LIST, Method
 from raftkv.client.status_errors import other_errors
 from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
@@ -49,7 +48,7 @@ def _failure(address: str, error: RaftkvError) -> Answer:
 
 async def _ask(settings: Settings, node: NodeClient) -> Answer:
     try:
-        status = await node.call(STATUS, StatusRequest())
+        status = await node.status()
     except DeadlineExceeded as error:
         return Answer(node.endpoint.address, error=error.message, is_login_stuck=node.pool.login.is_required)
     answer = Answer(node.endpoint.address, status, has_client_certificate=bool(settings.tls and settings.tls.cert))

@@ -37,12 +37,10 @@ def status(settings: Settings, all_members: bool) -> int:
     is that of its API. Active alarms are named too, and a warning on stderr names nodes that listen beyond loopback
     without TLS or authentication.
     """
-    from raftkv._pb import maintenance_pb2
-    from raftkv.cli.common.calls import query_endpoints
-    from raftkv.client.methods import STATUS
+    from raftkv.cli.common.calls import NodeClient, query_endpoints
 
-    addresses, request = target_endpoints(settings, all_members), maintenance_pb2.StatusRequest()
-    responses, exit_code = _report_errors(query_endpoints(settings, addresses, lambda node: node.call(STATUS, request)))
+    addresses = target_endpoints(settings, all_members)
+    responses, exit_code = _report_errors(query_endpoints(settings, addresses, NodeClient.status))
     for address, response in responses:
         if response.exposure:  # a warning that the node is reachable from the network without protection
             click.echo(f"Warning: {address}: {response.exposure}", err=True)

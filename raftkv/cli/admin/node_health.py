@@ -8,10 +8,10 @@ import time
 
 from raftkv._pb.cluster_pb2 import MemberListRequest
 from raftkv._pb.kv_pb2 import RangeRequest
-from raftkv._pb.maintenance_pb2 import AlarmRequest, AlarmType, StatusRequest
+from raftkv._pb.maintenance_pb2 import AlarmRequest, AlarmType
 from raftkv.cli.common.calls import NodeClient
 from raftkv.client.errors import AuthError, RaftkvError
-from raftkv.client.methods import ALARM, MEMBER_LIST, RANGE, STATUS
+from raftkv.client.methods import ALARM, MEMBER_LIST, RANGE
 from raftkv.client.status_errors import alarms_in
 
 
@@ -28,7 +28,7 @@ async def check_health(node: NodeClient) -> Health:
     """Check a node. An alarm makes it unhealthy where it also fails the node's /health."""
     member, alarms = 0, None
     with contextlib.suppress(AuthError):  # unlike the alarm list, the status needs no quorum, but it may need root
-        status = await node.call(STATUS, StatusRequest())
+        status = await node.status()
         member, alarms = status.header.member_id, alarms_in(status.errors)
     errors, took_s, was_key_read = [], None, False
     try:

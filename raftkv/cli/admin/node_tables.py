@@ -7,14 +7,14 @@ import dataclasses
 from collections.abc import Sequence
 
 from raftkv._pb.cluster_pb2 import Member, MemberListRequest
-from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
+from raftkv._pb.maintenance_pb2 import StatusResponse
 from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoints
 from raftkv.cli.common.options import Settings
 from raftkv.cli.printing import output
 from raftkv.client.cluster import version_text
 from raftkv.client.connections.addresses import parse_endpoint
 from raftkv.client.errors import AuthError, ConfigError, RaftkvError
-from raftkv.client.methods import MEMBER_LIST, STATUS
+from raftkv.client.methods import MEMBER_LIST
 
 NO_ANSWER = "no answer"
 NEEDS_ROOT = "needs root"  # on etcd 3.5.30
@@ -46,11 +46,7 @@ def member_lines(settings: Settings, members: Sequence[Member], standings: Seque
     """Return a table of the members, with the role and version that each reports."""
     # Behind a port mapping, a member answers at a given endpoint but not at the address that it advertises.
     addresses = {*endpoint_addresses(settings), *(each for member in members for each in client_addresses(member)[:1])}
-
-    async def fetch_status(node: NodeClient) -> StatusResponse:
-        return await node.call(STATUS, StatusRequest())
-
-    answers = query_endpoints(_impatient(settings), list(addresses), fetch_status)
+    answers = query_endpoints(_impatient(settings), list(addresses), NodeClient.status)
     statuses = {answer.header.member_id: answer for _, answer in answers if not isinstance(answer, RaftkvError)}
     refused = {address for address, answer in answers if isinstance(answer, AuthError)}
     rows = []

@@ -15,12 +15,13 @@ import functools
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.cli.common.options import Settings
 from raftkv.client.calls.single_call import call_once
 from raftkv.client.connections.addresses import resolve_endpoints
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError, RaftkvError, Unavailable
-from raftkv.client.methods import Method, RequestT, ResponseT
+from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
 from raftkv.common import time_limits
 from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
 
@@ -123,6 +124,10 @@ class NodeClient:
         return await one_node.call_endpoint(
             self._client._context, self.endpoint, method, request, timeout_s or self._timeout_s
         )
+
+    async def status(self) -> StatusResponse:
+        """Return the node's status."""
+        return await self.call(STATUS, StatusRequest())
 
 
 def query_endpoints(
