@@ -12,6 +12,10 @@ from pathlib import Path
 class LocalClusterError(Exception):
     """Base of all errors of a local cluster."""
 
+    def __reduce__(self) -> tuple[object, ...]:
+        # By default, pickle passes the message to `__init__`, where the subclasses expect its parts.
+        return Exception.__new__, (type(self), *self.args), vars(self)
+
 
 def _command(subcommand: str, directory: Path) -> str:
     from raftkv.local.layout import command_text  # that module imports this one

@@ -1,0 +1,21 @@
+"""The errors of a local cluster survive pickling, which a process pool needs to report them."""
+
+from __future__ import annotations
+
+import inspect
+import pickle
+from pathlib import Path
+
+import pytest
+
+from raftkv.local import errors
+
+EXAMPLES = {"int": 3, "int | None": 4, "float": 0.5, "str": "n1", "tuple[str, ...]": ("n2",), "Path": Path("data")}
+SUBCLASSES = [each for each in errors.LocalClusterError.__subclasses__() if each.__module__ == errors.__name__]
+
+
+@pytest.mark.parametrize("cls", SUBCLASSES)
+def test_an_error_keeps_its_class_message_and_attributes(cls: type[Exception]) -> None:
+    error = cls(**{name: EXAMPLES[each.annotation] for name, each in inspect.signature(cls).parameters.items()})
+    loaded = pickle.loads(pickle.dumps(error))
+    assert (type(loaded), str(loaded), vars(loaded)) == (cls, str(error), vars(error))
