@@ -193,10 +193,6 @@ def a_new_leader_renews_nothing_until_it_has_applied_its_first_entry(patch: pyte
     patch.setattr(LeaseManager, "renew_while_applying", lambda self, at: self.lessor.term and original(self, at))
 
 
-def a_lease_with_a_checkpoint_waits_for_a_large_command(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Lookahead, "is_checkpoint_changing", lambda self, lease: lease in self._checkpoints)
-
-
 def a_lease_is_renewed_although_it_ends_behind_a_large_command(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Lookahead, "is_undecided", lambda self, lease: False)
 
@@ -233,7 +229,6 @@ MUTANTS = (
     (a_new_member_is_never_promoted, 0),
     (a_clean_stop_leaves_half_a_batch, 40),
     (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 28),
-    (a_lease_with_a_checkpoint_waits_for_a_large_command, 28),
     (a_lease_is_renewed_although_it_ends_behind_a_large_command, 8),
     (reads_skip_the_quorum, 2),
     (watches_skip_what_a_snapshot_brings, 6),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -186,12 +187,42 @@ def forgets_what_was_acknowledged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SessionAnswers, "forget", forget)
 
 
+def repeated_calls_are_done_again(patch: pytest.MonkeyPatch) -> None:
+    original = Sessions.check_call
+
+    def check_call(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:
+        if session in self.ttls and seq in self._answers_of(overlay, session).items:
+            return None
+        return original(self, overlay, session, seq, first_incomplete, kind)
+
+    patch.setattr(Sessions, "check_call", check_call)
+
+
+def answers_are_forgotten_in_a_restart(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(SessionAnswers, "decode", classmethod(lambda cls, session, data: cls(session)))
+
+
+def an_ended_session_goes_on(patch: pytest.MonkeyPatch) -> None:
+    original = Sessions.check_call
+
+    def check_call(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:
+        if session not in self.ttls:
+            self.ttls[session] = 10_000
+            self._answers[session] = SessionAnswers(session)
+        return original(self, overlay, session, seq, first_incomplete, kind)
+
+    patch.setattr(Sessions, "check_call", check_call)
+
+
 CHECKS = [
     repeated_calls_are_done_once,
     calls_of_an_ended_session_are_never_done,
     what_is_acknowledged_is_not_done_again,
 ]
 MUTANTS = [
+    (repeated_calls_are_done_again, repeated_calls_are_done_once),
+    (answers_are_forgotten_in_a_restart, repeated_calls_are_done_once),
+    (an_ended_session_goes_on, calls_of_an_ended_session_are_never_done),
     (keeps_no_answers, repeated_calls_are_done_once),
     (keeps_answers_in_memory_only, repeated_calls_are_done_once),
     (knows_every_session, calls_of_an_ended_session_are_never_done),

@@ -312,7 +312,7 @@ def counts_from_before_it_won(patch: pytest.MonkeyPatch) -> None:
 
     def lead(self: Lessor, term: int, leases: Mapping[int, LeaseRecord], sessions: Mapping[int, int]) -> None:
         original(self, term, leases, sessions)
-        self._promoted_at -= 3.0
+        self._promoted_at -= 1.5
 
     patch.setattr(Lessor, "promote", lead)
 
@@ -398,12 +398,28 @@ def knows_only_what_it_has_applied(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeaseManager, "on_request", on_request)
 
 
+def leases_that_are_gone_are_renewed(patch: pytest.MonkeyPatch) -> None:
+    original = Lessor.renew
+
+    def renew(self: Lessor, lease: int) -> LeaseTimeLeft:
+        left = original(self, lease)
+        return left if left.granted_ms else LeaseTimeLeft(lease, 2000, 2000)
+
+    patch.setattr(Lessor, "renew", renew)
+
+
+def nothing_expires(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LeaseManager, "propose_due_work", lambda self: None)
+
+
 CHECKS = [
     no_lease_ends_early_and_none_that_is_gone_is_renewed,
     leases_end_however_often_leaders_change,
     a_lease_can_be_kept_alive_by_any_node_as_soon_as_it_is_granted,
 ]
 MUTANTS = [
+    (leases_that_are_gone_are_renewed, no_lease_ends_early_and_none_that_is_gone_is_renewed),
+    (nothing_expires, leases_end_however_often_leaders_change),
     (expiry_counts_in_any_term, no_lease_ends_early_and_none_that_is_gone_is_renewed),
     (answers_without_a_round, no_lease_ends_early_and_none_that_is_gone_is_renewed),
     (tells_before_the_checkpoint_is_undone, no_lease_ends_early_and_none_that_is_gone_is_renewed),

@@ -708,6 +708,16 @@ def test_during_a_long_apply_a_renewal_waits_until_its_checkpoint_is_cleared_in_
     assert node.machine.leases == {}
 
 
+@any_leader
+@pytest.mark.full
+def test_the_mutant_is_found_whose_checkpoints_wait_for_a_long_apply(
+    term: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lookahead.Lookahead, "is_checkpoint_changing", lambda self, lease: lease in self._checkpoints)
+    with pytest.raises(AssertionError, match=r"\{\} == \{1: 60\}"):
+        test_during_a_long_apply_a_renewal_waits_until_its_checkpoint_is_cleared_in_the_committed_log(term, True)
+
+
 def test_during_a_long_apply_a_checkpoint_counts_before_it_is_in_the_log() -> None:
     busy = Busy(1)
     busy.node.work(31)
