@@ -11,43 +11,26 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from random import Random
-from typing import NamedTuple
 
 from raftkv.raft.describe import event as describe_event
 from raftkv.raft.describe import message as describe_message
 from raftkv.raft.quorum import quorum_size
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store
-from raftkv.replica.effects import Apply, Forward, Persist
-from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
+from raftkv.replica.effects import Apply, Forward, PeerMessage, Persist
 from raftkv.sim import operations
 from raftkv.sim.checkers import Invariants
-from raftkv.sim.clients import CoordinatingClients
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 from raftkv.sim.config import SimConfig
-from raftkv.sim.coordination import CoordinationChecker, CoordinationModel
 from raftkv.sim.faults import Faults
-from raftkv.sim.history import READ_KINDS, Answer, InvariantViolation, OperationKind, Outcome, SimHistory, SimOperation
-from raftkv.sim.lease_host import NodeMessage
+from raftkv.sim.history import READ_KINDS, Answer, InvariantViolation, Outcome, SimHistory, SimOperation
 from raftkv.sim.network import SNAPSHOT_TICKS, Network
 from raftkv.sim.node import SimNode
-from raftkv.sim.requests import SessionCall
 from raftkv.sim.workload import Workload
-from raftkv.state.commands import CommandKind
 from raftkv.state.store import MemoryStore
 
 TRACE_LINES_MAX = 4000
 """The trace keeps this many of its latest lines."""
-
-
-class _ExpectedAnswer(NamedTuple):
-    """What the state machine must answer to a command, according to the model."""
-
-    operation: SimOperation | None
-    """The client's operation, or None for a leader's internal command such as a lease expiry."""
-    answer: Answer
-    session_alive: bool
-    """For a `SessionCall` (a write within a client session): whether the session existed before the command."""
 
 
 class SimCluster:
@@ -63,9 +46,7 @@ class SimCluster:
         founding_conf = ConfState(voters, founders=voters[: quorum_size(len(voters))])
         conf = founding_conf if config.has_founders else ConfState(voters)
         self.invariants = Invariants(conf)
-        self.model = CoordinationModel()
-        self.coordination_checker = CoordinationChecker()
-        self.history = SimHistory(self.model)
+        self.history = SimHistory()
         clock_random = Random(f"{seed}/clocks")
         self.nodes: dict[NodeId, SimNode] = {}
         node_ids = range(1, config.nodes + config.spares + 1)
@@ -87,16 +68,8 @@ class SimCluster:
         self.faults = Faults(self, Random(f"{seed}/faults"), config.faults)
         self.workload = Workload(self, Random(f"{seed}/workload"), config.call_interval_ticks, config.keys)
         self._random = Random(f"{seed}/cluster")
-        self.coordinating_clients: CoordinatingClients | None = None
-        if config.coordination is not None:
-            random = Random(f"{seed}/coordination")
-            self.coordinating_clients = CoordinatingClients(self, random, config.coordination)
-            for node in self.nodes.values():
-                node.lease_clock_rate = 1 + config.coordination.clock_rate_error * random.uniform(-1, 1)
-                node.lease_clock_offset_s = random.uniform(0, 1e6)
         self._operation_of_payload: dict[bytes, SimOperation] = {}  # command payload -> the client's write
-        # Log index -> the model's answers to that entry's commands. Removed once a node has applied the entry.
-        self._expected_answers: dict[Index, list[_ExpectedAnswer]] = {}
+        self._unchecked_writes: dict[Index, list[SimOperation]] = {}  # until a node has applied their entry
         self._effects_count = 0  # how many batches of I/O (`Effects`) all nodes have executed
 
     # Running.
@@ -105,11 +78,6 @@ class SimCluster:
     def now_ticks(self) -> float:
         """Simulated time in ticks."""
         return self.scheduler.now / UNITS_PER_TICK
-
-    @property
-    def now_s(self) -> float:
-        """Simulated time in seconds, used for checking leases."""
-        return self.now_ticks * self.config.options.tick_s
 
     def start(self) -> None:
         """Start all nodes."""
@@ -179,14 +147,13 @@ class SimCluster:
 
     # The `NodeHost` interface: callbacks from the nodes.
 
-    def send(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
+    def send(self, node: SimNode, receiver: NodeId, message: PeerMessage) -> None:
         if self._tracing:
             self.add_to_trace(f"{node.id} -> {receiver}  {describe_any_message(message)}")
-        if not isinstance(message, LeaseRequest | LeaseReply):  # lease messages say nothing about the log
-            self.invariants.check_send(node, receiver, message)
+        self.invariants.check_send(node, receiver, message)
         self.transmit(node, receiver, message)
 
-    def transmit(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
+    def transmit(self, node: SimNode, receiver: NodeId, message: PeerMessage) -> None:
         """Hand a message that has passed the checks to the network."""
         self.network.send(node.id, receiver, message, node.store)
 
@@ -252,42 +219,20 @@ class SimCluster:
         is_first_to_apply = self.invariants.check_apply(node, apply.entry)
         if not is_first_to_apply:
             return
-        entry, expected = apply.entry, list[_ExpectedAnswer]()
-        for group in apply.groups:  # a group holds the commands from the clients of one node
-            for _, kind, payload in group.commands:
-                operation = self._operation_of_payload.get(payload)
-                session_alive = True
-                if operation is None:  # an internal command of the leader
-                    answer = self.model.apply_leader_command(kind, payload, entry.term)
-                    is_stale = answer.result is not None  # rejected, because it was proposed in another term
-                    stale_suffix = " of another term" if is_stale else ""
-                    self.coordination_checker.count_event(f"{CommandKind(kind).name.lower()}{stale_suffix}")
-                else:
-                    if isinstance(operation.request, SessionCall):
-                        session_alive = operation.request.session in self.model.sessions
-                    self.history.record_applied(entry.index, [operation])
-                    assert operation.model_answer is not None, "the model must answer every write"
-                    answer = operation.model_answer
-                expected.append(_ExpectedAnswer(operation, answer, session_alive))
-        self._expected_answers[entry.index] = expected
-        ended_leases, self.model.ended_leases = self.model.ended_leases, []
-        for lease, expired in ended_leases:
-            self.add_to_trace(f"lease    {lease} {'expires' if expired else 'is revoked'} in entry {entry.index}")
-            self.coordination_checker.record_lease_end(lease, expired, self.now_s)
+        writes = [self._operation_of_payload[payload] for group in apply.groups for _, _, payload in group.commands]
+        self.history.record_applied(apply.entry.index, writes)
+        self._unchecked_writes[apply.entry.index] = writes
 
     def check_results(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
         """Compare the node's results for an entry with the model's answers."""
-        expected = self._expected_answers.pop(apply.entry.index, None)
-        if not expected:
+        writes = self._unchecked_writes.pop(apply.entry.index, None)
+        if not writes:
             return  # another node applied this entry first, or the entry has no commands
         answers = [operations.to_answer(result) for group in results for result in group]
-        for (operation, expected_answer, session_alive), answer in zip(expected, answers, strict=True):
-            if operation is not None and operation.request is not None:  # a session, lease or lock request
-                self.coordination_checker.check_execution(operation.request, answer, session_alive)
-            if answer != expected_answer:
-                description = operation or f"a leader's internal command in entry {apply.entry.index}"
+        for write, answer in zip(writes, answers, strict=True):
+            if answer != write.model_answer:
                 raise InvariantViolation(
-                    "K1", f"the model answers {expected_answer}, but node {node.id} answers {answer}: {description}"
+                    "K1", f"the model answers {write.model_answer}, but node {node.id} answers {answer}: {write}"
                 )
 
     def after_apply(self, node: SimNode) -> None:
@@ -303,15 +248,12 @@ class SimCluster:
         """Deliver an operation's outcome to its client."""
         if operation.outcome is Outcome.UNKNOWN:
             return  # the operation has already timed out, so the client no longer waits
-        if operation.kind is OperationKind.RENEW:  # lease renewals are not part of the history
-            operation.outcome, operation.answer = outcome, answer
-        else:
-            if operation.entry_index > self.invariants.highest_commit_index:
-                raise InvariantViolation(
-                    "D1", f"answered before a leader committed its entry {operation.entry_index}: {operation}"
-                )
-            self.history.record_return(operation, outcome, answer)
-            self.workload.remember_version(operation)  # remembers the key's version for later compare-and-swaps
+        if operation.entry_index > self.invariants.highest_commit_index:
+            raise InvariantViolation(
+                "D1", f"answered before a leader committed its entry {operation.entry_index}: {operation}"
+            )
+        self.history.record_return(operation, outcome, answer)
+        self.workload.remember_version(operation)  # remembers the key's version for later compare-and-swaps
         if self._tracing:
             self.add_to_trace(f"client   {operation}")
         if operation.on_return is not None:
@@ -321,11 +263,10 @@ class SimCluster:
 
     def record_call(self, operation: SimOperation) -> None:
         """Record that a client has sent an operation to a node."""
-        if operation.kind is not OperationKind.RENEW:
-            if operation.kind not in READ_KINDS:
-                _, payload = operations.encode_command(operation)
-                self._operation_of_payload[payload] = operation
-            self.history.record_call(operation)
+        if operation.kind not in READ_KINDS:
+            _, payload = operations.encode_command(operation)
+            self._operation_of_payload[payload] = operation
+        self.history.record_call(operation)
         if self._tracing:
             self.add_to_trace(f"client   {operation}")
 
@@ -344,7 +285,7 @@ class SimCluster:
     def is_up(self, node: NodeId) -> bool:
         return self.nodes[node].up
 
-    def on_message(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store) -> None:
+    def on_message(self, sender: NodeId, receiver: NodeId, message: PeerMessage, store: Store) -> None:
         node = self.nodes[receiver]
 
         def receive() -> None:
@@ -407,12 +348,10 @@ def describe_node(node: SimNode) -> str:
     )
 
 
-def describe_any_message(message: NodeMessage) -> str:
+def describe_any_message(message: PeerMessage) -> str:
     """Return a one-line description of a message, for the trace."""
     if isinstance(message, Forward):  # client commands that a node passes on to the leader
         numbers = ", ".join(str(command.seq) for command in message.commands)
         # `incarnation` is a random number that identifies one start of the sender's process.
         return f"Forward term={message.term} incarnation={message.incarnation & 0xFFFF:x} [{numbers}]"
-    if isinstance(message, LeaseRequest | LeaseReply):
-        return str(message)
     return describe_message(message)

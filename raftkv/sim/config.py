@@ -8,21 +8,17 @@ from pathlib import Path
 from random import Random
 
 from raftkv.raft.config import RaftConfig
-from raftkv.sim.clients import CoordinationConfig
 from raftkv.sim.faults import FaultMix
 from raftkv.sim.network import NetworkConditions
 from raftkv.sim.node import NodeOptions
-from raftkv.state.leases import TTL_MS_MIN
 
 PRODUCTION = "production"
 """A real node's default settings. Only its log is compacted sooner, or no run would have a snapshot."""
 SMALL = "small"
-"""Short timeouts and tiny limits, which a few small writes reach. Some runs lack pre-vote or check-quorum."""
+"""Short timeouts and tiny limits, which a few small writes reach. Some runs lack pre-vote."""
 
 ELECTION_TICKS = 10
 """The election timeout in the simulator's ticks."""
-RAFT_TICK_S = 0.01
-"""The default of `--tick-ms`."""
 
 
 @dataclass(slots=True)
@@ -41,17 +37,14 @@ class SimConfig:
     """Number of keys that the reads and writes use."""
     has_founders: bool
     """False simulates a cluster that an older version of raftkv has formed."""
-    coordination: CoordinationConfig | None = None
-    """Clients with sessions, leases and locks; None for a run without them."""
 
     @classmethod
-    def of(cls, seed: int, settings: str = PRODUCTION, nodes: int = 0, *, coordination: bool = False) -> SimConfig:
+    def of(cls, seed: int, settings: str = PRODUCTION, nodes: int = 0) -> SimConfig:
         """Return the configuration for `seed`.
 
         Args:
             settings: `PRODUCTION`, `SMALL`, or the path of a file from `to_json`, which overrides the other arguments.
             nodes: the number of voters, or 0 to let the seed decide.
-            coordination: include clients with sessions, leases and locks.
         """
         if settings not in (PRODUCTION, SMALL):
             return cls.from_json(Path(settings).read_text())
@@ -67,17 +60,8 @@ class SimConfig:
             has_founders=random.random() < 0.8,
         )
         if settings == SMALL:
-            config.options = _shrink(config.options, random, coordination=coordination)
+            config.options = _shrink(config.options, random)
         config.options.raft_ticks_per_tick = config.options.raft.election_ticks // ELECTION_TICKS
-        if settings == PRODUCTION:
-            config.options.tick_s = RAFT_TICK_S * config.options.raft_ticks_per_tick
-        if coordination:
-            config.coordination = clients = CoordinationConfig.draw(random)
-            if settings == PRODUCTION:  # fewer seconds pass in such a run, but as many leases should expire
-                ttls_ms = tuple([max(TTL_MS_MIN, ttl_ms // 2) for ttl_ms in clients.ttls_ms])
-                config.coordination = replace(clients, ttls_ms=ttls_ms)
-            config.call_interval_ticks = 30.0  # plain reads and writes are less important in such a run
-            faults.interval_ticks *= 2  # leave enough time between faults to take a lock
         return config
 
     def to_json(self) -> str:
@@ -87,10 +71,9 @@ class SimConfig:
     @classmethod
     def from_json(cls, text: str) -> SimConfig:
         values = json.loads(text)
-        options, faults, clients = values["options"], values["faults"], values["coordination"]
+        options, faults = values["options"], values["faults"]
         values["options"] = NodeOptions(**options | {"raft": RaftConfig(**options["raft"])})
         values["faults"] = FaultMix(**faults | {"conditions": NetworkConditions(**faults["conditions"])})
-        values["coordination"] = clients and CoordinationConfig(**clients | {"ttls_ms": tuple(clients["ttls_ms"])})
         return cls(**values)
 
 
@@ -105,15 +88,11 @@ def _draw_options(random: Random) -> NodeOptions:
     )
 
 
-def _shrink(options: NodeOptions, random: Random, *, coordination: bool) -> NodeOptions:
+def _shrink(options: NodeOptions, random: Random) -> NodeOptions:
     raft = RaftConfig.for_node(heartbeat_ticks=2, election_ticks=ELECTION_TICKS)
-    pre_vote = random.random() < 0.9
     raft = replace(
         raft,
-        pre_vote=pre_vote,
-        # Without check-quorum, a deposed leader is slower to step down. Leases must stay safe even then. These runs
-        # need pre-vote, because removed nodes would otherwise disrupt the cluster forever.
-        check_quorum=not (coordination and pre_vote and random.random() < 0.5),
+        pre_vote=random.random() < 0.9,
         campaign_stagger_ticks=random.choice((0, raft.campaign_stagger_ticks)),
         append_bytes_max=random.choice((100, 1000, raft.append_bytes_max)),
         inflight_appends_max=random.choice((1, 4, raft.inflight_appends_max)),
@@ -134,5 +113,4 @@ def _shrink(options: NodeOptions, random: Random, *, coordination: bool) -> Node
         batch_commands_min=random.choice((1, 1, 5, options.batch_commands_min)),
         entry_bytes_max=random.choice((1, 200, options.entry_bytes_max)),
         unapplied_bytes_max=random.choice((0, options.unapplied_bytes_max)),
-        tick_s=random.choice((0.05, 0.1, 0.2)),  # with longer ticks, more leases expire in a run
     )

@@ -18,11 +18,9 @@ from __future__ import annotations
 
 import enum
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
-
-from raftkv.sim.requests import Request
 
 
 class InvariantViolation(AssertionError):
@@ -43,11 +41,6 @@ class OperationKind(enum.Enum):
     READ = "read"
     SCAN = "scan"
     """A read of all keys at one revision."""
-    COMMAND = "command"
-    """Opens a session, closes it, or makes a session call; `SimOperation.request` says which. A *session call* is a
-    write that is deduplicated if it is retried. For that, the cluster caches its answer in the client's *session*."""
-    RENEW = "renew"
-    """Renews a lease."""
 
 
 READ_KINDS = (OperationKind.READ, OperationKind.SCAN)
@@ -100,15 +93,12 @@ class SimOperation:
     min_revision: int = 0
     model_answer: Answer | None = None  # None until the model has executed the operation
     entry_index: int = 0  # the log entry that contains the operation; 0 until it is applied
-    request: Request | None = None  # the details of a COMMAND or RENEW
     on_return: Callable[[SimOperation], None] | None = None  # called when the operation returns, with any outcome
 
     def __str__(self) -> str:
         description = f"#{self.id} {self.kind.value} {self.key.decode()!r}"
         if self.kind is OperationKind.SWAP:
             description += f" if version={self.expected_version}"
-        if self.request is not None:
-            description = f"#{self.id} {self.request}"
         if self.value:
             description += f" = {self.value.decode()!r}"
         return f"{description} on node {self.node}: {self.outcome.value} {self.answer or ''}".rstrip()
@@ -123,14 +113,16 @@ class ReferenceModel:
         # key -> two parallel lists: the revisions that changed the key, and the resulting items (None if deleted)
         self._versions: dict[bytes, tuple[list[int], list[StoredItem | None]]] = {}
 
-    def apply(self, operation: SimOperation, index: int) -> Answer:
-        """Execute a write and return the correct answer. `index` is the write's log index, which subclasses need."""
+    def apply(self, operation: SimOperation) -> Answer:
+        """Execute a write and return the correct answer."""
         key, previous_item = operation.key, self._items.get(operation.key)
         if operation.kind is OperationKind.PUT:
             return Answer(self.put(key, operation.value), previous_item if operation.wants_previous else None)
         if operation.kind is OperationKind.DELETE:
             if previous_item is not None:
-                self.delete([key])
+                self.revision += 1
+                del self._items[key]
+                self._record_version(key, None)
             return Answer(self.revision, previous_item)
         assert operation.kind is OperationKind.SWAP, f"{operation.kind} is not a write"
         if operation.expected_version == (previous_item.version if previous_item else 0):
@@ -144,10 +136,6 @@ class ReferenceModel:
         items = (self._item_at(key, revision) for key in sorted(self._versions))
         return tuple(item for item in items if item is not None)
 
-    def item(self, key: bytes) -> StoredItem | None:
-        """Return the current value of a key."""
-        return self._items.get(key)
-
     def put(self, key: bytes, value: bytes) -> int:
         """Put a key. Returns the new revision."""
         previous_item, revision = self._items.get(key), self.revision + 1
@@ -159,13 +147,6 @@ class ReferenceModel:
         self._items[key] = item
         self._record_version(key, item)
         return revision
-
-    def delete(self, keys: Iterable[bytes]) -> None:
-        """Delete existing keys in one revision."""
-        self.revision += 1
-        for key in keys:
-            del self._items[key]
-            self._record_version(key, None)
 
     def _record_version(self, key: bytes, item: StoredItem | None) -> None:
         revisions, items = self._versions.setdefault(key, ([], []))
@@ -181,18 +162,15 @@ class ReferenceModel:
 class SimHistory:
     """All operations of a run. Its methods raise `InvariantViolation` at the first wrong answer."""
 
-    def __init__(self, model: ReferenceModel | None = None) -> None:
-        self.model = model or ReferenceModel()
+    def __init__(self) -> None:
+        self.model = ReferenceModel()
         self.operations: list[SimOperation] = []
         self.highest_seen_revision = 1
         """The newest revision that any client has seen in an answer."""
 
     def record_call(self, operation: SimOperation) -> None:
         """Record the start of an operation."""
-        # Each attempt of a session call is a separate COMMAND operation, and a retry may receive the cached answer to
-        # an earlier attempt. A COMMAND therefore gets no lower bound here.
-        # Instead, the client compares the answer with the highest revision seen before its first attempt.
-        operation.min_revision = 0 if operation.kind is OperationKind.COMMAND else self.highest_seen_revision
+        operation.min_revision = self.highest_seen_revision
         self.operations.append(operation)
 
     def record_applied(self, index: int, operations: Sequence[SimOperation]) -> None:
@@ -204,7 +182,7 @@ class SimHistory:
                 )
             if operation.outcome is Outcome.FAILED:
                 raise InvariantViolation("K3", f"applied in entry {index} after it was reported as FAILED: {operation}")
-            operation.model_answer = self.model.apply(operation, index)
+            operation.model_answer = self.model.apply(operation)
             operation.entry_index = index
 
     def record_return(self, operation: SimOperation, outcome: Outcome, answer: Answer | None = None) -> None:

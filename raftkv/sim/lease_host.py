@@ -1,7 +1,7 @@
 """The adapter between `LeaseManager` and a simulated node. `raftkv.server.runtime.lease_host` is its real counterpart.
 
-`LeaseManager` is the production code that expires leases and client sessions. It reaches its node through the
-`LeaseHost` interface, which lets the simulator supply the messaging and the proposals.
+A `Driver` needs a `LeaseManager`, but the clients of this simulator have no leases or sessions. Those are simulated
+with the real clients, in tests/soak/services of the source tree.
 """
 
 from __future__ import annotations
@@ -10,13 +10,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftkv.raft.types import NodeId
-from raftkv.replica.effects import PeerMessage
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.proposals import PendingCommand
-from raftkv.replica.reads import PendingRead
 from raftkv.sim.clock import UNITS_PER_TICK  # the simulator's time units per Raft tick
-from raftkv.sim.history import SimOperation
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
@@ -25,12 +22,10 @@ if TYPE_CHECKING:
     from raftkv.sim.node import SimNode
 
 ResultCallback = Callable[[Result | None], None]
-NodeMessage = PeerMessage | LeaseRequest | LeaseReply
-"""Every message that simulated nodes send to each other."""
 
 
 class InternalCall:
-    """A proposal or read issued by the node itself rather than by a client."""
+    """A proposal issued by the node itself rather than by a client."""
 
     __slots__ = ("callback",)
 
@@ -75,7 +70,7 @@ class SimLeaseHost:
         return self._node.raft.reunion
 
     def send(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
-        self._node.send_lease(peer, message)
+        raise AssertionError("no client has asked about a lease")
 
     def submit_as_leader(self, kind: CommandKind, payload: bytes, then: ResultCallback) -> None:
         """Propose a command, and call `then` with its result.
@@ -87,21 +82,12 @@ class SimLeaseHost:
         self._set_timeout(call, self._node.replica.propose(kind, payload, call, leader_only=True))
 
     def read_barrier(self, then: Callable[[], None]) -> None:
-        """Call `then` once the local state is recent enough for a linearizable read. Do nothing on a timeout."""
-
-        def read_done(result: Result | None) -> None:
-            if result is not None:
-                then()
-
-        call = InternalCall(read_done)
-        self._set_timeout(call, self._node.replica.read(call))
+        raise AssertionError("no client has asked about a lease")
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
-        """Answer `waiter`, a client's pending renewal, with the lease's remaining time."""
-        assert isinstance(waiter, SimOperation)  # an operation of a simulated client
-        self._node.answer_renewal(waiter, time_left)
+        raise AssertionError("no client has asked about a lease")
 
-    def _set_timeout(self, call: InternalCall, pending: PendingCommand | PendingRead) -> None:
+    def _set_timeout(self, call: InternalCall, pending: PendingCommand) -> None:
         """Complete `call` with an unknown outcome if it is still pending after `TIMEOUT_TICKS`."""
         node = self._node
 

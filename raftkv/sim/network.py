@@ -22,13 +22,8 @@ from typing import NamedTuple, Protocol
 
 from raftkv.raft.messages import Append
 from raftkv.raft.types import UNKNOWN_STORE, NodeId, Store
-from raftkv.replica.effects import Forward
-from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
+from raftkv.replica.effects import Forward, PeerMessage
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
-from raftkv.sim.lease_host import NodeMessage
-
-# A `Forward` carries client commands from a follower to the leader.
-_STREAM_ONLY = (Forward, LeaseRequest, LeaseReply)  # code that handles these messages may rely on ordered delivery
 
 SNAPSHOT_TICKS = 10
 """The default maximum duration of a snapshot transfer."""
@@ -40,7 +35,7 @@ Link = tuple[NodeId, NodeId]
 class Envelope(NamedTuple):
     """A message, and the identity of its sender's disk."""
 
-    message: NodeMessage
+    message: PeerMessage
     store: Store  # the disk's identity
 
 
@@ -50,7 +45,7 @@ class NetworkHost(Protocol):
     def is_up(self, node: NodeId) -> bool:
         """Return whether the node's process accepts connections."""
 
-    def on_message(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store) -> None:
+    def on_message(self, sender: NodeId, receiver: NodeId, message: PeerMessage, store: Store) -> None:
         """Deliver a message. `store` is the identity of the sender's disk."""
 
     def on_connected(self, node: NodeId, peer: NodeId) -> None:
@@ -130,11 +125,11 @@ class Network:
 
     # Sending.
 
-    def send(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store = UNKNOWN_STORE) -> None:
+    def send(self, sender: NodeId, receiver: NodeId, message: PeerMessage, store: Store = UNKNOWN_STORE) -> None:
         """Send a message. Messages sent on a closed stream are lost.
 
         The nodes recover from such losses themselves. Once its new stream to the leader is open, a node resends its
-        unanswered commands, reads and lease requests.
+        unanswered commands and reads.
         """
         stream = self._streams.get((sender, receiver))
         if stream is None:
@@ -143,7 +138,7 @@ class Network:
         envelope = Envelope(message, store)
         if (
             conditions.outside_stream_chance
-            and not isinstance(message, _STREAM_ONLY)
+            and not isinstance(message, Forward)  # forwarded commands rely on ordered delivery
             and random.random() < conditions.outside_stream_chance
         ):
             self._send_outside_stream(stream.link, envelope)

@@ -24,26 +24,20 @@ from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, EntryKind, Index, NodeId, Role, SnapshotMeta, Store, Term
 from raftkv.replica.driver import UNAPPLIED_BYTES_MAX, Applying, Driver
 from raftkv.replica.effects import Answers, Apply, PeerMessage, Persist
-from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
-from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.proposals import PendingCommand
 from raftkv.replica.replica import BATCH_COMMANDS_MIN, BATCH_HOLD_TICKS, ENTRY_BYTES_MAX, READ_RETRY_TICKS, Replica
 from raftkv.sim import operations
 from raftkv.sim.clock import UNITS_PER_TICK, NodeClock, Scheduler
 from raftkv.sim.disk import SimDisk, SimLog, SimState
-from raftkv.sim.history import READ_KINDS, Answer, OperationKind, Outcome, SimOperation
-from raftkv.sim.lease_host import InternalCall, NodeMessage, SimLeaseHost
-from raftkv.sim.requests import KeepAlive
+from raftkv.sim.history import READ_KINDS, Answer, Outcome, SimOperation
+from raftkv.sim.lease_host import InternalCall, SimLeaseHost
 from raftkv.state import unfinished
 from raftkv.state.machine import StateMachine
-from raftkv.state.results import Done
 from raftkv.state.store import MemoryStore
 
 MISSED_TICKS_MAX = 5
 """After a pause, a process catches up on at most this many ticks, like the server's runtime."""
-LEASE_CHECK_INTERVAL_S = 0.1
-"""How often the leader checks for expired leases, like the server's runtime."""
 
 
 class PowerCut(Exception):
@@ -69,8 +63,6 @@ class NodeOptions:
 
     raft_ticks_per_tick: int = 1
     """How often Raft's clock ticks in one tick of the simulator. The settings above count Raft's ticks."""
-    tick_s: float = 0.01
-    """Length of the simulator's tick, as seen by the timers of leases and client sessions."""
     merges_turns: bool = False
     """Whether events that arrive shortly after one another share a turn."""
     shortcut_chance: float = 0.0
@@ -103,7 +95,7 @@ class DiskImage:
 class NodeHost(Protocol):
     """What a node needs from the simulator: a network, the clients, and checks of each step."""
 
-    def send(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
+    def send(self, node: SimNode, receiver: NodeId, message: PeerMessage) -> None:
         """Send a message to another node."""
 
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:
@@ -197,14 +189,8 @@ class SimNode:
         self._commit_notice_random = Random(node_id)
         self._shortcut_random = Random(node_id)
         self._pause_random = Random(node_id)
-        self.lease_clock_rate = 1.0
-        """The rate of the lease clock relative to true time. It stays close to 1.0, whereas `clock` may drift
-        widely."""
-        self.lease_clock_offset_s = 0.0
-        """The reading of the lease clock at the start of the run."""
         self.replica: Replica
         self.raft: Raft
-        self.leases: LeaseManager
         self.driver: Driver
 
     @property
@@ -234,13 +220,8 @@ class SimNode:
             batch_hold_ticks=options.batch_hold_ticks,
             entry_bytes_max=options.entry_bytes_max,
         )
-        self.leases = LeaseManager(
-            SimLeaseHost(self),
-            self._lease_clock,
-            incarnation,
-            is_abandoned=lambda waiter: waiter not in self.unanswered_operations,
-        )
-        self.driver = Driver(self.replica, self.leases, self, unapplied_bytes_max=options.unapplied_bytes_max)
+        leases = LeaseManager(SimLeaseHost(self), lambda: 0.0, incarnation, is_abandoned=lambda waiter: True)
+        self.driver = Driver(self.replica, leases, self, unapplied_bytes_max=options.unapplied_bytes_max)
         self._turn_scheduled = self._compacting = False
         self._received_names.clear()
         self._installing_names.clear()
@@ -326,12 +307,6 @@ class SimNode:
         """Post an event after `delay` time units (UNITS_PER_TICK per tick), even if the node has restarted by then."""
         self._scheduler.after(delay, lambda: self.post_event(handle_event))
 
-    def _lease_clock(self) -> float:
-        return (
-            self.lease_clock_offset_s
-            + self._scheduler.now / UNITS_PER_TICK * self.options.tick_s * self.lease_clock_rate
-        )
-
     def _tick(self) -> None:
         self.post_event(self._handle_tick, run_turn_now=True)
 
@@ -340,9 +315,6 @@ class SimNode:
         self._ticks += 1
         if self._commit_notice_random.random() < self.options.commit_notice_chance / 10:
             self.raft.set_wants_commit_notice(self._commit_notice_random.random() < 0.5)
-        raft_tick_s = self.options.tick_s / self.options.raft_ticks_per_tick
-        if self._ticks % max(1, round(LEASE_CHECK_INTERVAL_S / raft_tick_s)) == 0:
-            self.leases.propose_due_work()  # on the leader, proposes the expiries that are due
 
     def schedule_turn(self) -> None:
         """Schedule a turn unless one is pending. All events that arrive until then share that turn."""
@@ -508,10 +480,6 @@ class SimNode:
         if operation.kind in READ_KINDS:
             self.unanswered_operations[operation] = None
             self.replica.read(operation)
-        elif operation.kind is OperationKind.RENEW:
-            assert isinstance(operation.request, KeepAlive)
-            self.unanswered_operations[operation] = None
-            self.leases.submit_request(operation.request.lease, waiter=operation, renew=True)
         else:
             kind, payload = operations.encode_command(operation)
             self.unanswered_operations[operation] = self.replica.propose(kind, payload, operation)
@@ -531,7 +499,7 @@ class SimNode:
         self._host.deliver_outcome(operation, Outcome.FAILED if definitely_failed else Outcome.UNKNOWN, answer=None)
 
     def answer(self, answers: Answers) -> None:
-        """Answer the clients, and the internal calls of the `LeaseManager`."""
+        """Answer the clients, and the node's own proposals."""
         for waiter, result in answers.results:  # commands that were applied
             if isinstance(waiter, InternalCall):
                 waiter.complete(result)  # type: ignore[arg-type]  # an `InternalCall` gets a `Result`
@@ -539,9 +507,6 @@ class SimNode:
             assert isinstance(waiter, SimOperation)
             self._complete_operation(waiter, Outcome.OK, operations.to_answer(result))
         for waiter in answers.reads:  # reads that may be served now
-            if isinstance(waiter, InternalCall):
-                waiter.complete(Done(self.machine.revision))  # an empty success result
-                continue
             assert isinstance(waiter, SimOperation)
             if waiter in self.unanswered_operations:  # the replica also serves reads whose clients have given up
                 self._complete_operation(waiter, Outcome.OK, operations.serve_read(self.machine, waiter))
@@ -552,30 +517,13 @@ class SimNode:
             assert isinstance(waiter, SimOperation)
             self._complete_operation(waiter, Outcome.UNKNOWN, answer=None)
 
-    def send_lease(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
-        """Send a message about leases."""
-        self._host.send(self, peer, message)
-
-    def receive(self, sender: NodeId, message: NodeMessage, store: Store) -> None:
+    def receive(self, sender: NodeId, message: PeerMessage, store: Store) -> None:
         """Receive a message from a peer; `store` is the identity of the peer's disk when it sent the message."""
-        if isinstance(message, LeaseRequest):
-            self.leases.on_request(sender, message)
-        elif isinstance(message, LeaseReply):
-            self.leases.on_reply(message)
-        else:
-            self.replica.receive(sender, message, store)
+        self.replica.receive(sender, message, store)
 
     def connected(self, peer: NodeId) -> None:
         """Handle a newly opened stream to `peer`."""
         self.replica.connected(peer)
-        self.leases.connected(peer)
-
-    def answer_renewal(self, operation: SimOperation, time_left: LeaseTimeLeft) -> None:
-        """Answer a client's lease renewal with the remaining time that the leader reported."""
-        if operation in self.unanswered_operations:
-            lease_exists = bool(time_left.granted_ms)  # the lease's full TTL, or 0 for a missing lease
-            remaining_ms = time_left.remaining_ms if lease_exists else 0
-            self._complete_operation(operation, Outcome.OK, Answer(revision=0, result=remaining_ms))
 
     def _complete_operation(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
         if operation in self.unanswered_operations:

@@ -20,13 +20,10 @@ from raftkv._pb.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from raftkv._pb.lease_pb2 import LeaseGrantResponse, LeaseRevokeResponse
-from raftkv._pb.state_pb2 import SessionOpened
 from raftkv.sim.history import Answer, OperationKind, SimOperation, StoredItem
-from raftkv.sim.requests import encode
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
-from raftkv.state.results import Done, PutDone, Refusal
+from raftkv.state.results import PutDone, Refusal
 
 _OPERATION_ID_TAG = 1000 << 3  # the protobuf tag of a varint field with the number 1000
 _COMMAND_KINDS = {
@@ -42,12 +39,8 @@ def encode_command(operation: SimOperation) -> tuple[CommandKind, bytes]:
     The operation's id is appended as an extra protobuf field, so that the simulator can tell from a payload in the log
     which operation it belongs to. The state machine ignores that field.
     """
-    # `request` is set if the operation opens or closes a Raft client session, or writes within such a session.
-    if operation.request is not None:
-        kind, data = encode(operation.request)
-    else:
-        kind, data = _COMMAND_KINDS[operation.kind], _encode_payload(operation)
-    return kind, data + _varint(_OPERATION_ID_TAG) + _varint(operation.id)
+    payload = _encode_payload(operation) + _varint(_OPERATION_ID_TAG) + _varint(operation.id)
+    return _COMMAND_KINDS[operation.kind], payload
 
 
 def _encode_payload(operation: SimOperation) -> bytes:
@@ -91,27 +84,13 @@ def to_answer(result: object) -> Answer:
     if isinstance(result, DeleteRangeResponse):
         assert result.deleted == len(result.prev_kvs), "each deleted key must be returned with its previous value"
         return Answer(result.header.revision, _to_item(result.prev_kvs[0]) if result.prev_kvs else None)
-    if not isinstance(result, TxnResponse):
-        return _to_non_kv_answer(result)
+    if isinstance(result, Refusal):
+        return Answer(result.revision, result.code)
+    assert isinstance(result, TxnResponse), f"unexpected result {result}"
     if result.succeeded:  # the compare-and-swap matched
         return Answer(result.header.revision, True)
     kvs = result.responses[0].response_range.kvs
     return Answer(result.header.revision, _to_item(kvs[0]) if kvs else None)
-
-
-def _to_non_kv_answer(result: object) -> Answer:
-    """Convert a refusal, or the result of a lease or session command."""
-    if isinstance(result, Refusal):  # the state machine rejected the command
-        return Answer(result.revision, result.code)
-    if isinstance(result, SessionOpened):
-        return Answer(revision=0, result=(result.session, result.ttl_ms))
-    if isinstance(result, LeaseGrantResponse):
-        return Answer(result.header.revision, (result.ID, result.ttl_ms))
-    if isinstance(result, LeaseRevokeResponse):
-        return Answer(result.header.revision, None)
-    # `Done` is the result of a command that has no response, such as a lease expiry.
-    assert isinstance(result, Done), f"unexpected result {result}"
-    return Answer(result.revision, None)
 
 
 def serve_read(machine: StateMachine, operation: SimOperation) -> Answer:

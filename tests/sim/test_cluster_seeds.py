@@ -8,8 +8,9 @@ regressions/. A change to the simulator or to raftkv can still turn it into anot
 from __future__ import annotations
 
 import os
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
+from unittest.mock import patch, sentinel
 
 import pytest
 
@@ -90,7 +91,6 @@ def test_the_backlog_of_a_limited_link_does_not_count_as_a_lost_leader() -> None
 def test_a_fresh_seed_has_the_settings_of_a_real_node() -> None:
     real, options = NodeConfig(name="n1", data_dir=Path("n1")), SimConfig.of(seed=1).options
     assert options.raft == raft_config(real)
-    assert options.tick_s / options.raft_ticks_per_tick == real.tick_ms / 1000
 
 
 def test_a_seed_decides_everything() -> None:
@@ -100,7 +100,15 @@ def test_a_seed_decides_everything() -> None:
 
 def test_a_wiped_node_is_not_heard_before_its_greeting() -> None:
     """The greeting tells the leader of a cluster without founders to send a snapshot, and not the log from index 1."""
-    replay(594215072, ticks=100)
+    cluster = SimCluster(0, replace(SimConfig.of(0, nodes=3), has_founders=False))
+    node, wiped = cluster.nodes[1], cluster.nodes[2]
+    wiped.replace_disk(None)
+    cluster.start()
+    with patch.object(node, "receive") as receive:
+        cluster.on_message(wiped.id, node.id, sentinel.early, wiped.store)
+        cluster.on_connected(wiped.id, node.id)
+        cluster.on_message(wiped.id, node.id, sentinel.late, wiped.store)
+    receive.assert_called_once_with(wiped.id, sentinel.late, wiped.store)
 
 
 def test_a_wiped_node_hears_nobody_before_a_greeting() -> None:
@@ -134,15 +142,13 @@ def test_a_stale_log_does_not_excuse_a_cluster_that_has_grown() -> None:
 
 @pytest.mark.parametrize("settings", [PRODUCTION, SMALL])
 def test_printed_settings_repeat_the_run(settings: str, tmp_path, capsys, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sys.argv", ["", "--seed=4", "--coordination", f"--settings={settings}", "--print-settings"])
+    monkeypatch.setattr("sys.argv", ["", "--seed=4", f"--settings={settings}", "--print-settings"])
     assert main() == 0
     (stored := tmp_path / "4.json").write_text(capsys.readouterr().out)
-    assert run_seed(4, ticks=60, settings=str(stored)) == run_seed(4, ticks=60, coordination=True, settings=settings)
+    assert run_seed(4, ticks=60, settings=str(stored)) == run_seed(4, ticks=60, settings=settings)
 
 
-@pytest.mark.parametrize(
-    "text", [None, "", "[]", "{}", '{"options": {"raft": {"x": 1}}, "faults": 0, "coordination": 0}']
-)
+@pytest.mark.parametrize("text", [None, "", "[]", "{}", '{"options": {"raft": {"x": 1}}, "faults": 0}'])
 def test_a_bad_file_of_settings_is_refused(text: str | None, tmp_path, capsys, monkeypatch: pytest.MonkeyPatch) -> None:
     if text is not None:
         (tmp_path / "bad").write_text(text)

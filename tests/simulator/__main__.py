@@ -30,15 +30,13 @@ def main() -> int:
         help=f"{PRODUCTION} (default), {SMALL} for short timeouts and tiny limits, or a file from --print-settings",
     )
     parser.add_argument("--print-settings", action="store_true", help="print each seed's settings, and run nothing")
-    mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--coordination", action="store_true", help="add clients with sessions, leases and locks")
-    mode.add_argument("--operator", action="store_true", help="play restores, rollbacks and membership changes")
+    parser.add_argument("--operator", action="store_true", help="play restores, rollbacks and membership changes")
     parser.add_argument("--trace", action="store_true", help="print the last events of a seed that fails")
     parser.add_argument("--keep-going", action="store_true", help="continue after a seed that fails")
     args = parser.parse_args()
     seeds = [args.seed] if args.seed is not None else range(args.first, args.first + args.count)
     try:
-        config_of = partial(SimConfig.of, settings=args.settings, nodes=args.nodes, coordination=args.coordination)
+        config_of = partial(SimConfig.of, settings=args.settings, nodes=args.nodes)
         config_of(0)
     except (OSError, ValueError, LookupError, TypeError) as error:
         parser.error(f"--settings: {args.settings} is not {PRODUCTION}, {SMALL} or a file with settings: {error}")
@@ -47,7 +45,7 @@ def main() -> int:
         return 0
     failed_count = 0
     reports = []
-    run = run_operator_seed if args.operator else partial(run_seed, coordination=args.coordination)
+    run = run_operator_seed if args.operator else run_seed
     for seed in seeds:
         try:
             reports.append(run(seed, ticks=args.ticks, nodes=args.nodes, settings=args.settings, trace=args.trace))
@@ -64,10 +62,8 @@ def _print_summary(reports: list[Report], failed_count: int) -> None:
     if len(reports) == 1:
         print(reports[0])
     fault_counts: Counter[str] = Counter()
-    coordination_counts: Counter[str] = Counter()  # session, lease and lock events, by kind
     for report in reports:
         fault_counts.update(report.faults)
-        coordination_counts.update(report.coordination)
     stopped_count = sum(report.lost_only_voter for report in reports)
     # `events` counts scheduler events, `entries` counts applied log entries, and `terms` is a run's highest Raft term.
     # Client operations are counted by outcome: `acknowledged`, `unknown` (perhaps applied) or `failed` (not applied).
@@ -77,7 +73,6 @@ def _print_summary(reports: list[Report], failed_count: int) -> None:
         f"{sum(r.unknown for r in reports)} unknown, {sum(r.failed for r in reports)} failed, "
         f"{sum(r.terms for r in reports)} terms; faults: {dict(sorted(fault_counts.items()))}"
         + (f"; {stopped_count} stopped for lack of their only voter" if stopped_count else "")
-        + (f"; coordination: {dict(sorted(coordination_counts.items()))}" if coordination_counts else "")
     )
 
 

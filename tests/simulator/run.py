@@ -7,21 +7,16 @@ docs/internals/invariants.md.
 Faults last ten election timeouts, and in one seed of a hundred ten times as long. A run ends with an idle phase, a
 failure of the leader, and a time limit for the next write.
 
-*Coordination* means sessions, leases and locks. A *session* lets the cluster recognize a client's retries. A *session
-call* is a write in a session: the client retries it until it gets an answer, and the cluster executes it only once.
-
-`cluster.model` is a reference implementation of the state machine, which applies the same log as the nodes.
 `cluster.stable_members()` returns the members, or [] while there is no leader or the membership is changing.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from random import Random
 
 from raftkv.raft.types import EntryKind
-from raftkv.sim.clients import RETRY_TICKS_MAX, CoordinatingClients
 from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.cluster import SimCluster, describe_node
 from raftkv.sim.config import PRODUCTION, SimConfig
@@ -35,9 +30,6 @@ from tests.simulator.idle import check_idle_failover
 RECOVERY_TICKS = 300
 """Within this many ticks after the last fault, every member must serve a write and a read, and every client must get
 its answer. `_recovery_ticks` adds time for unfinished work. For scale, an election timeout is 10 to 20 ticks."""
-LEASE_END_TTLS = 2
-"""An unrenewed lease must expire within RECOVERY_TICKS plus this many TTLs. One TTL is not enough, because the
-leader adds a grace period, and because a new leader resumes the countdown from the last value recorded in the log."""
 
 
 class SeedFailed(AssertionError):
@@ -67,8 +59,6 @@ class Report:
     """The highest term of any node."""
     faults: dict[str, int]
     """How often each kind of fault happened."""
-    coordination: dict[str, int] = field(default_factory=dict)
-    """Counts of session, lease and lock events, by kind."""
     lost_only_voter: bool = False
     """Whether the cluster stopped for good at its documented limit: see `Faults.is_only_voter_lost`."""
 
@@ -78,7 +68,6 @@ def run_seed(
     *,
     ticks: float = 200,
     nodes: int = 0,
-    coordination: bool = False,
     settings: str = PRODUCTION,
     trace: bool = False,
 ) -> Report:
@@ -88,19 +77,18 @@ def run_seed(
         seed: decides everything that happens.
         ticks: how long to inject faults.
         nodes: the number of voters, or 0 to let the seed decide.
-        coordination: include clients with sessions, leases and locks.
         settings: see `SimConfig.of`.
         trace: include the last events in the text of `SeedFailed`.
     Raises:
         SeedFailed: an invariant or an assertion failed, or the cluster made no progress.
     """
-    cluster = SimCluster(seed, SimConfig.of(seed, settings, nodes, coordination=coordination), trace=trace)
+    cluster = SimCluster(seed, SimConfig.of(seed, settings, nodes), trace=trace)
     try:
         has_recovered = run_phases(cluster, ticks)
         if has_recovered and cluster.config.options.raft.quiet_heartbeats:
             check_idle_failover(cluster, Random(f"{seed}/idle"))
     except Exception as error:
-        command = replay_command(seed, ticks, nodes, settings) + " --coordination" * coordination
+        command = replay_command(seed, ticks, nodes, settings)
         status = "\n".join(f"    node {node.id}: {describe_node(node)}" for node in cluster.nodes.values())
         events = "".join(f"\n{line}" for line in cluster.trace)
         raise SeedFailed(
@@ -119,7 +107,6 @@ def run_seed(
         failed=history.count(Outcome.FAILED),
         terms=max(node.raft.term for node in cluster.nodes.values()),
         faults=dict(cluster.faults.counts),
-        coordination=dict(cluster.coordination_checker.counts),
         lost_only_voter=not has_recovered,
     )
 
@@ -135,49 +122,21 @@ def run_phases(cluster: SimCluster, ticks: float) -> bool:
 
     Return False if it has stopped because it lost its only voter.
     """
-    clients = cluster.coordinating_clients
     cluster.start()
-    cluster.workload.start()  # the clients that send plain reads and writes
-    if clients is not None:
-        clients.start()
+    cluster.workload.start()
     cluster.faults.start()
     cluster.run(ticks)
     cluster.workload.stop()
-    if clients is not None:
-        clients.stop()
     cluster.faults.stop()
     cluster.add_to_trace("faults end")
     try:
-        if clients is not None:
-            check_coordination(cluster, clients)
         check_progress(cluster)
     except InvariantViolation as violation:
         if violation.rule == "V1" and cluster.faults.is_only_voter_lost():
             return False
         raise
     check_agreement(cluster)
-    if clients is not None:
-        # A *ledger* is a key that only one client writes. The key's version counts the executed writes, so it reveals
-        # a write that was lost or executed twice.
-        clients.check_ledgers(cluster.stable_members()[0].machine)
     return True
-
-
-def check_coordination(cluster: SimCluster, clients: CoordinatingClients) -> None:
-    """Check after the last fault that every session call is answered and every lease expires."""
-    # Allow ten attempts per call, because an attempt times out if it goes to a removed node or its answer is lost.
-    call_timeout_ticks = _recovery_ticks(cluster) + 10 * (clients.config.deadline_ticks + RETRY_TICKS_MAX)
-    if not cluster.run_until(lambda: not clients.unanswered_calls, call_timeout_ticks):
-        raise InvariantViolation(
-            "V1", f"{clients.unanswered_calls} calls are still unanswered long after the last fault"
-        )
-    lease_timeout_s = LEASE_END_TTLS * max(clients.config.ttls_ms) / 1000
-    if not cluster.run_until(
-        lambda: not cluster.model.leases, RECOVERY_TICKS + lease_timeout_s / cluster.config.options.tick_s
-    ):
-        raise InvariantViolation(
-            "L4", f"leases {sorted(cluster.model.leases)} still exist long after their last renewal"
-        )
 
 
 def _recovery_ticks(cluster: SimCluster) -> float:
@@ -246,6 +205,3 @@ def check_agreement(cluster: SimCluster) -> None:
     for node in cluster.stable_members():
         if list(node.machine.dump()) != expected:
             raise InvariantViolation("S1", f"the state of node {node.id} differs from the result of replaying the log")
-        model, machine = cluster.model, node.machine
-        if (machine.leases.keys(), machine.sessions.keys()) != (model.leases.keys(), model.sessions.keys()):
-            raise InvariantViolation("S1", f"the leases or sessions of node {node.id} differ from those of the model")

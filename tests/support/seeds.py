@@ -13,7 +13,7 @@ from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "sim" / "regressions"
 # These seeds predate the write that saves a conf change's commit index. With it, each would play another run.
-_WITHOUT_SAVED_COMMIT = {7105320, 7511319, 8002504, 8014214, 9000064, 183738749, 532261606, 532263113, 594215072}
+_WITHOUT_SAVED_COMMIT = {7105320, 7511319, 8002504, 8014214, 9000064, 183738749, 532261606, 532263113}
 
 
 def play(seed: int, *, operator: bool = False, stored_as: str = "", **options) -> Report:

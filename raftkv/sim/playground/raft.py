@@ -17,13 +17,12 @@ from raftkv.raft.core import Raft
 from raftkv.raft.messages import Append, AppendReply, PreVoteReply, VoteReply
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import UNKNOWN_STORE, Entry, EntryKind, HardState, NodeId, Role
-from raftkv.replica.effects import Persist
+from raftkv.replica.effects import PeerMessage, Persist
 from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.cluster import SimCluster
 from raftkv.sim.config import SimConfig
 from raftkv.sim.faults import FaultMix
 from raftkv.sim.history import OperationKind, Outcome, SimOperation
-from raftkv.sim.lease_host import NodeMessage
 from raftkv.sim.node import NodeOptions, SimNode
 from raftkv.sim.playground.stage import FAST_CLOCK_RATE, SLOW_WRITE_MS, UNITS_PER_MS, WRITE_MS, Stage
 
@@ -190,7 +189,7 @@ class _StageCluster(SimCluster):
         super().__init__(seed, config)
         self._stage = stage
 
-    def transmit(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
+    def transmit(self, node: SimNode, receiver: NodeId, message: PeerMessage) -> None:
         # The page draws the message in `style`, with `label` beside it. An empty style hides the message.
         style, label = MESSAGE_KINDS.get(type(message).__name__, ""), ""
         sender_name, receiver_name = _node_name(node.id), _node_name(receiver)

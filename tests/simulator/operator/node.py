@@ -131,7 +131,7 @@ class OperatedNode(SimNode):
         if isinstance(message, CheckMessage):
             self.comparison.receive(caller.node, message)
         else:
-            self.receive(caller.node, message, caller.greeting.store)  # type: ignore[arg-type]  # a `NodeMessage`
+            self.receive(caller.node, message, caller.greeting.store)  # type: ignore[arg-type]  # a `PeerMessage`
 
     def connected(self, peer: NodeId) -> None:
         super().connected(peer)

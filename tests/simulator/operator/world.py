@@ -19,12 +19,11 @@ from raftkv.replica.admission import standing
 from raftkv.replica.admission.gate import PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.standing import Standing
-from raftkv.replica.effects import Apply, Persist
+from raftkv.replica.effects import Apply, PeerMessage, Persist
 from raftkv.replica.scrub import ScrubPass
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 from raftkv.sim.cluster import TRACE_LINES_MAX
 from raftkv.sim.history import Answer, InvariantViolation, Outcome, SimOperation
-from raftkv.sim.lease_host import NodeMessage
 from raftkv.sim.node import NodeOptions, SimNode
 from raftkv.state.commands import groups_in_context
 from raftkv.state.machine import StateMachine
@@ -241,7 +240,7 @@ class World:
 
     # `NodeHost`.
 
-    def send(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
+    def send(self, node: SimNode, receiver: NodeId, message: PeerMessage) -> None:
         self.streams.send(self.nodes[node.id], receiver, message)
 
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:

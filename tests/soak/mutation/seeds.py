@@ -12,11 +12,6 @@ def test_consensus(seed: int) -> None:
     play(seed, ticks=100)
 
 
-@pytest.mark.parametrize("seed", range(30))
-def test_coordination(seed: int) -> None:
-    play(seed, ticks=300, coordination=True)
-
-
 @pytest.mark.parametrize("seed", range(120))
 def test_operator(seed: int) -> None:
     play(seed, operator=True)
