@@ -8,30 +8,44 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from random import Random
+from typing import Final, Protocol
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.client.connections.endpoint import KEEPALIVE_S, Endpoint
+from raftkv.client.connections.login import Login
+from raftkv.client.connections.members import MemberTracker
+from raftkv.client.connections.pacing import Budget
+from raftkv.client.connections.view import ClusterView
 from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS
 from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
 from raftkv.rpc.grpc_library import rpc_errors
-
-if TYPE_CHECKING:
-    from raftkv.client.connections.pool import Pool
 
 STATUS_BACKOFF: Final = Backoff(0.05, 2.0, factor=3, jitter=0.5)  # while a node's status leaves a doubt
 HOLD_WRITES_S: Final = 3.0  # writes wait at most this long for an etcd election, which takes 1 to 2 s
 HANDOVER_S: Final = 0.1  # they wait at least this long for a handover, during which etcd drops forwarded writes
 
 
+class SearchPool(Protocol):
+    """What `LeaderSearch` uses of the pool."""
+
+    view: ClusterView[Endpoint]
+    random: Random
+    budget: Budget
+    login: Login
+    members: MemberTracker
+
+
 class LeaderSearch:
     """The questions of one `Pool` about its nodes' status."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: SearchPool, dial_all: Callable[[], None]) -> None:
         self._pool: Final = pool
+        self._dial_all: Final = dial_all
         self._requested = asyncio.Event()  # replaced whenever it is set
         self._asked: set[Endpoint] = set()  # the nodes that will answer once there is a leader
         self._is_status_denied = False  # etcd 3.5.30 shows the status only to root
@@ -86,7 +100,7 @@ class LeaderSearch:
     async def await_successor(self) -> None:
         """Have one more node tell who leads, once that leader works."""
         pool, leader = self._pool, self._pool.view.leader()
-        others = [each for each in pool.endpoints if each is not leader and each not in self._asked]
+        others = [each for each in pool.view.nodes if each is not leader and each not in self._asked]
         if others := [each for each in others if each.is_usable() and not (each.suspect or each.is_learner)]:
             self._asked.add(endpoint := pool.random.choice(others))
             await pool.budget.spend()
@@ -99,12 +113,12 @@ class LeaderSearch:
         while True:
             await self.writes_held.wait()
             self.ask_all()
-            pool.monitor.dial_all()
+            self._dial_all()
             with contextlib.suppress(TimeoutError):
                 async with time_limits.timeout(HOLD_WRITES_S):
                     while view.must_hold_writes():
                         await asyncio.sleep(HANDOVER_S)
-                        if view.must_hold_writes() and (healthy := list(filter(Endpoint.is_healthy, pool.endpoints))):
+                        if view.must_hold_writes() and (healthy := list(filter(Endpoint.is_healthy, view.nodes))):
                             await pool.budget.spend(is_vital=True)
                             generation = view.generation
                             if await self._has_leader(pool.random.choice(healthy)) and generation == view.generation:

@@ -12,15 +12,12 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeAlias
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, Protocol, TypeAlias
 
-from raftkv.client.errors import DeadlineExceeded, NoLeaderInTime, RaftkvError, Unavailable
+from raftkv.client.errors import DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
-
-if TYPE_CHECKING:
-    from raftkv.client.connections.pool import Pool
 
 TOKEN_HEADER: Final = "token"
 BAD_TOKEN_CODES: Final = ("UNAUTHENTICATED", "INVALID_ARGUMENT")  # for a token that has expired, or is missing
@@ -28,8 +25,15 @@ RETRY_DELAY_S: Final = 0.1  # the minimum delay after a login failed because the
 
 TokenMetadata: TypeAlias = tuple[tuple[str, str], ...]
 """The gRPC metadata that carries a token; empty without a token."""
-Authenticate: TypeAlias = Callable[["Pool"], Awaitable[str]]
-"""Asks the cluster for a token. Returns "" if none is needed."""
+
+
+class LoginPool(Protocol):
+    """What `Login` uses of the pool."""
+
+    closed: bool
+
+    def ensure_open(self) -> object: ...
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], None]: ...
 
 
 class Login:
@@ -45,24 +49,29 @@ class Login:
     __slots__ = (
         "_authenticate",
         "_done_event",
+        "_explain_timeout",
         "_last_login_error",
+        "_on_login",
         "_pool",
         "is_required",
         "metadata",
         "retry_after_s",
     )
 
-    def __init__(self, pool: Pool, authenticate: Authenticate | None) -> None:
-        """
-        Args:
-            pool: the client's endpoints, routing state and background tasks.
-            authenticate: None for a client without credentials.
-        """
+    def __init__(
+        self,
+        pool: LoginPool,
+        authenticate: Callable[[], Awaitable[str]] | None,
+        on_login: Callable[[], None],
+        explain_timeout: Callable[[float], DeadlineExceeded],
+    ) -> None:
+        """`authenticate` is None for a client without credentials. `explain_timeout` gets `retry_after_s`."""
         self.metadata: TokenMetadata = ()
         self.is_required = authenticate is not None
         self.retry_after_s = 0.0
         self._pool: Final = pool
         self._authenticate: Final = authenticate
+        self._on_login, self._explain_timeout = on_login, explain_timeout
         self._done_event: asyncio.Event | None = None  # signals the end of the login in progress; None while idle
         self._last_login_error: RaftkvError | None = None  # the error of the last login
 
@@ -132,7 +141,7 @@ class Login:
     async def _log_in(self, done_event: asyncio.Event) -> None:
         assert self._authenticate is not None
         try:
-            token = await self._authenticate(self._pool)
+            token = await self._authenticate()
         except RaftkvError as error:
             self._last_login_error = error
             if isinstance(error, Unavailable):
@@ -140,21 +149,11 @@ class Login:
         else:
             self.metadata = ((TOKEN_HEADER, token),) if token else ()
             self.is_required, self._last_login_error = False, None
-            self._pool.monitor.find_leader()  # the nodes may have refused to name the leader while we had no token
+            self._on_login()
         finally:
             self._done_event, self.retry_after_s = None, 0.0
             done_event.set()
 
     def timeout_error(self) -> DeadlineExceeded:
         """Return the error for a call that timed out while waiting for the login."""
-        pool = self._pool
-        if not pool.view.any_ready():  # no endpoint is connected
-            return DeadlineExceeded(pool.outages.unreachable(), code="UNREACHABLE")
-        if pool.view.none_serves():
-            return NoLeaderInTime(pool.outages.no_quorum(), code="NO_LEADER")
-        if self.retry_after_s:
-            text = "the login was rate-limited: too many logins, or too many wrong passwords from this address"
-            error = DeadlineExceeded(text, code="TOO_MANY_REQUESTS")
-            error.retry_after_s = self.retry_after_s
-            return error
-        return DeadlineExceeded(f"the login timed out: {', '.join(pool.addresses)}", code="DEADLINE_EXCEEDED")
+        return self._explain_timeout(self.retry_after_s)

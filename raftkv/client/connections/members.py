@@ -15,8 +15,9 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Mapping, Sequence
+from random import Random
+from typing import Final, Protocol
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest
@@ -24,7 +25,10 @@ from raftkv.client.connections.addresses import is_loopback, parse_endpoint
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.local_cluster import find_local_nodes
-from raftkv.client.connections.login import BAD_TOKEN_CODES, TokenMetadata
+from raftkv.client.connections.login import BAD_TOKEN_CODES, Login, TokenMetadata
+from raftkv.client.connections.pacing import Budget
+from raftkv.client.connections.tls import TLS
+from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import ConfigError
 from raftkv.client.methods import (
     LEASE_GRANT,
@@ -40,9 +44,6 @@ from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
 from raftkv.rpc.grpc_library import rpc_errors
 
-if TYPE_CHECKING:
-    from raftkv.client.connections.pool import Pool
-
 LOG: Final = logging.getLogger("raftkv")
 BACKOFF: Final = Backoff(1.0, 30.0, factor=3, jitter=0.5)  # between two checks, since the last event
 SPREAD_S: Final = 8.0  # the checks of many clients after one event are spread over this time, unless they are urgent
@@ -50,11 +51,27 @@ TIMEOUT_S: Final = 2.0  # for one call, without the round trips of connecting
 PROOF_TTL_S: Final = 10
 
 
+class MembersPool(Protocol):
+    """What `MemberTracker` uses of the pool."""
+
+    addresses: tuple[str, ...]
+    is_default: bool
+    tls: TLS | None
+    view: ClusterView[Endpoint]
+    random: Random
+    budget: Budget
+    login: Login
+
+    def new_endpoint(self, address: str) -> Endpoint: ...
+    def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None: ...
+    async def wait_until(self, condition: Callable[[], object], timeout_s: float) -> None: ...
+
+
 class MemberTracker:
     """Reads the member list now and then, and adds and removes the endpoints of a `Pool`."""
 
-    def __init__(self, pool: Pool, discover: Discovery) -> None:
-        self._pool = pool
+    def __init__(self, pool: MembersPool, discover: Discovery, slowness: Callable[[], float]) -> None:
+        self._pool, self._slowness = pool, slowness
         self._discover = discover
         self._given = pool.addresses  # these are never dropped
         self._advertised: Mapping[str, int] = {}  # address -> member id, as last read
@@ -66,18 +83,18 @@ class MemberTracker:
 
     def name_at(self, address: str | None) -> str:
         """Return the name of the member at `address`, or "" if it is not known."""
-        name = next((each.name for each in self._pool.endpoints if each.address == address), "")
+        name = next((each.name for each in self._pool.view.nodes if each.address == address), "")
         return name or self.names.get(self._last_listed.get(address or "", 0), "")
 
     def unused_addresses(self) -> list[str]:
         """Return the addresses of the known members that are not behind an endpoint."""
         pool = self._pool
-        used = {each.member_id for each in pool.endpoints}
+        used = {each.member_id for each in pool.view.nodes}
         return [each for each, id in self._last_listed.items() if id not in used and each not in pool.addresses]
 
     def may_be_balanced(self, endpoint: Endpoint) -> bool:
         """Return whether another connection to this endpoint might reach a member that no endpoint has reached."""
-        unreached = self.names.keys() - {each.member_id for each in self._pool.endpoints}
+        unreached = self.names.keys() - {each.member_id for each in self._pool.view.nodes}
         return endpoint.address not in self._own_addresses and bool(unreached or not self.names)
 
     def remember(self, response: MemberListResponse) -> None:
@@ -91,7 +108,7 @@ class MemberTracker:
 
     def name_endpoints(self) -> None:
         """Give each endpoint the name of the member behind it."""
-        for each in self._pool.endpoints:
+        for each in self._pool.view.nodes:
             each.name = self.names.get(each.member_id or self._last_listed.get(each.address, 0), "")
 
     def check_soon(self) -> None:
@@ -114,8 +131,8 @@ class MemberTracker:
                 quiet_checks = min(quiet_checks, 1)
 
     def _is_urgent(self) -> bool:
-        is_wanted = self._discover == "all" or sum(map(Endpoint.is_healthy, self._pool.endpoints)) < 2
-        return is_wanted and (self._pool.monitor.slowness() < 1 or not self._advertised)
+        is_wanted = self._discover == "all" or sum(map(Endpoint.is_healthy, self._pool.view.nodes)) < 2
+        return is_wanted and (self._slowness() < 1 or not self._advertised)
 
     def _add_local_nodes(self) -> None:
         """Use a local cluster that was started after this client was created."""
@@ -123,12 +140,12 @@ class MemberTracker:
         if pool.is_default and len(self._given) == 1:
             self._given = find_local_nodes().default_endpoints
             if added := [pool.new_endpoint(address) for address in self._given if address not in pool.addresses]:
-                pool.set_endpoints([*pool.endpoints, *added])
+                pool.set_endpoints([*pool.view.nodes, *added])
 
     async def _check(self) -> bool:
         """Return whether one of the client's endpoints has answered, and serves."""
         pool = self._pool
-        usable = [endpoint for endpoint in pool.endpoints if endpoint.is_usable()]
+        usable = [endpoint for endpoint in pool.view.nodes if endpoint.is_usable()]
         pool.random.shuffle(usable)  # or all clients would ask the same node
         for endpoint in sorted(usable, key=lambda each: (each.health is Health.NOT_SERVING, each.suspect)):
             if await self._learn_from(endpoint):
@@ -150,7 +167,7 @@ class MemberTracker:
             return False
         self.remember(response)
         # A node that does not serve us may lag, so its list only adds to what is known.
-        is_current = endpoint in self._pool.endpoints and endpoint.health is not Health.NOT_SERVING
+        is_current = endpoint in self._pool.view.nodes and endpoint.health is not Health.NOT_SERVING
         addresses = self._addresses_in(response)
         self._advertised = addresses if is_current and addresses else {**self._advertised, **addresses}
         if self._discover == "replacements" and self._has_lost_a_member(response):
@@ -164,19 +181,19 @@ class MemberTracker:
     def _has_lost_a_member(self, response: MemberListResponse) -> bool:
         ids = {0, *(member.ID for member in response.members)}
         addresses = self._addresses_in(response)
-        return any(each.member_id not in ids and each.address not in addresses for each in self._pool.endpoints)
+        return any(each.member_id not in ids and each.address not in addresses for each in self._pool.view.nodes)
 
     async def _follow(self) -> None:
         pool = self._pool
-        for endpoint in pool.endpoints:
+        for endpoint in pool.view.nodes:
             # A lagging node's list may lack a member, so one that serves stays.
             is_gone = not endpoint.is_ready() or endpoint.health is Health.NOT_SERVING
             if is_gone and endpoint.address not in (*self._given, *self._advertised):
-                pool.set_endpoints([other for other in pool.endpoints if other is not endpoint])
+                pool.set_endpoints([other for other in pool.view.nodes if other is not endpoint])
                 await endpoint.channel.close()
         for address, member_id in self._advertised.items():
             if all(address != each.address and (member_id != each.member_id or each.suspect or not each.is_ready())
-                   for each in pool.endpoints):  # fmt: skip
+                   for each in pool.view.nodes):  # fmt: skip
                 await self._add(address, member_id)
 
     async def _add(self, address: str, member_id: int) -> None:
@@ -186,9 +203,9 @@ class MemberTracker:
             response = await self._read(endpoint, linearizable=False)
             if response is not None and response.header.member_id == member_id:
                 LOG.info("raftkv client: also using the member at %s (%s)", address, self.name_at(address))
-                pool.set_endpoints([*pool.endpoints, endpoint])
+                pool.set_endpoints([*pool.view.nodes, endpoint])
         finally:
-            if endpoint not in pool.endpoints:
+            if endpoint not in pool.view.nodes:
                 await endpoint.channel.close()
 
     async def _read(self, endpoint: Endpoint, *, linearizable: bool) -> MemberListResponse | None:
@@ -197,7 +214,7 @@ class MemberTracker:
         An address that is not yet an endpoint gets the token only if it asks for one and TLS has verified the node.
         """
         request = MemberListRequest(linearizable=linearizable)
-        pool, is_ours = self._pool, endpoint in self._pool.endpoints
+        pool, is_ours = self._pool, endpoint in self._pool.view.nodes
         token = pool.login.metadata
         for metadata in (token,) if is_ours else dict.fromkeys(((), token if pool.tls else ())):
             try:
@@ -223,10 +240,10 @@ class MemberTracker:
     async def _is_ours(self, stranger: Endpoint, metadata: TokenMetadata) -> bool:
         """Return whether an etcd with our cluster's id belongs to our cluster."""
         pool = self._pool
-        given = [each for each in pool.endpoints if each.address in self._given and each.member_id]
+        given = [each for each in pool.view.nodes if each.address in self._given and each.member_id]
         if given and all(self._advertised.get(each.address) == each.member_id for each in given):
             return True
-        ours, lease_id = next(filter(Endpoint.is_healthy, pool.endpoints), None), secrets.randbits(62) + 1
+        ours, lease_id = next(filter(Endpoint.is_healthy, pool.view.nodes), None), secrets.randbits(62) + 1
         if ours is None:
             return False
         try:
@@ -241,7 +258,7 @@ class MemberTracker:
         self, endpoint: Endpoint, method: Method[RequestT, ResponseT], request: RequestT, metadata: TokenMetadata
     ) -> ResponseT:
         await self._pool.budget.spend(is_vital=not self._pool.view.any_ready())
-        timeout_s = TIMEOUT_S + 5 * max(each.round_trip_s for each in self._pool.endpoints)
+        timeout_s = TIMEOUT_S + 5 * max(each.round_trip_s for each in self._pool.view.nodes)
         return await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata)
 
     def _addresses_in(self, response: MemberListResponse) -> dict[str, int]:

@@ -6,24 +6,22 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Protocol
 
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import LeaderSeen
 from raftkv.client.connections.health import Health
-from raftkv.client.connections.leader_search import LeaderSearch
+from raftkv.client.connections.leader_search import LeaderSearch, SearchPool
 from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.connections.watchdog import Watchdog
+from raftkv.client.connections.tls import TLS
+from raftkv.client.connections.watchdog import Watchdog, WatchdogPool
 from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
 from raftkv.rpc.channel import CONNECTING, IDLE, READY, TRANSIENT_FAILURE
 from raftkv.rpc.dialing import NEXT_ADDRESS_DELAY_S
 from raftkv.rpc.grpc_library import grpc
-
-if TYPE_CHECKING:
-    from raftkv.client.connections.pool import Pool
 
 LOG: Final = logging.getLogger("raftkv")
 # Before a dial while another node serves. Hundreds of handshakes would disturb a failover, or a node that is starting.
@@ -33,12 +31,24 @@ HEAD_START_STEPS: Final = 25
 DRAIN_S: Final = 3600.0  # for the calls on a replaced connection, such as a backup; keepalive ends a dead one sooner
 
 
+class MonitorPool(SearchPool, WatchdogPool, Protocol):
+    """What `ClusterMonitor` uses of the pool."""
+
+    closed: bool
+    tls: TLS | None
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], None]: ...
+    def wake_waiters(self) -> None: ...
+    def on_connection_changed(self, endpoint: Endpoint) -> None: ...
+    def on_leader_seen(self, event: LeaderSeen) -> None: ...
+
+
 class ClusterMonitor:
     """The monitoring tasks of one `Pool`, and the `Effects` by which its view directs them."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: MonitorPool) -> None:
         self._pool: Final = pool
-        self._search: Final = LeaderSearch(pool)
+        self._search: Final = LeaderSearch(pool, self.dial_all)
         self._is_starting = True  # only one endpoint has been dialed
         self._announced = (0, 0)  # the term and the leader
         self._watchdogs: dict[Endpoint, Watchdog] = {}
@@ -47,19 +57,19 @@ class ClusterMonitor:
     def start(self) -> None:
         """Start to connect, and start the tasks."""
         pool = self._pool
-        if pool.tls is None or len(pool.endpoints) == 1:
+        if pool.tls is None or len(pool.view.nodes) == 1:
             self.dial_all()
         else:
-            (first := pool.random.choice(pool.endpoints)).connectivity(connect=True)
+            (first := pool.random.choice(pool.view.nodes)).connectivity(connect=True)
             pool.spawn(self._dial_after(first), "spare connections")
-        for endpoint in pool.endpoints:
+        for endpoint in pool.view.nodes:
             self.start_monitoring(endpoint)
         pool.spawn(self._search.end_holds(), "held writes")
 
     def dial_all(self) -> None:
         """Dial every endpoint that is not connected, unless it is backing off."""
         self._is_starting = False
-        for endpoint in self._pool.endpoints:
+        for endpoint in self._pool.view.nodes:
             endpoint.connectivity(connect=True)
 
     def start_monitoring(self, endpoint: Endpoint) -> None:
@@ -113,22 +123,21 @@ class ClusterMonitor:
             each.cancel_streams()
 
     def on_new_leader(self) -> None:
-        """Count and announce the leader, and let the waits for locks follow it."""
+        """Announce the leader, and let the waits for locks follow it."""
         pool, view = self._pool, self._pool.view
-        if pool.counters.leader_changes:
+        if self._announced != (0, 0):
             pool.members.check_soon()
         if self._announced == (view.term, view.leader_id):  # the view forgets its leader when it learns the cluster id
             return
         self._announced = (view.term, view.leader_id)
-        pool.counters.leader_changes += 1
         leader, name = view.leader(), pool.members.names.get(view.leader_id, "")
         LOG.debug("raftkv client: member %x%s leads term %d", view.leader_id, name and f" ({name})", view.term)
-        for each in pool.endpoints:
+        for each in pool.view.nodes:
             if each.long_calls and view.pick(RoutingPurpose.READ) is not each:  # a deposed leader may fall behind
                 for call in tuple(each.long_calls):
                     call.cancel()
         address = None if leader is None else leader.address
-        pool.hooks.fire("leader", LeaderSeen(view.leader_id, view.term, address, name))
+        pool.on_leader_seen(LeaderSeen(view.leader_id, view.term, address, name))
 
     def on_view_changed(self) -> None:
         """Wake whatever waits for a connection or a leader."""
@@ -197,7 +206,7 @@ class ClusterMonitor:
         """Watch the endpoint's connection until it ends, or has a replacement."""
         try:
             async with asyncio.TaskGroup() as group:
-                watchdog = self._watchdogs[endpoint] = Watchdog(self._pool, endpoint, group, redials)
+                watchdog = self._watchdogs[endpoint] = Watchdog(self._pool, endpoint, group, redials, self.dial_all)
                 status = group.create_task(self._search.follow(endpoint))
                 try:
                     await asyncio.wait([watchdog.ended])

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import shlex
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from raftkv.client.connections.addresses import is_loopback, proxy_variable
+from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.local_cluster import LocalNodes, find_local_nodes
-
-if TYPE_CHECKING:
-    from raftkv.client.connections.pool import Pool
+from raftkv.client.connections.members import MemberTracker
+from raftkv.client.connections.tls import TLS
+from raftkv.client.connections.view import ClusterView
+from raftkv.client.errors import DeadlineExceeded, NoLeaderInTime
 
 NO_QUORUM_TEXT: Final = "no node can serve requests: the cluster has no leader or no quorum"
 START_HINT: Final = "`raftkv cluster start` starts the local nodes that are down"
@@ -20,10 +23,21 @@ UP_HINT: Final = f"start a local cluster with `raftkv cluster up`, or set RAFTKV
 LOCAL_NODES_KEPT_S: Final = 0.25  # thousands of calls may fail at once, and must not each read the state file
 
 
+class OutagesPool(Protocol):
+    """What `Outages` uses of the pool."""
+
+    addresses: tuple[str, ...]
+    is_default: bool
+    tls: TLS | None
+    loop: asyncio.AbstractEventLoop | None
+    view: ClusterView[Endpoint]
+    members: MemberTracker
+
+
 class Outages:
     """Describes the outages of one `Pool`."""
 
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, pool: OutagesPool) -> None:
         self._pool: Final = pool
         self._local_nodes, self._local_nodes_at = LocalNodes({}, {}), -math.inf
 
@@ -36,9 +50,9 @@ class Outages:
         """Describe a cluster whose nodes answer but do not serve."""
         pool = self._pool
         parts = [NO_QUORUM_TEXT]
-        if missing := [each.address for each in pool.endpoints if each.suspect or not each.is_ready()]:
+        if missing := [each.address for each in pool.view.nodes if each.suspect or not each.is_ready()]:
             parts.append(f"no answer from {self._list(missing)}")
-        elif len(pool.endpoints) <= len(pool.members.names) // 2:
+        elif len(pool.view.nodes) <= len(pool.members.names) // 2:
             parts.append(f"or the majority works, but is cut off from {self._list(pool.addresses)}")
         return "; ".join([*parts, *self._local_remedies()])
 
@@ -46,12 +60,26 @@ class Outages:
         """Describe the failure to connect. A proxy's address is not shown, because it may contain a password."""
         pool = self._pool
         text = f"no endpoint could be reached: {', '.join(pool.addresses)}"
-        reasons = dict.fromkeys(endpoint.connect_error for endpoint in pool.endpoints if endpoint.connect_error)
+        reasons = dict.fromkeys(endpoint.connect_error for endpoint in pool.view.nodes if endpoint.connect_error)
         parts = [f"{text} ({'; '.join(reasons)})" if reasons else text]
-        if any(endpoint.proxy for endpoint in pool.endpoints):
+        if any(endpoint.proxy for endpoint in pool.view.nodes):
             variable = proxy_variable()
             parts.append(f"the variable {variable} sends these connections through a proxy (use no_proxy to bypass it)")
         return "; ".join([*parts, *self._remedies()])
+
+    def login_timeout(self, retry_after_s: float) -> DeadlineExceeded:
+        """Explain why a login has timed out. `retry_after_s` is nonzero if a node has rate-limited it."""
+        pool = self._pool
+        if not pool.view.any_ready():  # no endpoint is connected
+            return DeadlineExceeded(self.unreachable(), code="UNREACHABLE")
+        if pool.view.none_serves():
+            return NoLeaderInTime(self.no_quorum(), code="NO_LEADER")
+        if retry_after_s:
+            text = "the login was rate-limited: too many logins, or too many wrong passwords from this address"
+            error = DeadlineExceeded(text, code="TOO_MANY_REQUESTS")
+            error.retry_after_s = retry_after_s
+            return error
+        return DeadlineExceeded(f"the login timed out: {', '.join(pool.addresses)}", code="DEADLINE_EXCEEDED")
 
     def _remedies(self) -> Iterable[str]:
         pool, local = self._pool, self._local()
@@ -75,7 +103,7 @@ class Outages:
     def _local_remedies(self) -> Iterable[str]:
         """A dead node refuses connections, a paused one is silent, and one behind a partition answers."""
         local = self._local()
-        nodes = {name: each for each in self._pool.endpoints if (name := local.name_at(each.address))}
+        nodes = {name: each for each in self._pool.view.nodes if (name := local.name_at(each.address))}
         missing = [name for name, each in nodes.items() if each.suspect or not each.is_ready()]
         silent = [name for name in missing if nodes[name].is_ready() or nodes[name].is_silent()]
         if silent != missing:

@@ -18,21 +18,21 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import enum
 import logging
 import os
 import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import astuple, dataclass, replace
 from functools import partial
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
 from raftkv.client.callbacks import call_logged
 from raftkv.client.connections.addresses import proxy_for
 from raftkv.client.connections.breaker import BreakerConfig, BreakerState
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
-from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks
-from raftkv.client.connections.login import Authenticate, Login
+from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
+from raftkv.client.connections.events import ConnectionState as ConnectionState
+from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
 from raftkv.client.connections.outages import Outages
@@ -49,6 +49,8 @@ from raftkv.rpc.grpc_library import grpc
 
 LOG: Final = logging.getLogger("raftkv")
 T = TypeVar("T")
+Authenticate: TypeAlias = Callable[["Pool"], Awaitable[str]]
+"""Asks the cluster for a token. Returns "" if none is needed."""
 
 # How long `close` waits for tasks from `spawn_awaited_by_close`. A task that revokes a lease needs up to 2 s.
 CLOSE_WAIT_S: Final = 2.5
@@ -56,17 +58,6 @@ CLOSE_WAIT_S: Final = 2.5
 # The pid of the process that has used grpc.aio. gRPC's threads do not survive a fork, so calls in a forked child would
 # hang. The client raises an error instead.
 _grpc_pid: int | None = None
-
-
-class ConnectionState(enum.Enum):
-    """Whether a client can reach its cluster. The states are those of kazoo, the ZooKeeper client."""
-
-    CONNECTED = "connected"
-    """At least one endpoint is connected."""
-    SUSPENDED = "suspended"
-    """No endpoint is connected at the moment. Programs that rely on the cluster should pause."""
-    LOST = "lost"
-    """The client is closed, has never connected, or has been disconnected for `lost_after_s`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +112,7 @@ class Pool:
         self.is_default = is_default  # neither an argument nor a variable has named the endpoints
         self.hooks: Final = hooks  # the user's event callbacks
         self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
-        self.random: Final = random.Random()  # for backoff jitter and for breaking ties between endpoints
+        self.random = random.Random()  # for backoff jitter and for breaking ties between endpoints
         self.state = ConnectionState.LOST
         self.closed = False
         self.counters: Final = Counters()
@@ -134,7 +125,7 @@ class Pool:
             "authenticate": authenticate,
             "discover": discover,
         }
-        self.tls: Final = tls
+        self.tls = tls
         self.server_names: dict[str, str] = {}
         """Overrides `tls.server_name` for single endpoints, by address. Set this before the pool opens."""
         self._rpc_tls: ClientTls | None = None  # `tls`, converted for the `raftkv.rpc` transport
@@ -154,12 +145,14 @@ class Pool:
         self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
         self._listeners: list[Callable[[ConnectionState], None]] = []  # called with each new `state`
         # A little more than the dials take while no endpoint can be reached.
-        self.budget: Final = Budget(lambda: 1.25 * len(self.addresses) + 1, self.random)
-        self.login: Final = Login(self, authenticate)
+        self.budget = Budget(lambda: 1.25 * len(self.addresses) + 1, self.random)
         self.monitor: Final = ClusterMonitor(self)
-        self.view: Final[ClusterView[Endpoint]] = ClusterView(routing, self.random, self.monitor)
-        self.members: Final = MemberTracker(self, discover)
+        self.view: ClusterView[Endpoint] = ClusterView(routing, self.random, self.monitor)
+        self.members: MemberTracker = MemberTracker(self, discover, self.monitor.slowness)
         self.outages: Final = Outages(self)
+        log_in = None if authenticate is None else partial(authenticate, self)
+        # The nodes may refuse to name the leader until the client has a token.
+        self.login: Login = Login(self, log_in, self.monitor.find_leader, self.outages.login_timeout)
         self._lost_timer: asyncio.TimerHandle | None = None  # turns SUSPENDED into LOST
 
     @property
@@ -446,6 +439,11 @@ class Pool:
             self.members.check_soon()
             if not any(each.is_ready() for each in self.endpoints):
                 self._set_state(ConnectionState.SUSPENDED)
+
+    def on_leader_seen(self, event: LeaderSeen) -> None:
+        """Count a new leader, and tell the user's hooks."""
+        self.counters.leader_changes += 1
+        self.hooks.fire("leader", event)
 
     def wake_waiters(self) -> None:
         """Wake all calls that wait for a connection or a leader, so that they recheck their condition."""

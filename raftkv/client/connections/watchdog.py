@@ -14,18 +14,19 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from random import Random
+from typing import Any, Final, Protocol
 
 from raftkv.client.connections.endpoint import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.health import KV_SERVICE, LIVENESS, Health
-from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S
+from raftkv.client.connections.members import MemberTracker
+from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S, Budget
+from raftkv.client.connections.view import ClusterView
 from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
 from raftkv.rpc.channel import READY
 from raftkv.rpc.grpc_library import rpc_errors
-
-if TYPE_CHECKING:
-    from raftkv.client.connections.pool import Pool
 
 ELECTION_S: Final = 0.1  # a node that does not serve for longer is probably cut off
 PROBE_MIN_S: Final = 0.1  # the least time for a probe while a response is late
@@ -33,12 +34,32 @@ SILENCE_S: Final = 0.5  # the time for any other probe, after which the streams 
 REDIAL_BACKOFF: Final = Backoff(0.3, 4.0, jitter=0.5)
 
 
+class WatchdogPool(Protocol):
+    """What `Watchdog` uses of the pool."""
+
+    view: ClusterView[Endpoint]
+    random: Random
+    budget: Budget
+    members: MemberTracker
+
+    def new_endpoint(self, address: str) -> Endpoint: ...
+    async def wait_until(self, condition: Callable[[], object], timeout_s: float) -> None: ...
+
+
 class Watchdog:
     """Watches the current connection of an endpoint. Its tasks run in `group` until `stop`."""
 
-    def __init__(self, pool: Pool, endpoint: Endpoint, group: asyncio.TaskGroup, redials: int = 0) -> None:
+    def __init__(
+        self,
+        pool: WatchdogPool,
+        endpoint: Endpoint,
+        group: asyncio.TaskGroup,
+        redials: int,
+        dial_all: Callable[[], None],
+    ) -> None:
         """`redials` counts the earlier replacements that have not lasted."""
         self._pool, self._endpoint, self._group, self.redials = pool, endpoint, group, redials
+        self._dial_all = dial_all
         self._started_at = self._probed_at = self._answered_at = endpoint.clock()
         self._probe_timeout_s = SILENCE_S
         self.quickest_s = endpoint.round_trip_s  # of all probes
@@ -76,7 +97,7 @@ class Watchdog:
             if self._remedy is not None:
                 self._remedy.cancel()
             self._remedy, self._must_move_streams = None, False
-        elif endpoint not in self._pool.endpoints:  # a bypass is simply given up
+        elif endpoint not in self._pool.view.nodes:  # a bypass is simply given up
             self.ended.cancel()
         elif self._remedy is None and not self.ended.cancelling():
             self._remedy = self._group.create_task(self._apply_remedies())
@@ -177,7 +198,7 @@ class Watchdog:
         self.review()
         pool.members.check_soon()
         if not view.has_healthy_node():
-            pool.monitor.dial_all()
+            self._dial_all()
         while self.replacement is None:
             pause_s = REDIAL_BACKOFF.pause_s(self.redials) + 2 * self.extra_s
             await asyncio.sleep(pause_s)
