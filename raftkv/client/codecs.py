@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import GenericAlias
 from typing import Any, Generic, Protocol, TypeVar, overload
 
 from raftkv.client.read_back import Loss, changes, losses
@@ -86,37 +85,6 @@ def to_plain(value: object) -> Any:
     import msgspec
 
     return msgspec.to_builtins(value, enc_hook=_from_model, order="deterministic")
-
-
-def for_lists(codec: Json[Any]) -> Json[Any]:
-    """Return `codec` if it reads lists, and otherwise the codec for a list of its values."""
-    try:
-        codec.loads(b"[]")
-    except ValueError:
-        return Json(GenericAlias(list, codec._type))
-    return codec
-
-
-def check_decodable(kind: Any) -> list[Any]:
-    """Raise TypeError if no JSON can be read as `kind`, a type or a `Json`. Return the pydantic models in the type."""
-    from msgspec import inspect
-
-    models, seen = [], set()
-    pending: list[Any] = [inspect.type_info(kind._type if isinstance(kind, Json) else kind)]
-    while pending:
-        part = pending.pop()
-        if id(part) in seen:  # the type is recursive
-            continue
-        seen.add(id(part))
-        if isinstance(part, inspect.CustomType) and part.cls is not object:
-            if not hasattr(part.cls, "model_validate_json"):
-                raise TypeError(f"a {part.cls.__name__} cannot be stored as JSON")
-            models.append(part.cls)
-        elif isinstance(part, tuple):
-            pending += part
-        elif isinstance(part, (inspect.Type, inspect.Field)):
-            pending += [getattr(part, name) for name in part.__struct_fields__]
-    return models
 
 
 def _encode(value: object, on_model: Callable[[object], None] = lambda _: None) -> bytes:

@@ -8,9 +8,9 @@ from typing import Final, Protocol, TypeAlias
 
 from raftkv._pb import common_pb2
 from raftkv.client.errors import ConfigError, InvalidRequest
-from raftkv.client.prefixes import FROM_KEY as FROM_KEY
-from raftkv.client.prefixes import prefix_end as prefix_end
 from raftkv.client.results import KeyValue
+from raftkv.common.prefixes import FROM_KEY as FROM_KEY
+from raftkv.common.prefixes import prefix_end as prefix_end
 
 Text: TypeAlias = str | bytes
 """Keys and values: bytes, or text that is encoded as UTF-8."""

@@ -15,7 +15,7 @@ from time import time_ns
 from typing import Final, NamedTuple
 
 from raftkv.client import ConditionFailed, ConfigError, Duration
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import check_seconds
 
 COUNTER_MAX: Final = 99_999  # the string form of a timestamp has five digits for the counter
 _TIMESTAMP_PATTERN: Final = re.compile(r"([0-9]{14})-([0-9]{5})-([0-9a-f]{1,32})")

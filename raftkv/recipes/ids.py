@@ -25,8 +25,7 @@ from time import time_ns
 from typing import Final, NamedTuple, Self
 
 from raftkv.client import AsyncClient, ConfigError, Duration, LockLost, OutcomeUnknown, Overloaded, RaftkvError, Text
-from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
-from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_ttl, no_deadline
 from raftkv.common import time_limits
 from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork
@@ -41,6 +40,7 @@ WORKER_BITS: Final = 10
 SEQUENCE_BITS: Final = 12
 WORKER_NUMBER_COUNT: Final = 1 << WORKER_BITS
 EPOCH: Final = datetime(2025, 1, 1, tzinfo=UTC)
+RELEASE_TIMEOUT_S: Final = 2.0
 
 
 class IdParts(NamedTuple):
@@ -132,7 +132,7 @@ class Ids(Named):
                 # Shorten the reservation and release the number, even if the caller's deadline has passed. If that
                 # fails, the number is released when the lease expires.
                 with no_deadline(), contextlib.suppress(RaftkvError, TimeoutError):
-                    async with time_limits.timeout(REVOKE_TIMEOUT_S):
+                    async with time_limits.timeout(RELEASE_TIMEOUT_S):
                         await ownership.write(_encode_reservation(self._last_ms, ownership), release=True)
             finally:
                 ownership.release_in_background()

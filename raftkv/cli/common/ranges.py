@@ -35,7 +35,7 @@ def parse_key_range(key: str, range_end: str | None, *, prefix: bool, from_key: 
     if from_key:
         return start or b"\0", b"\0"
     if prefix:
-        from raftkv.client.prefixes import prefix_end
+        from raftkv.common.prefixes import prefix_end
 
         return start or b"\0", prefix_end(start)
     return start, argument_bytes(range_end) if range_end is not None else b""

@@ -20,7 +20,6 @@ from raftkv.client import AsyncClient
 from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import NO_ANSWER, STREAM_ENDED, Fault, error_from_fault, fault_from_rpc_error
 from raftkv.client.calls.retry import Retries
-from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import REQUIRE_LEADER
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
@@ -28,6 +27,7 @@ from raftkv.client.coordination.keepalive import RENEW_INTERVAL_FRACTION, RENEW_
 from raftkv.client.errors import Unavailable
 from raftkv.client.methods import LEASE_KEEP_ALIVE
 from raftkv.common import time_limits
+from raftkv.common.cancelling import being_cancelled
 from raftkv.rpc.grpc_library import grpc
 
 # The timeout of a call to one node is at least the minimum. When all nodes time out, it doubles, up to the maximum.

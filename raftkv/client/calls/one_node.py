@@ -9,7 +9,6 @@ from raftkv.client.calls.attempt import Attempt, count_failure
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_rpc_error
 from raftkv.client.calls.retry import Action, Decision, Retries
-from raftkv.client.cancelling import cancellation_count
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.pacing import PATIENCE_MAX_S
 from raftkv.client.connections.routing import RoutingPurpose
@@ -17,6 +16,7 @@ from raftkv.client.deadline_scope import cancel_on_caller_deadline, next_within_
 from raftkv.client.errors import RaftkvError
 from raftkv.client.methods import HASH_KV, MEMBER_LIST, STATUS, Method, RequestT, ResponseT
 from raftkv.client.options import TimeoutArg, timeout_from
+from raftkv.common.cancelling import cancellation_count
 from raftkv.rpc.grpc_library import grpc
 
 _READS = (STATUS.path, MEMBER_LIST.path, HASH_KV.path)

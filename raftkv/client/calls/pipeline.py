@@ -51,7 +51,6 @@ from raftkv.client.calls.retry import Retries, Retry, is_permanent
 from raftkv.client.calls.session import STREAM_METHODS, ClientSessions
 from raftkv.client.calls.session_route import SessionRoute
 from raftkv.client.calls.session_stream import SessionStream
-from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.node import ServerKind
 from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S, Lateness
 from raftkv.client.connections.routing import RoutingPurpose  # the kind of request; it determines routing and retries
@@ -59,6 +58,7 @@ from raftkv.client.errors import Closed, DeadlineExceeded, RaftkvError
 from raftkv.client.methods import Method, RequestT, ResponseT, ResponseWithHeader
 from raftkv.client.options import Timeout
 from raftkv.common import time_limits
+from raftkv.common.cancelling import being_cancelled
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool

@@ -168,6 +168,15 @@ def decide_retry(
     return _after(pause_s, remaining_s)
 
 
+def retry_delay_s(
+    fault: Fault, policy: Retry, attempts: int, jitter: float, *, is_mutation: bool, remaining_s: float
+) -> float | None:
+    """Return the pause before the next attempt of work that has no endpoints to fail over to, or None to give up."""
+    pause_s = max(backoff_s(policy, attempts - 1, jitter), fault.retry_after_s)
+    decision = decide_retry(fault, policy, attempts, pause_s, is_mutation=is_mutation, remaining_s=remaining_s)
+    return decision.delay_s if decision.action is Action.RETRY else None
+
+
 def _after(pause_s: float, remaining_s: float | None) -> Decision:
     return _TIME_IS_UP if remaining_s is not None and pause_s >= remaining_s else Decision(Action.RETRY, pause_s)
 

@@ -8,10 +8,10 @@ from typing import Any
 
 from raftkv._pb.session_pb2 import SessionRequests, SessionResponses
 from raftkv.client.calls.faults import STREAM_ENDED, Fault, fault_from_rpc_error
-from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.methods import SESSION_STREAM
+from raftkv.common.cancelling import being_cancelled
 from raftkv.rpc.grpc_library import grpc, rpc_errors
 
 

@@ -20,7 +20,6 @@ from raftkv.client.calls.faults import (
 )
 from raftkv.client.calls.retry import Action, Retries, Retry, attempt_timeout_s
 from raftkv.client.calls.tracing import traceparent
-from raftkv.client.cancelling import cancellation_count
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.pacing import PATIENCE_MIN_S
 from raftkv.client.connections.pool import Pool
@@ -28,6 +27,7 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import DeadlineExceeded, NoLeaderInTime, RaftkvError
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import RepeatableTimeout, Timeout
+from raftkv.common.cancelling import cancellation_count
 from raftkv.rpc.channel import CONNECTING
 from raftkv.rpc.grpc_library import grpc, rpc_errors
 

@@ -30,7 +30,6 @@ from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import STREAM_ENDED, FaultKind, fault_from_rpc_error
 from raftkv.client.calls.retry import Retries
 from raftkv.client.calls.turns import Turns
-from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, LockState
 from raftkv.client.coordination.lease import Lease, LockToJoin
@@ -51,6 +50,7 @@ from raftkv.client.keys import Namespace, Text, prefix_end, to_bytes
 from raftkv.client.methods import LOCK, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.common import time_limits
+from raftkv.common.cancelling import being_cancelled
 from raftkv.common.lock_keys import IN_GRANT_BYTES_MAX, contender_key, is_contender, join_txn, oldest_key_request
 from raftkv.rpc.grpc_library import grpc
 

@@ -10,8 +10,8 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from raftkv.client.errors import ConfigError
-from raftkv.client.functions import deferred_kind, deferring_kind, is_generator, warn_if_deferring
 from raftkv.client.keys import Text
+from raftkv.common.functions import deferred_kind, deferring_kind, is_generator, warn_if_deferring
 
 T = TypeVar("T")
 _ADVICE: Final = "its body runs after the lock is released; take the lock inside it"

@@ -29,13 +29,13 @@ from raftkv.client.callbacks import LOG
 from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import NO_ANSWER, STREAM_ENDED, Fault, FaultKind, fault_from_rpc_error
 from raftkv.client.calls.retry import Retries
-from raftkv.client.cancelling import being_cancelled  # whether the current task has a pending cancellation
 from raftkv.client.connections.endpoint import REQUIRE_LEADER
 from raftkv.client.connections.pacing import PATIENCE_MAX_S
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
 from raftkv.common import time_limits
+from raftkv.common.cancelling import being_cancelled  # whether the current task has a pending cancellation
 from raftkv.common.shield import shield
 from raftkv.host_process import real_time
 from raftkv.rpc.grpc_library import grpc

@@ -43,7 +43,6 @@ from raftkv.client.calls.faults import (
 )
 from raftkv.client.calls.retry import Retries, Retry
 from raftkv.client.calls.unary import invoke
-from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import Closed, Compacted, InvalidRequest, PermissionDenied, RaftkvError, Unavailable
@@ -51,6 +50,7 @@ from raftkv.client.keys import Namespace
 from raftkv.client.methods import RANGE, WATCH
 from raftkv.client.options import Timeout
 from raftkv.client.results import Event, KeyValue, WatchBatch
+from raftkv.common.cancelling import being_cancelled
 from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:

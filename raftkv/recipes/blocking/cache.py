@@ -17,8 +17,7 @@ from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar, Unpack
 
 from raftkv.client import Client, Duration, Text
-from raftkv.client.blocking.blocks import Block
-from raftkv.client.blocking.loop_thread import LoopThread
+from raftkv.client.for_recipes import Block, LoopThread
 from raftkv.common.shield import shield
 from raftkv.recipes.blocking.context_adapter import BlockingContext
 from raftkv.recipes.caches import cache, key_cache

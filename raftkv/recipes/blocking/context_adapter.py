@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import Generic, TypeVar
 
 from raftkv.client import Client
-from raftkv.client.blocking.blocks import Block
+from raftkv.client.for_recipes import Block
 from raftkv.recipes.support.shared_leases import in_background
 
 T = TypeVar("T")

@@ -32,10 +32,7 @@ from raftkv.client import (
     Text,
     TimeoutArg,
 )
-from raftkv.client.blocking.blocks import Block
-from raftkv.client.blocking.coordination import BlockingBaseLock
-from raftkv.client.blocking.twins import Wrapper
-from raftkv.client.options import Default
+from raftkv.client.for_recipes import Block, BlockingBaseLock, Default, Wrapper
 from raftkv.recipes.blocking.tasks import LeaderTask as LeaderTask  # earlier releases defined these three here
 from raftkv.recipes.blocking.tasks import ScheduledTask as ScheduledTask
 from raftkv.recipes.blocking.tasks import T as T

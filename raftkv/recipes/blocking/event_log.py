@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any, TypeVar
 
 from raftkv.client import Client, Guards, Text
-from raftkv.client.blocking.twins import Wrapper
+from raftkv.client.for_recipes import Wrapper
 from raftkv.recipes.support.codec import Codec  # anything with `dumps` and `loads`
 from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
 from raftkv.recipes.workflows import event_log

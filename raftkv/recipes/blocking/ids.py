@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import Self
 
 from raftkv.client import Client, Duration, Text
-from raftkv.client.blocking.blocks import Block
+from raftkv.client.for_recipes import Block
 from raftkv.host_process.real_time import perf_counter
 from raftkv.recipes import ids
 from raftkv.recipes.support.shared_leases import in_background

@@ -7,8 +7,7 @@ from datetime import datetime
 from typing import Self
 
 from raftkv.client import Client, Duration, KeyValue, Text
-from raftkv.client.blocking.coordination import as_coroutine
-from raftkv.client.blocking.twins import Wrapper
+from raftkv.client.for_recipes import Wrapper, as_coroutine
 from raftkv.recipes.coordination import job_group, jobs
 from raftkv.recipes.coordination.job_records import Job, JobPlan, JobRun
 from raftkv.recipes.support.sync_async_checks import check_client

@@ -8,7 +8,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 
 from raftkv.client import Client, Duration, KeyValue, Text
-from raftkv.client.blocking.twins import Wrapper
+from raftkv.client.for_recipes import Wrapper
 from raftkv.recipes.blocking.context_adapter import BlockingContext
 from raftkv.recipes.blocking.coordination import BlockingHolding
 from raftkv.recipes.coordination import bulkhead

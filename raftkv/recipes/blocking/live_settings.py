@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Generic, TypeVar
 
 from raftkv.client import Client, Duration, Text
-from raftkv.client.blocking.twins import Wrapper
+from raftkv.client.for_recipes import Wrapper
 from raftkv.recipes.coordination import live_settings
 from raftkv.recipes.support.sync_async_checks import check_client
 

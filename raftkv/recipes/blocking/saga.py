@@ -18,9 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from raftkv.client import Client, Closed, Duration, LockLost, Text
-from raftkv.client.blocking.coordination import as_coroutine
-from raftkv.client.blocking.twins import Wrapper
-from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.client.for_recipes import Wrapper, as_coroutine, cancel_on_caller_deadline
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.support.names import check_count

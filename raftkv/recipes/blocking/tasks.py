@@ -25,9 +25,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.blocking.coordination import as_coroutine
-from raftkv.client.blocking.lost_event import LostEvent
-from raftkv.client.blocking.twins import Wrapper
+from raftkv.client.for_recipes import LostEvent, Wrapper, as_coroutine
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.coordination import leader_task, scheduled_task
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room

@@ -42,10 +42,7 @@ from raftkv.client import (
     Text,
     Unauthenticated,
 )
-from raftkv.client.blocking.dropped import keep_open_during
-from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
-from raftkv.client.keys import to_bytes
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, keep_open_during, no_deadline, to_bytes
 from raftkv.common import time_limits
 from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork

@@ -32,9 +32,7 @@ from raftkv.client import (
     Text,
     Unavailable,
 )
-from raftkv.client.blocking.stand_in import keep_while_blocked
-from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.deadline_scope import no_deadline
+from raftkv.client.for_recipes import check_ttl, keep_while_blocked, no_deadline
 from raftkv.recipes.caches.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
 from raftkv.recipes.caches.cache_entries import V  # the type of the cached values
 from raftkv.recipes.support.names import recipe_key_prefix

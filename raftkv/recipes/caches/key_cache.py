@@ -7,7 +7,7 @@ import sys
 from typing import Unpack
 
 from raftkv.client import AsyncClient, Branches, ConfigError, Delete, Event, Key, Put, Text
-from raftkv.client.keys import to_bytes
+from raftkv.client.for_recipes import to_bytes
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, key_bytes, key_text
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.transactions import commit_with_retries, pause_after_conflict

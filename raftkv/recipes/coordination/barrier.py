@@ -13,9 +13,7 @@ until `open`.
 from __future__ import annotations
 
 from raftkv.client import DEFAULT, AsyncClient, ConditionFailed, DeadlineExceeded, Duration, LeaseArg, Text, TimeoutArg
-from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.keys import to_bytes
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, to_bytes
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import is_delete, raise_on_timeout, wait_for_event

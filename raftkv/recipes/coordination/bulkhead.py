@@ -13,9 +13,7 @@ Each semaphore is a queue of keys, one for each holder or waiter. A caller's two
 from __future__ import annotations
 
 from raftkv.client import AsyncClient, ConfigError, Duration, KeyValue, Overloaded, Text
-from raftkv.client.coordination.nesting import Place
-from raftkv.client.keys import to_bytes
-from raftkv.client.slips import must_use
+from raftkv.client.for_recipes import Place, must_use, to_bytes
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.coordination.semaphore import Semaphore
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, store_or_check_setting

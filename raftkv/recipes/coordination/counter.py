@@ -31,9 +31,7 @@ from raftkv.client import (
     Text,
     TimeoutArg,
 )
-from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.options import check_seconds
-from raftkv.client.txn import guards_of
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, guards_of
 from raftkv.common import time_limits
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client

@@ -19,8 +19,7 @@ from itertools import groupby
 from typing import Final, TypeVar
 
 from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Text, Unavailable
-from raftkv.client.codecs import Decoder
-from raftkv.client.keys import to_bytes
+from raftkv.client.for_recipes import Decoder, to_bytes
 from raftkv.recipes.support.sync_async_checks import check_client
 
 T = TypeVar("T")

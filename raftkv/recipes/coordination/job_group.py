@@ -38,7 +38,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.keys import to_bytes
+from raftkv.client.for_recipes import to_bytes
 from raftkv.common import time_limits
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.following import FollowedKeys, follow_in_place

@@ -30,7 +30,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
 
 from raftkv.client import ConfigError, KeyValue, Text
-from raftkv.client.keys import to_bytes
+from raftkv.client.for_recipes import to_bytes
 from raftkv.common.pickles import loads_older_pickles
 from raftkv.recipes.coordination import owing, timetables
 from raftkv.recipes.support.names import recipe_key_prefix

@@ -9,8 +9,7 @@ from collections import OrderedDict
 from typing import Final
 
 from raftkv.client import AsyncClient, Branches, Closed, Delete, Duration, Get, Key, Put, RaftkvError, RangeResult
-from raftkv.client.coordination.expiry import SharedLease
-from raftkv.client.coordination.lock import lock_queue
+from raftkv.client.for_recipes import SharedLease, lock_queue
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S
 from raftkv.recipes.coordination.job_records import JobKeys

@@ -20,8 +20,7 @@ from raftkv.client import (
     RangeResult,
     Text,
 )
-from raftkv.client.coordination.lock import lock_queue
-from raftkv.client.keys import to_bytes
+from raftkv.client.for_recipes import lock_queue, to_bytes
 from raftkv.recipes.coordination.job_recorder import with_room
 from raftkv.recipes.coordination.job_records import (
     INFIXES,

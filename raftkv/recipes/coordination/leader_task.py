@@ -35,9 +35,9 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.cancelling import being_cancelled
-from raftkv.client.keys import to_bytes
+from raftkv.client.for_recipes import to_bytes
 from raftkv.common.backoff import Backoff
+from raftkv.common.cancelling import being_cancelled
 from raftkv.host_process import sigterm
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text

@@ -26,13 +26,11 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.codecs import check_decodable
-from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.keys import to_bytes
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, to_bytes
 from raftkv.common.user_text import decode_text
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
+from raftkv.recipes.support.codec import check_decodable
 from raftkv.recipes.support.failures import LOG, FailureLog
 from raftkv.recipes.support.ignored_fields import ignored_fields
 from raftkv.recipes.support.names import Named, check_count

@@ -68,14 +68,17 @@ from raftkv.client import (
     TimeoutArg,
     Unavailable,
 )
-from raftkv.client.blocking.stand_in import keep_while_blocked
-from raftkv.client.codecs import Decoder
-from raftkv.client.coordination.expiry import SharedLease
-from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
-from raftkv.client.keys import prefix_end
-from raftkv.client.options import check_seconds
-from raftkv.client.slips import must_use
+from raftkv.client.for_recipes import (
+    Decoder,
+    SharedLease,
+    cancel_on_caller_deadline,
+    check_seconds,
+    keep_while_blocked,
+    must_use,
+    no_deadline,
+)
 from raftkv.common import time_limits
+from raftkv.common.prefixes import prefix_end
 from raftkv.common.shield import shield
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix

@@ -18,8 +18,7 @@ from __future__ import annotations
 import math
 
 from raftkv.client import AsyncClient, Duration, Text
-from raftkv.client.coordination.nesting import Place
-from raftkv.client.slips import must_use
+from raftkv.client.for_recipes import Place, must_use
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client

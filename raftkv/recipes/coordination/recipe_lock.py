@@ -31,10 +31,7 @@ from raftkv.client import (
     TxnResult,
     Watch,
 )
-from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock
-from raftkv.client.coordination.nesting import Place
-from raftkv.client.deadline_scope import no_deadline
-from raftkv.client.options import Default, check_seconds
+from raftkv.client.for_recipes import KEY_GONE_REASON, Acquisition, BaseLock, Default, Place, check_seconds, no_deadline
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import write_timeout

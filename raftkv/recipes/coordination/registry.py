@@ -40,17 +40,21 @@ from raftkv.client import (
     Key,
     KeyValue,
     LockLost,
+    LockState,
     Put,
     RaftkvError,
     RangeResult,
     Text,
     TimeoutArg,
 )
-from raftkv.client.coordination.base_lock import KEY_GONE_REASON, LockState
-from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
-from raftkv.client.keys import to_bytes
-from raftkv.client.slips import mark_used, must_use
+from raftkv.client.for_recipes import (
+    KEY_GONE_REASON,
+    cancel_on_caller_deadline,
+    check_ttl,
+    mark_used,
+    must_use,
+    to_bytes,
+)
 from raftkv.common.backoff import Backoff
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.coordination.following import follow

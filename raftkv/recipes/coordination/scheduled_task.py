@@ -56,9 +56,9 @@ from raftkv.client import (
     TxnResult,
     Unavailable,
 )
-from raftkv.client.cancelling import being_cancelled
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import check_seconds
 from raftkv.common import time_limits
+from raftkv.common.cancelling import being_cancelled
 from raftkv.host_process import ctrl_c
 from raftkv.recipes.coordination import job_records, owing, timetables
 from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, until_answered, with_room

@@ -17,8 +17,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.client import AsyncClient, Branches, Duration, Key, KeyValue, Put, Text
-from raftkv.client.coordination.nesting import Place
-from raftkv.client.slips import must_use
+from raftkv.client.for_recipes import Place, must_use
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.support.sync_async_checks import check_client

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from raftkv.client import ConfigError, Duration
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import check_seconds
 
 UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # intervals are counted from here
 EVERY_MIN_S: Final = 0.01

@@ -20,10 +20,10 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from typing import Final
 
 from raftkv.client import BreakerConfig, BreakerState, Unavailable
-from raftkv.client.client import DEFAULT_BREAKER
-from raftkv.client.connections.breaker import Breaker
+from raftkv.client.for_recipes import Breaker
 from raftkv.recipes.resilience.deadlines import as_failure
 from raftkv.recipes.resilience.wrapping import (
     LOG,
@@ -34,6 +34,8 @@ from raftkv.recipes.resilience.wrapping import (
     exception_predicate,
     wrap_in_context,
 )
+
+DEFAULT_BREAKER: Final = BreakerConfig()
 
 
 class BreakerOpen(Unavailable):

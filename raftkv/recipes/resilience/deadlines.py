@@ -18,8 +18,7 @@ from types import TracebackType
 from typing import Final
 
 from raftkv.client import Duration
-from raftkv.client.deadline_scope import DeadlineScope, TimeIsUp, current_scope, deadline_error
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import DeadlineScope, TimeIsUp, check_seconds, current_scope, deadline_error
 from raftkv.common import time_limits
 
 # A `DualContextManager` supports both `with` and `async with`. It calls `_begin` on entry and `_end` on exit.

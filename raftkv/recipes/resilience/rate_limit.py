@@ -44,11 +44,8 @@ from raftkv.client import (
     OutcomeUnknown,
     Text,
     Unavailable,
-    clock,  # `clock.now()` is the monotonic time in seconds
 )
-from raftkv.client.coordination.expiry import SharedLease
-from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import SharedLease, cancel_on_caller_deadline, check_seconds, clock
 from raftkv.common.backoff import Backoff
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set

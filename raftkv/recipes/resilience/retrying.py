@@ -24,9 +24,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from raftkv.client import ConfigError, Duration, OutcomeUnknown, Retry, Unavailable
-from raftkv.client.calls.faults import Fault, FaultKind
-from raftkv.client.calls.retry import Action, backoff_s, decide_retry
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import Fault, FaultKind, check_seconds, retry_delay_s
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.resilience.deadlines import DeadlineBlock, TimeIsUp, remaining_s
 from raftkv.recipes.resilience.wrapping import (
@@ -176,18 +174,17 @@ class RetryAttempt:
         """Return whether to retry after `error`. If so, record the backoff for `advance`."""
         if not isinstance(error, Exception):
             return False
-        fault, policy = self._config.fault_of(error), self._config.policy
-        decision = decide_retry(
-            fault,
-            policy,
+        wait_s = retry_delay_s(
+            self._config.fault_of(error),
+            self._config.policy,
             self.number,
-            max(backoff_s(policy, self.number - 1, random.random()), fault.retry_after_s),
+            random.random(),
             is_mutation=not self._config.idempotent,  # treat the call like a write, which must not run twice
             remaining_s=self._deadline - time.monotonic(),
         )
-        if decision.action is not Action.RETRY:
+        if wait_s is None:
             return False
-        self._wait_s = decision.delay_s
+        self._wait_s = wait_s
         LOG.debug("raftkv retry: attempt %d failed with %r; retrying in %.3f s", self.number, error, self._wait_s)
         return True
 

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.client import Duration
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import check_seconds
 from raftkv.recipes.resilience.deadlines import as_failure
 from raftkv.recipes.resilience.wrapping import (
     LOG,

@@ -13,8 +13,8 @@ from types import TracebackType
 from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from raftkv.client import ConfigError
-from raftkv.client.callbacks import call_logged
-from raftkv.client.functions import is_generator, warn_if_deferring
+from raftkv.client.for_recipes import call_logged
+from raftkv.common.functions import is_generator, warn_if_deferring
 from raftkv.recipes.support.sync_async_checks import check_synchronous, is_async, reject_coroutine
 
 T = TypeVar("T")

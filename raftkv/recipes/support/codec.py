@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import warnings
 from functools import partial
+from types import GenericAlias
 from typing import Any, Final, Protocol
 
-from raftkv.client import RequestTooLarge
-from raftkv.client.keys import to_bytes
+from raftkv.client import Json, RequestTooLarge
+from raftkv.client.for_recipes import to_bytes
 
 VALUE_BYTES_MAX: Final = 1 << 20  # a request is limited to 1.5 MiB, and must also hold other operations
 
@@ -48,6 +49,37 @@ def dumps_readably(codec: Codec, value: object, label: str) -> bytes:
         except Exception as error:
             raise ValueError(f"{label} would not be read back: {error}") from error
     return data
+
+
+def for_lists(codec: Json[Any]) -> Json[Any]:
+    """Return `codec` if it reads lists, and otherwise the codec for a list of its values."""
+    try:
+        codec.loads(b"[]")
+    except ValueError:
+        return Json(GenericAlias(list, codec._type))
+    return codec
+
+
+def check_decodable(kind: Any) -> list[Any]:
+    """Raise TypeError if no JSON can be read as `kind`, a type or a `Json`. Return the pydantic models in the type."""
+    from msgspec import inspect
+
+    models, seen = [], set()
+    pending: list[Any] = [inspect.type_info(kind._type if isinstance(kind, Json) else kind)]
+    while pending:
+        part = pending.pop()
+        if id(part) in seen:  # the type is recursive
+            continue
+        seen.add(id(part))
+        if isinstance(part, inspect.CustomType) and part.cls is not object:
+            if not hasattr(part.cls, "model_validate_json"):
+                raise TypeError(f"a {part.cls.__name__} cannot be stored as JSON")
+            models.append(part.cls)
+        elif isinstance(part, tuple):
+            pending += part
+        elif isinstance(part, (inspect.Type, inspect.Field)):
+            pending += [getattr(part, name) for name in part.__struct_fields__]
+    return models
 
 
 def _check_keys(label: str, pairs: list[tuple[str, object]]) -> None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 from uuid import UUID
 
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, OutcomeUnknown, Text
-from raftkv.client.keys import to_bytes
+from raftkv.client.for_recipes import to_bytes
 
 WRITE_ATTEMPTS_MAX = 20  # how often an idempotent write is tried while its outcome remains unknown
 ID_BYTES_MAX = 1024

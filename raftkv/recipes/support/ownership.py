@@ -34,9 +34,8 @@ from raftkv.client import (
     Put,
     RaftkvError,
     Unavailable,
-    clock,
 )
-from raftkv.client.coordination.expiry import SharedLease
+from raftkv.client.for_recipes import SharedLease, clock
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases, WorkerLease, in_background, worker_lease
 from raftkv.recipes.support.transactions import Repeater, commit_with_retries, items_from_gets
 from raftkv.recipes.support.waiting import is_delete, wait_for_event

@@ -9,10 +9,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv.client import DEFAULT, AsyncClient, Duration, Lease
-from raftkv.client.blocking.stand_in import keep_while_blocked
-from raftkv.client.coordination import expiry
-from raftkv.client.coordination.expiry import ExpiryLeases, SharedLease
-from raftkv.client.coordination.lease import check_ttl
+from raftkv.client.for_recipes import SharedLease, check_ttl, expiry, keep_while_blocked
 from raftkv.common.shield import shield
 from raftkv.recipes.support.background import BackgroundTasks
 
@@ -100,7 +97,7 @@ def worker_lease(client: AsyncClient, ttl_s: float, key: bytes) -> WorkerLease:
 
 
 # root client -> (retention time, slack) -> leases
-_retention_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[tuple[float, float], ExpiryLeases]]()
+_retention_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[tuple[float, float], expiry.ExpiryLeases]]()
 
 
 class RetentionLeases:
@@ -112,14 +109,14 @@ class RetentionLeases:
     def __init__(self, client: AsyncClient, keep: Duration | None, slack: float = RETENTION_SLACK_FRACTION) -> None:
         self._client = client
         self.keep_s: Final = None if keep is None else check_ttl(keep, field="keep")
-        self._leases: ExpiryLeases | None = None
+        self._leases: expiry.ExpiryLeases | None = None
         if self.keep_s is not None:
             slack_s = self.keep_s * slack
             check_ttl(self.keep_s + slack_s, field="keep")
             leases = _retention_leases.setdefault(client.root, {})
             if len(leases) >= RETENTION_TIMES_MAX:  # callers may compute a new one for each write
                 leases.clear()
-            self._leases = leases.setdefault((self.keep_s, slack), ExpiryLeases(self.keep_s, slack_s))
+            self._leases = leases.setdefault((self.keep_s, slack), expiry.ExpiryLeases(self.keep_s, slack_s))
 
     async def write(self, write: Callable[[SharedLease], Awaitable[T]], timeout_s: float | None = None) -> T:
         """Return the result of `write`, which attaches its key to the given lease. It may be called twice."""

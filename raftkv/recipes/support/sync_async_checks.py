@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from raftkv.client import AsyncClient, Client, ConfigError
-from raftkv.client.functions import is_generator, warn_if_deferring
+from raftkv.common.functions import is_generator, warn_if_deferring
 
 T = TypeVar("T")
 

@@ -31,7 +31,7 @@ from raftkv.client import (
     TxnResult,
     Unavailable,
 )
-from raftkv.client.options import repeatable_timeout
+from raftkv.client.for_recipes import repeatable_timeout
 from raftkv.common.backoff import Backoff
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 

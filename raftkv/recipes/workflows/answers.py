@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal
 
 from raftkv.client import ConfigError, Json
-from raftkv.client.codecs import check_decodable
+from raftkv.recipes.support.codec import check_decodable
 
 _PLAIN: Final = (str, int, float, list, tuple, dict, type(None))
 

@@ -14,9 +14,7 @@ import uuid
 from typing import Any
 
 from raftkv.client import Comparison, ConfigError, Guard, Op
-from raftkv.client.blocking.coordination import BlockingBaseLock
-from raftkv.client.coordination.base_lock import BaseLock
-from raftkv.client.txn import GuardArg, guards_of
+from raftkv.client.for_recipes import BaseLock, BlockingBaseLock, GuardArg, guards_of
 
 
 class Attempt:

@@ -47,11 +47,9 @@ from raftkv.client import (
     Text,
     Unavailable,
 )
-from raftkv.client.codecs import for_lists
-from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
-from raftkv.client.txn import guards_of
+from raftkv.client.for_recipes import cancel_on_caller_deadline, guards_of
 from raftkv.recipes.coordination.following import RETRY_DELAY_S
-from raftkv.recipes.support.codec import Codec, encode
+from raftkv.recipes.support.codec import Codec, encode, for_lists
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
 from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets, pause_after_conflict

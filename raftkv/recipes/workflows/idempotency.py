@@ -41,12 +41,9 @@ from raftkv.client import (
     LockTimeout,
     Text,
 )
-from raftkv.client.codecs import check_decodable, to_plain
-from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import TimeIsUp, cancel_on_caller_deadline, check_seconds, check_ttl, to_plain
 from raftkv.common.shield import shield
-from raftkv.recipes.support.codec import Codec, encode
+from raftkv.recipes.support.codec import Codec, check_decodable, encode
 from raftkv.recipes.support.names import id_as_text, recipe_key_prefix
 from raftkv.recipes.support.ownership import Ownership, try_to_own
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background

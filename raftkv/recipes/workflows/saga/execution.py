@@ -19,8 +19,7 @@ from dataclasses import replace
 from typing import Final, TypeAlias
 
 from raftkv.client import ConfigError, InvalidRequest, LeaseNotFound
-from raftkv.client.deadline_scope import no_deadline
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import check_seconds, no_deadline
 from raftkv.common.backoff import Backoff
 from raftkv.common.shield import shield
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s

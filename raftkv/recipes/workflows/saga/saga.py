@@ -48,12 +48,16 @@ from raftkv.client import (
     TxnResult,
     Unavailable,
 )
-from raftkv.client.cancelling import being_cancelled
-from raftkv.client.coordination.expiry import SharedLease
-from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.deadline_scope import cancel_on_caller_deadline, current_scope, enforce_deadline
-from raftkv.client.keys import prefix_end
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import (
+    SharedLease,
+    cancel_on_caller_deadline,
+    check_seconds,
+    check_ttl,
+    current_scope,
+    enforce_deadline,
+)
+from raftkv.common.cancelling import being_cancelled
+from raftkv.common.prefixes import prefix_end
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.failures import FailureLog

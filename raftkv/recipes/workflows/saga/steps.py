@@ -13,7 +13,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final
 
 from raftkv.client import ConfigError, Duration, Guard, LockLost
-from raftkv.client.options import check_seconds
+from raftkv.client.for_recipes import check_seconds
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.sync_async_checks import check_runs_when_called
 from raftkv.recipes.workflows.attempt import Attempt

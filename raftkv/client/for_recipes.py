@@ -1,0 +1,83 @@
+"""All that the recipes may import from the SDK besides its public names. This module is not public."""
+
+from __future__ import annotations
+
+from raftkv.client import clock
+from raftkv.client.blocking.blocks import Block
+from raftkv.client.blocking.coordination import BlockingBaseLock, as_coroutine
+from raftkv.client.blocking.dropped import keep_open_during
+from raftkv.client.blocking.loop_thread import LoopThread
+from raftkv.client.blocking.lost_event import LostEvent
+from raftkv.client.blocking.stand_in import keep_while_blocked
+from raftkv.client.blocking.twins import Wrapper
+from raftkv.client.callbacks import call_logged
+from raftkv.client.calls.faults import Fault, FaultKind
+from raftkv.client.calls.retry import retry_delay_s
+from raftkv.client.codecs import Decoder, to_plain
+from raftkv.client.connections.breaker import Breaker
+from raftkv.client.coordination import expiry
+from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock
+from raftkv.client.coordination.expiry import SharedLease
+from raftkv.client.coordination.lease import check_ttl
+from raftkv.client.coordination.lock import lock_queue
+from raftkv.client.coordination.nesting import Place
+from raftkv.client.deadline_scope import (
+    DeadlineScope,
+    TimeIsUp,
+    cancel_on_caller_deadline,
+    current_scope,
+    deadline_error,
+    enforce_deadline,
+    no_deadline,
+)
+from raftkv.client.keys import to_bytes
+from raftkv.client.options import Default, check_seconds, repeatable_timeout
+from raftkv.client.slips import mark_used, must_use
+from raftkv.client.txn import GuardArg, guards_of
+
+__all__ = [  # noqa: RUF022 - by subject
+    # Arguments and values
+    "Decoder",
+    "Default",
+    "GuardArg",
+    "check_seconds",
+    "check_ttl",
+    "guards_of",
+    "mark_used",
+    "must_use",
+    "to_bytes",
+    "to_plain",
+    # Locks and leases
+    "KEY_GONE_REASON",
+    "Acquisition",
+    "BaseLock",
+    "Place",
+    "SharedLease",
+    "clock",
+    "expiry",
+    "keep_while_blocked",
+    "lock_queue",
+    # The caller's deadline
+    "DeadlineScope",
+    "TimeIsUp",
+    "cancel_on_caller_deadline",
+    "current_scope",
+    "deadline_error",
+    "enforce_deadline",
+    "no_deadline",
+    # Retries, breakers and their listeners
+    "Breaker",
+    "Fault",
+    "FaultKind",
+    "call_logged",
+    "repeatable_timeout",
+    "retry_delay_s",
+    # Blocking twins
+    "Block",
+    "BlockingBaseLock",
+    "LoopThread",
+    "LostEvent",
+    "Wrapper",
+    "as_coroutine",
+    "keep_open_during",
+]
