@@ -20,7 +20,7 @@ KINDS = {
     r"storage\.(snapshot_|snapshots\.)format\.": "snapshot",
     r"server\.snapshots\.portable\.": "portable_backup",
     r"storage\.watermark\.": "watermark",
-    r"local\.layout\.": "local_cluster",
+    r"local\.layout\.|common\.stored_cluster\.": "local_cluster",
     r"state\.hashing\.": "replica_hash",
     r"state\.consistency\.": "scrub_digest",
     r"replica\.levels\.|server\.peers\.greeting\.|.*FEATURE_LEVEL$": "feature_levels",
