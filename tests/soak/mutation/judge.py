@@ -34,6 +34,8 @@ SIMULATION_SECONDS = 3.0
 """CPU time for one mutant. One that only a longer run would kill counts as a survivor."""
 SDK_TIMEOUT_S = 60.0
 """Real time for one trial. A hanging client keeps polling, so it neither looks stuck nor uses up its CPU time."""
+FILES_PER_TRIAL = 20
+"""A run that is stopped keeps the measurements of the trials that it has finished."""
 CACHE = ROOT / ".pytest_cache" / "mutation"
 
 
@@ -103,7 +105,7 @@ def _store(file: str, lines: list[dict[str, Any]]) -> None:
 def measure(globs: tuple[str, ...]) -> list[Measured]:
     """Run these tests without a mutant, unless that was done for the same code."""
     wanted = [file.relative_to(ROOT).as_posix() for glob in globs for file in sorted(ROOT.glob(glob))]
-    if missing := [file for file in wanted if not _cached(file).exists()]:
+    while missing := [file for file in wanted if not _cached(file).exists()][:FILES_PER_TRIAL]:
         lines: list[dict[str, Any]] = []
         probed = [path for path in files() if path.startswith(SDK) == (globs == SDK_TESTS)]
         while not lines or "finished" not in lines[-1]:  # a test that takes too long ends the process
@@ -146,9 +148,10 @@ def candidates(mutant: Mutant, globs: tuple[str, ...], seconds: float) -> list[M
     return sorted(chosen, key=lambda each: (not each.test.startswith(own), each.seconds))
 
 
-def first_failure(tests: Sequence[Measured], mutant: Mutant | None) -> str | None:
-    mutated = {mutant.path: mutant.source} if mutant else {}
-    is_sdk = mutant is not None and mutant.path.startswith(SDK)
+def first_failure(tests: Sequence[Measured], mutant: Mutant, *, is_applied: bool = True) -> str | None:
+    """A run without the mutant has the same timeout, or a starved machine would seem to kill it."""
+    mutated = {mutant.path: mutant.source} if is_applied else {}
+    is_sdk = mutant.path.startswith(SDK)
     costs = [(each.test, each.seconds) for each in tests]
     try:
         last = _trial(SDK_TIMEOUT_S if is_sdk else None, tests=costs, mutated=mutated)[-1]
@@ -164,7 +167,7 @@ def killer_among(tests: list[Measured], mutant: Mutant) -> str | None:
     while tests and (failed := first_failure(tests, mutant)):
         suspect, *tests = tests[[each.test for each in tests].index(failed) :]
         if failed.startswith(DETERMINISTIC) or (
-            not first_failure([suspect], None) and first_failure([suspect], mutant)
+            not first_failure([suspect], mutant, is_applied=False) and first_failure([suspect], mutant)
         ):
             return failed
     return None

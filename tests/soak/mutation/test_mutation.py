@@ -74,7 +74,7 @@ def test_a_mutant_of_the_sdk_that_ends_or_hangs_the_process_fails(source, monkey
 def test_a_test_with_a_disk_kills_only_if_the_mutant_decides_its_outcome(failures, is_kill, monkeypatch) -> None:
     """It runs with the mutant, without it, and with it again."""
     test, outcomes = Measured("tests/unit/storage/test_a.py::test_a", 0, {}), iter(failures)
-    monkeypatch.setattr(judge, "first_failure", lambda tests, mutant: test.test if next(outcomes) == "x" else None)
+    monkeypatch.setattr(judge, "first_failure", lambda *_, **__: test.test if next(outcomes) == "x" else None)
     assert bool(judge.killer_among([test], object())) == is_kill
 
 

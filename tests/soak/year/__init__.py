@@ -9,6 +9,8 @@ A write may fail if `quota_filling` came one to two weeks earlier, or if a major
 has warned. The run also fails on `quota_filling` six weeks early, a node that exits, and an early delivery. It fails on
 a failed backup or a watch that ends, unless its node or a majority is down or short of space.
 
+Timeouts do not scale. If one expires while a process mostly waits for a core, the run reports a gap, not a failure.
+
 Two nodes restart, and the third never does. A disk fills every ten days, and every third time a majority does.
 
 calendar   the scale, and when what happens
@@ -67,7 +69,10 @@ def play(
     if result["findings"]:
         raise Finding("\n".join([*result["findings"], f"The logs and samples are in {folder}"]), replay)
     counts = Counter(result["counts"])
+    gaps = [f"undecided, because the machine was starved: {each}" for each in result["undecided"]]
     if missed := [what for what in MUST_HAPPEN if not counts[what]]:
-        raise Gap(f"no failure, but the run had no {', no '.join(missed)}: {dict(counts)}; see {folder}", replay)
+        gaps.append(f"the run had no {', no '.join(missed)}")
+    if gaps:
+        raise Gap("\n".join([*gaps, f"It has covered {dict(counts)}", f"The logs and samples are in {folder}"]), replay)
     shutil.rmtree(folder)
     return counts

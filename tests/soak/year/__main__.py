@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 import sys
+import traceback
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -31,7 +32,7 @@ async def live(nodes: Nodes, calendar: Calendar, judge: Judge, seed: int) -> Non
         site = Site(nodes, client, calendar, judge, Random(seed))
         routines = (site.restart_weekly(), site.fill_disks(), site.back_up(), site.compare_weekly())
         async with asyncio.TaskGroup() as group:
-            routines += (site.monitor(lambda: workload.turns), *workload.activities())
+            routines += (site.monitor(lambda: workload.turns), site.measure_starvation(), *workload.activities())
             tasks = list(map(group.create_task, routines))
             for day in (*range(REPORT_DAYS, calendar.days, REPORT_DAYS), calendar.days):
                 await calendar.until(day)
@@ -47,13 +48,17 @@ async def live(nodes: Nodes, calendar: Calendar, judge: Judge, seed: int) -> Non
 def main(folder: Path, seed: int, calendar: Calendar, module: str, samples_min: int) -> None:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     logging.basicConfig(filename=folder / "client.log", format="%(asctime)s %(name)s %(message)s")
-    judge, began = Judge(calendar.full_day, samples_min), monotonic()
+    judge, began = Judge(calendar.full_day, samples_min, calendar.day_s), monotonic()
     try:
         with machines(folder, calendar, module) as nodes:
             asyncio.run(live(nodes, calendar, judge, seed))
+    except* Exception as errors:  # noqa: BLE001
+        judge.find("early end", calendar.today, ", ".join(map(repr, errors.exceptions)))
+        traceback.print_exc()
     finally:
         samples = {" ".join(key): [round(value, 2) for value in series] for key, series in judge.series.items()}
         result = {"findings": list(judge.findings.values()), "counts": judge.counts, "samples": samples}
+        result["undecided"] = list(judge.undecided.values())
         (folder / "result.json").write_text(json.dumps(result))
     print(f"year: {sum(os.times()[:4]) / (monotonic() - began):.0%} of a core", flush=True)
 

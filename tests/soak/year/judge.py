@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import math
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from statistics import median
 
+from raftkv import LeaseLost, LeaseNotFound, LockLost, OutcomeUnknown, QuotaExceeded, SessionExpired, Unavailable
 from tests.soak.cluster.levels import DISK, FILES, MEMORY, keeps_growing, quarters
-from tests.soak.year.calendar import QUOTA_BYTES
+from tests.soak.year.calendar import DAY_S_MIN, QUOTA_BYTES
 
 QUOTA_WARNING = "quota_filling"
 DISK_WARNINGS = frozenset({"disk_low", "disk_full"})
@@ -20,6 +22,13 @@ NEARLY_FULL = 0.75
 """Of the quota. With less payload than this, its growth is not the reason for a refusal."""
 RECOVERY_DAYS = 1.0
 """How long writes may still be refused after the disks have room again."""
+STARVED_SHARE = 0.5
+"""A process that waits this much of the time for a core cannot keep its timeouts. One that hangs waits for none."""
+LOOK_BACK_S = 5.0
+LATE_DAYS = 2.0
+"""How much longer than `RECOVERY_DAYS` starved nodes may need."""
+TIMEOUTS = (TimeoutError, Unavailable, OutcomeUnknown, LockLost, LeaseLost, LeaseNotFound, SessionExpired)
+"""The errors that slowness alone can cause."""
 COST = "ms of CPU time for a turn"
 SLACK = {MEMORY: 3.0, FILES: 5.0, DISK: 4.0}
 """How much a level may rise from one quarter of the run to the next."""
@@ -48,6 +57,7 @@ class Judge:
     full_day: float
     """When the quota is to be full."""
     samples_min: int = SAMPLES_MIN
+    day_s: float = DAY_S_MIN
     live_bytes: int = 0
     """The payload of the records that are kept for ever. The other live data is small and level."""
     short: list[Period] = field(default_factory=list)
@@ -56,16 +66,39 @@ class Judge:
     counts: Counter[str] = field(default_factory=Counter)
     findings: dict[str, str] = field(default_factory=dict)
     """The first of each kind."""
+    undecided: dict[str, str] = field(default_factory=dict)
+    """The same for what a starved machine would also cause."""
+    waits: dict[str, deque[tuple[float, float]]] = field(default_factory=lambda: defaultdict(lambda: deque(maxlen=200)))
+    """For each process, when it was sampled, and how long it had waited for a core since the sample before."""
     series: dict[tuple[str, str], list[float]] = field(default_factory=lambda: defaultdict(list))
     quota_full_since: float | None = None
     _quota_warnings: list[float] = field(default_factory=list)
     _disk_warnings: dict[str, list[float]] = field(default_factory=lambda: defaultdict(list))
 
-    def find(self, kind: str, day: float, detail: str) -> None:
-        self.counts[f"findings ({kind})"] += 1
-        if kind not in self.findings:
-            self.findings[kind] = f"day {day:.1f}: {kind}: {detail}"
-            print(f"year: FINDING on {self.findings[kind]}", flush=True)
+    def find(self, kind: str, day: float, detail: str, *, is_certain: bool = True) -> None:
+        verdict, firsts = ("findings", self.findings) if is_certain else ("undecided", self.undecided)
+        self.counts[f"{verdict} ({kind})"] += 1
+        if kind not in firsts:
+            firsts[kind] = f"day {day:.1f}: {kind}: {detail}"
+            print(f"year: {'FINDING' if is_certain else 'undecided'} on {firsts[kind]}", flush=True)
+
+    def starvation(self, first: float, last: float) -> float:
+        """Return the largest share of this time, and of the moments before, that a process has waited for a core."""
+        first -= LOOK_BACK_S / self.day_s
+        waits = (sum(days for day, days in each if first < day <= last) for each in self.waits.values())
+        return max(waits, default=0) / (last - first)
+
+    def on_error(self, kind: str, first: float, last: float, what: str, error: Exception) -> None:
+        """Judge an error that nothing has announced."""
+        detail = f"{what} failed with {error!r}; waiting for a core took {self.starvation(first, last):.0%} of the time"
+        self.find(kind, last, detail, is_certain=not self._may_be_starvation(first, last, error))
+
+    def _may_be_starvation(self, first: float, last: float, error: Exception) -> bool:
+        if isinstance(error, QuotaExceeded) or "space exceeded" in str(error):
+            is_late = self._are_disks_full(first - LATE_DAYS, last)
+        else:
+            is_late = isinstance(error, TIMEOUTS)
+        return is_late and self.starvation(first, last) >= STARVED_SHARE
 
     def on_conditions(self, day: float, node: str, conditions: Collection[str]) -> None:
         if DISK_WARNINGS.intersection(conditions):
@@ -82,13 +115,17 @@ class Judge:
         ]
         return {each.node for each in (*warned, *self.down) if each.overlaps(first, last)}
 
-    def on_refusal(self, first: float, last: float, what: str) -> None:
+    def _are_disks_full(self, first: float, last: float) -> bool:
+        return len(self.lacking(first, last)) >= 2 and any(each.overlaps(first, last) for each in self.short)
+
+    def on_refusal(self, first: float, last: float, what: str, error: Exception) -> None:
         """Judge a turn that has failed."""
-        if len(self.lacking(first, last)) >= 2 and any(each.overlaps(first, last) for each in self.short):
+        logging.getLogger("year").warning("days %.1f to %.1f: %s failed with %r", first, last, what, error)
+        if self._are_disks_full(first, last):
             self.counts["refusals announced by full disks"] += 1
             return
         is_full = self.live_bytes >= NEARLY_FULL * QUOTA_BYTES
-        if is_full and self.quota_full_since is None:
+        if is_full and self.quota_full_since is None and not self._may_be_starvation(first, last, error):
             self.quota_full_since = last
             if self._quota_warnings:
                 print(f"year: first refusal on day {last:.1f}, warning on {self._quota_warnings[0]:.1f}", flush=True)
@@ -96,7 +133,8 @@ class Judge:
         if since is not None and any(NOTICE_DAYS <= since - day <= 2 * NOTICE_DAYS for day in self._quota_warnings):
             self.counts["refusals announced by growth"] += 1
         else:
-            self.find("unannounced refusal", last, f"with {self.live_bytes / QUOTA_BYTES:.0%} of the quota, {what}")
+            what = f"with {self.live_bytes / QUOTA_BYTES:.0%} of the quota, {what}"
+            self.on_error("unannounced refusal", first, last, what, error)
 
     def on_levels(self, name: str, levels: Mapping[str, float]) -> None:
         """Record levels of a process, less what the live data explains."""

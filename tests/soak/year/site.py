@@ -23,7 +23,7 @@ from raftkv.server.settings.config import NodeConfig
 from tests.soak.cluster import stored
 from tests.soak.cluster.levels import DISK, FILES, MEMORY
 from tests.soak.year.calendar import DAY_VARIABLE, DISK_BYTES, SIZE_DIVISOR, WEEK_DAYS, Calendar
-from tests.soak.year.judge import Judge, Period
+from tests.soak.year.judge import STARVED_SHARE, Judge, Period
 from tests.soak.year.workload import TURNS_PER_DAY
 from tests.support import ROOT
 from tests.support.nodes import Nodes, facts, http
@@ -36,6 +36,8 @@ FILL_EVERY_DAYS = 10
 LOW_BYTES, SHORT_BYTES = 80 << 20, 30 << 20
 """What is left of a disk: first little enough for a warning, and then less than the reserve."""
 BACKUP_S = 60.0
+PATIENCE_S = 180.0
+"""For the start of a node, which has taken a minute on a starved machine."""
 FILLER = "something-else"
 SPARED = "n1"
 """It is never restarted, since that would hide a leak."""
@@ -65,9 +67,17 @@ def machines(folder: Path, calendar: Calendar, module: str) -> Iterator[Nodes]:
             subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "tmpfs", folder / name], check=True)
             nodes.start(name)
         for name, process in nodes.processes.items():
-            until(lambda name=name, process=process: process.poll() is not None or "node_started" in nodes.log(name))
+            until(
+                lambda name=name, process=process: process.poll() is not None or "node_started" in nodes.log(name),
+                f"the start of {name}",
+                PATIENCE_S,
+            )
             assert process.poll() is None, nodes.log(name)
         yield nodes
+
+
+def _waited_s(pid: int) -> float:
+    return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
 
 
 class Site:
@@ -77,8 +87,8 @@ class Site:
 
     async def restart_weekly(self) -> None:
         nodes, calendar = self._nodes, self._calendar
-        for day in itertools.count(WEEK_DAYS, WEEK_DAYS):
-            await calendar.until(day)
+        while True:  # slow restarts skip a week, or some node would always be down and excuse failures
+            await calendar.until((calendar.today // WEEK_DAYS + 1) * WEEK_DAYS)
             for name in [name for name in nodes.names if name != SPARED]:
                 self._judge.down.append(period := Period(name, calendar.today))
                 self._restarting, process = name, nodes.processes[name]
@@ -86,14 +96,27 @@ class Site:
                 await eventually(lambda process=process: process.poll() is not None, f"the end of {name}")
                 nodes.start(name)
                 self._restarting = ""
-                await eventually(lambda name=name: self._knows_leader(name), f"{name} after its restart")
+                await eventually(
+                    lambda name=name: self._metric(name, "has_leader"), f"{name} after its restart", PATIENCE_S
+                )
                 period.last = calendar.today
                 self._judge.counts["restarts"] += 1
+                await self._wait_for_catch_up(name)
 
-    async def _knows_leader(self, name: str) -> bool:
+    async def _wait_for_catch_up(self, name: str) -> None:
+        """Until then, the next restart would leave no working majority. A node without room cannot catch up."""
+        index = await self._metric(SPARED, "proposals_applied_total")
+
+        async def is_done() -> bool:
+            is_short = (self._nodes.directory / name / FILLER).exists()
+            return is_short or await self._metric(name, "proposals_applied_total") >= index
+
+        await eventually(is_done, f"{name} to catch up", PATIENCE_S)
+
+    async def _metric(self, name: str, metric: str) -> float:
         await asyncio.sleep(0.2)
         _, page = await asyncio.to_thread(http, self._nodes.client[name], "/metrics")
-        return bool(re.search(r"(?m)^\w+_has_leader 1", page))
+        return float(found[1]) if (found := re.search(rf"(?m)^\w+_{metric} (\S+)", page)) else 0
 
     async def fill_disks(self) -> None:
         """Every third time, a majority of the disks fills up."""
@@ -130,10 +153,24 @@ class Site:
                 self._judge.counts["missed backups"] += 1
                 lacking = self._judge.lacking(began, calendar.today)
                 if name not in lacking and len(lacking) < 2:
-                    self._judge.find("failed backup", calendar.today, f"from {name}: {error!r}")
+                    self._judge.on_error("failed backup", began, calendar.today, f"that of {name}", error)
             else:
                 path.unlink()
                 self._judge.counts["backups"] += 1
+
+    async def measure_starvation(self) -> None:
+        """Ask the kernel how long the main threads of the client and the serving nodes have waited for a core."""
+        calendar, judge = self._calendar, self._judge
+        before_s: dict[int, float] = {}
+        while True:
+            down = {each.node for each in judge.down if each.last > calendar.today}
+            pids = {name: process.pid for name, process in self._nodes.processes.items() if name not in down}
+            for name, pid in {**pids, "the client": os.getpid()}.items():
+                with contextlib.suppress(OSError):  # without a measurement, nothing is excused
+                    total_s = _waited_s(pid)
+                    judge.waits[name].append((calendar.today, (total_s - before_s.get(pid, total_s)) / calendar.day_s))
+                    before_s[pid] = total_s
+            await asyncio.sleep(0.5)
 
     async def monitor(self, turns: Callable[[], int]) -> None:
         calendar, judge = self._calendar, self._judge
@@ -154,7 +191,10 @@ class Site:
             self._sample("the client", psutil.Process())
             earlier_cpu_s, earlier_turns = before
             is_whole = len(cpu_s) == len(self._nodes.names) and cpu_s.keys() == earlier_cpu_s.keys()
-            if is_whole and judge.quota_full_since is None and turns() > earlier_turns:
+            # A starved node makes fewer turns, but has as much else to do.
+            is_starved = judge.starvation(calendar.today, calendar.today) >= STARVED_SHARE
+            judge.counts["samples while starved" if is_starved else "samples with enough CPU"] += 1
+            if is_whole and not is_starved and judge.quota_full_since is None and turns() > earlier_turns:
                 judge.on_cost(1000 * (sum(cpu_s.values()) - sum(earlier_cpu_s.values())), turns() - earlier_turns)
             before = cpu_s, turns()
 
@@ -206,7 +246,7 @@ class Site:
 
         directories = {name: nodes.directory / name for name in nodes.names}
         for _ in range(stored.ATTEMPTS):  # a lease may expire at the last moment
-            await eventually(is_level, "one applied index", timeout_s=120)
+            await eventually(is_level, "one applied index", PATIENCE_S)
             for name in nodes.names:
                 nodes.processes[name].kill()
             for name in nodes.names:

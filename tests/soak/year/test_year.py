@@ -10,12 +10,15 @@ from unittest import mock
 
 import pytest
 
+from raftkv import InvalidRequest, LockLost, Unavailable
 from tests.soak import year
 from tests.soak.cluster.levels import DISK, FILES, MEMORY
 from tests.soak.finding import Finding
 from tests.soak.year.calendar import QUOTA_BYTES, Calendar
 from tests.soak.year.judge import QUOTA_WARNING, Judge, Period
 from tests.soak.year.site import Site
+
+NO_SPACE = Unavailable("etcdserver: mvcc: database space exceeded")
 
 
 @pytest.mark.parametrize(
@@ -34,8 +37,8 @@ def test_a_full_quota_needs_a_weeks_notice(warned_on: list[int], live: float, fi
     judge = Judge(full_day=100, live_bytes=int(live * QUOTA_BYTES))
     for day in warned_on:
         judge.on_conditions(day, "n1", [QUOTA_WARNING])
-    judge.on_refusal(100, 100, "no space")
-    judge.on_refusal(120, 120, "no space")
+    judge.on_refusal(100, 100, "a put", NO_SPACE)
+    judge.on_refusal(120, 120, "a put", NO_SPACE)
     assert list(judge.findings) == findings
 
 
@@ -56,8 +59,37 @@ def test_only_a_majority_of_full_disks_announces_a_refusal(
     judge = Judge(100, short=[Period(node, 10, 12) for node in short], down=[Period(node, 10, 12) for node in down])
     for node in warned:
         judge.on_conditions(10, node, ["disk_low"])
-    judge.on_refusal(day, day, "no space")
+    judge.on_refusal(day, day, "a put", NO_SPACE)
     assert (not judge.findings) == is_announced
+
+
+@pytest.mark.parametrize(
+    ("error", "day", "starved_on", "is_finding"),
+    [
+        (LockLost("no renewal"), 20, 20, False),
+        (TimeoutError(), 20, 20, False),
+        (TimeoutError(), 20, 17, True),
+        (InvalidRequest("wrong"), 20, 20, True),
+        (NO_SPACE, 20, 20, True),
+        (NO_SPACE, 14, 14, False),
+        (NO_SPACE, 14, 11, True),
+    ],
+)
+def test_starvation_puts_only_lateness_in_doubt(error: Exception, day: int, starved_on: int, is_finding: bool) -> None:
+    judge = Judge(100, short=[Period("n1", 10, 12)], down=[Period("n2", 10, 12)])
+    judge.on_conditions(10, "n1", ["disk_low"])
+    judge.waits["n3"].extend((each, 0.8 if each == starved_on else 0.2) for each in range(day + 1))
+    judge.on_refusal(day, day, "a put", error)
+    assert (bool(judge.findings), bool(judge.undecided)) == (is_finding, not is_finding)
+
+
+def test_a_starved_turn_is_not_taken_for_the_full_quota() -> None:
+    judge = Judge(100, live_bytes=int(0.8 * QUOTA_BYTES))
+    judge.waits["n1"].append((80, 0.8))
+    judge.on_refusal(80, 80, "a put", TimeoutError())
+    judge.on_conditions(90, "n1", [QUOTA_WARNING])
+    judge.on_refusal(100, 100, "a put", NO_SPACE)
+    assert not judge.findings
 
 
 @pytest.mark.parametrize("leaks", [False, True])

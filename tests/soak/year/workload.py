@@ -60,7 +60,7 @@ class Workload:
             async with asyncio.timeout(TURN_S):
                 await turn(number)
         except (RaftkvError, TimeoutError) as error:
-            self._judge.on_refusal(began, self._calendar.today, f"{turn.__name__} failed with {error!r}")
+            self._judge.on_refusal(began, self._calendar.today, turn.__name__, error)
             return False
         return True
 
