@@ -35,6 +35,13 @@ def falls_short(cluster: Cluster, node: int, *, of: int) -> bool:
     return cluster[of].raft.promise_of(node).is_broken_by(raft.store, raft.term, raft.log.durable)
 
 
+def forget_last_commit(node: Node) -> None:
+    """Restart a node as if it had crashed before it saved that its last conf change is committed."""
+    index = max(entry.index for entry in node.disk.log if entry.kind is EntryKind.CONF_CHANGE)
+    node.disk.hard_state = replace(node.disk.hard_state, commit=index - 1)
+    node.restart()
+
+
 class TestVotes:
     """Whose votes count in an election."""
 
@@ -386,7 +393,7 @@ class TestReunion:
         assert cluster[2].role is Role.LEADER
         cluster.tick(3)
         for node in (4, 5):
-            cluster[node].restart()  # and has forgotten that the new record is committed
+            forget_last_commit(cluster[node])
         cluster.cut([1, 2, 3], [4, 5])
         cluster.propose("x")
         cluster[1].crash()
@@ -451,7 +458,7 @@ class TestAdoption:
         cluster = Cluster(3, stores=True)
         cluster.elect(1)
         cluster.tick(3)
-        cluster[3].restart()  # and has forgotten its commit index
+        forget_last_commit(cluster[3])
         assert not cluster[3].raft.store_records
         cluster[3].crash()
         cluster.propose("x")
