@@ -102,6 +102,7 @@ def test_terms_beyond_all_elections_are_ignored() -> None:
         InstallSnapshot(1, SnapshotMeta(1 << 61, 99, ConfState((1, 2, 3)))),
         InstallSnapshot(1, SnapshotMeta(-1, 1, ConfState((1, 2, 3)))),
         InstallSnapshot(1, SnapshotMeta(1 << 62, 1, ConfState((1, 2, 3)))),
+        InstallSnapshot(2, SnapshotMeta(1 << 62, 1, ConfState((1, 2, 3)))),
     ],
 )
 def test_a_follower_takes_nothing_impossible(message: Message) -> None:

@@ -138,6 +138,30 @@ async def test_a_deadline_ends_the_call_here_and_there(peer: Peer, open_channel:
     await eventually(lambda: not peer.running)
 
 
+async def test_a_missing_or_undecodable_response_fails_only_its_call(peer: Peer, open_channel: Any) -> None:
+    channel = open_channel(peer.address)
+    with pytest.raises(grpc.aio.AioRpcError, match="the server sent no response"):
+        await channel.unary_unary("/T/Count", bytes, bytes)(b"0")
+    with pytest.raises(grpc.aio.AioRpcError, match="cannot decode the response"):
+        await channel.unary_unary("/T/Echo", bytes, int)(b"a")
+    assert await echo(channel)(b"a") == b"a"
+
+
+async def test_calls_that_expire_while_the_channel_connects_are_never_sent(peer: Peer) -> None:
+    may_dial = asyncio.Event()
+    channel = Channel(peer.address, LIMITS, before_dial=may_dial.wait)
+    try:
+        stream = channel.unary_stream("/T/Echo", bytes, bytes)(b"hold", timeout=0.01)
+        for call in (echo(channel)(b"hold", timeout=0.01), stream.read()):
+            with pytest.raises(grpc.aio.AioRpcError, match="DEADLINE_EXCEEDED"):
+                await call
+        may_dial.set()
+        assert await echo(channel)(b"a") == b"a"
+        assert channel._connection._h2.highest_outbound_stream_id == 1
+    finally:
+        await channel.close()
+
+
 async def test_a_cancelled_call_ends_at_the_server(peer: Peer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     by_task = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))

@@ -17,7 +17,8 @@ from h2.connection import H2Connection
 from h2.events import ConnectionTerminated, Event, PingAckReceived
 from h2.settings import SettingCodes
 
-from raftkv.rpc import connection
+from raftkv.rpc import connection, methods
+from raftkv.rpc.buffers import Buffers
 from raftkv.rpc.dialing import dial
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
@@ -463,3 +464,33 @@ async def test_a_call_that_ends_in_the_same_breath_ends_nothing_else(window: int
             for event in raw.h2.receive_data(data):
                 got += len(getattr(event, "data", b"")) if getattr(event, "stream_id", 0) == number else 0
         await raw.drop()
+
+
+async def assert_safe_to_retry(call: Any) -> None:
+    error = await failure(call.read())
+    assert (error.code(), trailers(error)[methods.EXECUTED_TRAILER]) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "no")
+
+
+async def test_a_stream_beyond_the_limit_is_refused_until_another_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(methods, "STREAMS_MAX", 1)
+    first, second = Endless(), Endless()
+    async with serving(bidi_a=first, bidi_b=second) as (_, address), grpc.aio.insecure_channel(address) as channel:
+        for path, handler in (("/t.T/a", first), ("/t.T/b", second)):
+            accepted = channel.stream_stream(path)()
+            await eventually(handler.began.is_set)
+            await assert_safe_to_retry(channel.stream_stream(path)(timeout=20))
+            accepted.cancel()
+            await handler.cancelled.wait()
+
+
+async def test_the_oldest_unfinished_request_gives_way() -> None:
+    async with serving(unary_echo=echo) as (server, address), grpc.aio.insecure_channel(address) as channel:
+        server.buffers = buffers = Buffers(1, 1 << 30, 0)
+        older = channel.stream_stream("/t.T/echo")(timeout=20)
+        await eventually(lambda: buffers.incoming.bytes)
+        newer = channel.stream_stream("/t.T/echo")()
+        await assert_safe_to_retry(older)
+        await newer.write(b"a")
+        await newer.done_writing()
+        assert await newer.read() == b"a"
+        await eventually(lambda: not buffers.incoming.bytes)

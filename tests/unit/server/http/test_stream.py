@@ -114,6 +114,17 @@ async def test_a_response_that_is_not_read_waits_and_holds_up_no_other(client):
     assert len(json.loads((await client.response(slow))[1])["kvs"][0]["value"]) == 4_000_000
 
 
+async def test_the_oldest_unread_response_gives_way(client):
+    outgoing = client.port.server.buffers.outgoing
+    slow = client.request("POST", "/v3/kv/range", b'{"limit":300000}')
+    client.unread.add(slow)
+    await client.until(lambda: len(client.bodies[slow]) == 65_535)
+    outgoing.bytes_max = outgoing.bytes
+    assert (await client.response(client.request("POST", "/v3/kv/range", b'{"limit":300000}')))[0] == 200
+    await client.until(lambda: slow not in client.h2.streams or client.h2.streams[slow].closed)
+    assert slow not in client.ended  # or the client would take a part for the whole
+
+
 async def test_a_stream_goes_both_ways_until_it_fails(client):
     stream = client.request("POST", "/v3/watch", b'{"create_request":{"watch_id":1}}', end=False)
     await client.until(lambda: b'"watch_id":"1"' in client.bodies[stream])
