@@ -5,10 +5,12 @@ from __future__ import annotations
 import tracemalloc
 from itertools import islice
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest
+from raftkv.common.unreadable import Unreadable
 from raftkv.replica.scrub import ScrubPass
 from raftkv.state.index import live_index
 from raftkv.state.index.pages import Page, Summary
@@ -325,6 +327,11 @@ def test_the_scrub_finds_a_wrong_index(fault: str) -> None:
     else:
         index.encoded.by_meta[next(iter(index.encoded.by_meta))] += b"x"
     assert scrubbed(kv.machine) == "the index in memory differs from the stored keys"
+
+
+def test_the_scrub_reports_an_unreadable_state_without_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.replica.scrub.digest_steps", Mock(side_effect=Unreadable("a secret key")))
+    assert scrubbed(Driver().machine) == "a part of the state cannot be read"
 
 
 def test_a_delete_ends_although_its_first_steps_find_no_key() -> None:
