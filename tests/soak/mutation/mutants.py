@@ -21,6 +21,7 @@ from parso.python.tree import Keyword
 
 from tests.support import ROOT
 
+SDK_HELPERS = tuple(f"raftkv/common/{name}.py" for name in ("cancelling", "functions", "prefixes"))
 # The first glob that matches a file counts. With a pattern, only functions that use a name containing it are mutated.
 SCOPE = {
     "raftkv/raft/*.py": "",
@@ -33,8 +34,9 @@ SCOPE = {
     "raftkv/common/file_sync.py": "sync",
     "raftkv/client/**/*.py": "",
     "raftkv/rpc/*.py": "",
+    **dict.fromkeys(SDK_HELPERS, ""),
 }
-SDK = ("raftkv/client/", "raftkv/rpc/")
+SDK = ("raftkv/client/", "raftkv/rpc/", *SDK_HELPERS)
 CORE_SEEDS = range(500)
 """These pick no mutant of the SDK, so that they stay a sample of the core without unexplained survivors."""
 ONLY_FORMATTING = {"raftkv/raft/describe.py", "raftkv/raft/status.py"}
