@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.client.callbacks import call_logged
 from raftkv.client.connections.addresses import did_you_mean_hint
-from raftkv.client.connections.breaker import BreakerState
 from raftkv.client.errors import ConfigError
 from raftkv.common.pickles import loads_older_pickles
 
-
-class ConnectionState(enum.Enum):
-    """Whether a client can reach its cluster. The states are those of kazoo, the ZooKeeper client."""
-
-    __module__ = "raftkv.client.connections.pool"  # where earlier releases look when they load a pickle
-
-    CONNECTED = "connected"
-    """At least one endpoint is connected."""
-    SUSPENDED = "suspended"
-    """No endpoint is connected at the moment. Programs that rely on the cluster should pause."""
-    LOST = "lost"
-    """The client is closed, has never connected, or has been disconnected for `lost_after_s`."""
+if TYPE_CHECKING:
+    from raftkv.client.connections.breaker import BreakerState
+    from raftkv.client.connections.pool import ConnectionState
 
 
 @loads_older_pickles

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import enum
 import logging
 import os
 import random
@@ -31,7 +32,6 @@ from raftkv.client.connections.addresses import proxy_for
 from raftkv.client.connections.breaker import BreakerConfig, BreakerState
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
-from raftkv.client.connections.events import ConnectionState as ConnectionState
 from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
@@ -58,6 +58,17 @@ CLOSE_WAIT_S: Final = 2.5
 # The pid of the process that has used grpc.aio. gRPC's threads do not survive a fork, so calls in a forked child would
 # hang. The client raises an error instead.
 _grpc_pid: int | None = None
+
+
+class ConnectionState(enum.Enum):
+    """Whether a client can reach its cluster. The states are those of kazoo, the ZooKeeper client."""
+
+    CONNECTED = "connected"
+    """At least one endpoint is connected."""
+    SUSPENDED = "suspended"
+    """No endpoint is connected at the moment. Programs that rely on the cluster should pause."""
+    LOST = "lost"
+    """The client is closed, has never connected, or has been disconnected for `lost_after_s`."""
 
 
 @dataclass(frozen=True, slots=True)

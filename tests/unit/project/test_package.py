@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import inspect
 import re
 import subprocess
 import sys
@@ -118,6 +119,8 @@ def test_a_node_loads_structlog_without_rich() -> None:
 def test_what_the_package_promises_is_in_the_client(name: str) -> None:
     client = importlib.import_module("raftkv.client")
     assert getattr(raftkv, name) is getattr(client, name)
+    if inspect.isclass(found := getattr(client, name)):  # tools look for the source in `__module__`
+        assert f"class {found.__name__}" in inspect.getsource(sys.modules[found.__module__])
 
 
 def test_everything_the_client_offers_is_at_the_top() -> None:
