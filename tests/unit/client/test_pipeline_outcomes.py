@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+import grpc
 import pytest
 
 from raftkv._pb import session_pb2
@@ -14,6 +15,7 @@ from raftkv.client import (
     ConditionFailed,
     DeadlineExceeded,
     OutcomeUnknown,
+    PermissionDenied,
     Retry,
     Timeout,
     Unavailable,
@@ -271,3 +273,21 @@ async def test_a_client_that_is_closed_ends_the_last_attempt_with_closed(
         await writing
     assert caught.value.perhaps_done
     assert caught.value.attempts == 1
+
+
+@pytest.mark.parametrize(("was_sent", "error"), [(False, PermissionDenied), (True, OutcomeUnknown)])
+async def test_a_denied_stream_says_nothing_about_a_write_on_an_earlier_one(
+    cluster: FakeCluster, table: Table, make_client: MakeClient, was_sent: bool, error: type[Exception]
+) -> None:
+    async def deny(requests, context):
+        await context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
+        yield
+
+    client = make_client()
+    if was_sent:
+        await client.put("first", "v")
+    for node in nodes_of(cluster):
+        node.rule, node._answers = puts_only("break", 1), deny
+    with pytest.raises(error, match="permission denied"):
+        await client.put("k", "v")
+    assert (b"k" in table.executed) == was_sent
