@@ -1,5 +1,6 @@
-"""Makes a node write its coverage as it runs, since many end by SIGKILL. Such a node loses only its last interval.
+"""Makes a node write its coverage as it runs, since many end by SIGKILL.
 
+Such a node loses its last interval, or, if it dies while writing, perhaps its file; `combine` then warns.
 `scripts/coverage` has every Python process run this file at its start.
 """
 
