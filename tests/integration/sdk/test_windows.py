@@ -15,7 +15,7 @@ pytestmark = pytest.mark.integration
 
 IMITATION = """
 import asyncio, concurrent.futures, logging, multiprocessing.util, os, random, signal, subprocess, sys, tempfile, time
-import threading, types, unittest.mock, uuid, zoneinfo
+import shutil, threading, types, unittest.mock, uuid, zoneinfo
 import click.core, grpc.aio  # they work on Windows
 
 MISSING = {
@@ -47,6 +47,9 @@ class ProactorLike(asyncio.SelectorEventLoop):
 asyncio.new_event_loop = asyncio.events.new_event_loop = ProactorLike
 os.fsdecode = lambda data: data.decode(errors="surrogatepass") if isinstance(data, bytes) else os.fspath(data)
 click.core.os = types.SimpleNamespace(**{**vars(os), "name": "nt"})
+os.process_cpu_count = os.cpu_count
+shutil._rmtree_impl, shutil._use_fd_functions = shutil._rmtree_unsafe, False  # the other way needs O_NONBLOCK
+asyncio.set_event_loop(None)  # from Python 3.14, the first such call imports the module for sys.platform
 sys.platform = "win32"
 """
 
