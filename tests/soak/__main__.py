@@ -15,6 +15,7 @@ from tests.soak.parts import PARTS
 from tests.soak.workers import Job, Note, Totals, Workers
 
 SEEDS_PER_JOB = 10_000_000
+EXIT_UNDECIDED = 3  # 2 is for wrong usage
 REASON_LINES, REASON_COLUMNS = 12, 500
 
 
@@ -43,17 +44,21 @@ def _list(heading: str, notes: dict[str, list[Note]]) -> None:
             print("  " + "\n    ".join([*lines, replay]))
 
 
-def summarize(totals: dict[str, Totals]) -> None:
+def summarize(totals: dict[str, Totals]) -> int:
+    """Print the closing lines, and return the exit code."""
     print()
     for name, part in totals.items():
         counts = ", ".join(f"{count:,} {what}" for what, count in sorted(part.counts.items()))
         print(f"{name}: {part.cases:,} cases, {len(part.failures)} failed, {part.cpu_s / 60:.1f} min of CPU; {counts}")
-    _list("Not finished in time:", {name: part.unfinished for name, part in totals.items()})
+    _list("Undecided:", {name: part.undecided for name, part in totals.items()})
     _list("Gaps in the tests:", {name: part.gaps for name, part in totals.items()})
     _list("FAILED:", {name: part.failures for name, part in totals.items()})
-    if not any(part.failures for part in totals.values()):
-        partial = [name for name, part in totals.items() if part.unfinished or not part.cases]
-        print(f"\nNo failure, but not finished: {', '.join(partial)}." if partial else "\nNo failure.")
+    if any(part.failures for part in totals.values()):
+        return 1
+    # A case that was stopped may have hung, so it must not count as passed.
+    partial = [name for name, part in totals.items() if part.undecided or not part.cases]
+    print(f"\nNo failure, but undecided: {', '.join(partial)}." if partial else "\nNo failure.")
+    return EXIT_UNDECIDED if partial else 0
 
 
 @click.command(help=__doc__, context_settings={"show_default": True})
@@ -68,14 +73,14 @@ def main(minutes: float, only: tuple[str, ...], seed: int | None, cases: int | N
     running = Workers(plan(names, seed, minutes, workers, cases), workers, math.inf if cases else minutes * 60)
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
-    code, began = 0, time.monotonic()
+    is_interrupted, began = False, time.monotonic()
     try:
         running.run()
     except KeyboardInterrupt:
-        code = 130
+        is_interrupted = True
     print(f"== ended after {(time.monotonic() - began) / 60:.1f} min, at a load of {os.getloadavg()[1]:.1f}")
-    summarize(running.totals)
-    sys.exit(1 if any(part.failures for part in running.totals.values()) else code)
+    code = summarize(running.totals)
+    sys.exit(130 if is_interrupted and code != 1 else code)
 
 
 if __name__ == "__main__":

@@ -16,6 +16,10 @@ class Gap(Finding):
     """A gap in the tests, not a fault in raftkv. It is listed, but does not fail the run."""
 
 
+class Undecided(Finding):
+    """The case could not make all of its checks, so it has neither passed nor failed."""
+
+
 def evidence(name: str) -> Path:
     """Make a folder that outlives the run."""
     return Path(tempfile.mkdtemp(prefix=f"raftkv-soak-{name}-"))

@@ -58,19 +58,20 @@ def test_a_case_that_outlasts_the_run_is_stopped_and_listed(tmp_path, bug):
     hurry = "import tests.soak.workers as workers; workers.OVERTIME_S_MIN = 3; workers.CLEANUP_S = 1"
     (tmp_path / "sitecustomize.py").write_text(BUG.format(bug=bug) + hurry)
     done = soak(tmp_path, "--only", "consensus", "--seed", "12", "--minutes", "0.01", "--workers", "1")
-    assert done.returncode == 0, done.stderr
-    assert "Not finished in time:\n  consensus: seed 12 was stopped" in done.stdout
-    assert done.stdout.endswith("--seed 12 --cases 1\n\nNo failure, but not finished: consensus.\n")
+    assert done.returncode == 3, done.stderr
+    assert "Undecided:\n  consensus: seed 12 was stopped" in done.stdout
+    assert done.stdout.endswith("--seed 12 --cases 1\n\nNo failure, but undecided: consensus.\n")
 
 
 @pytest.mark.full
 @pytest.mark.slow
-def test_a_gap_is_listed_and_fails_nothing(tmp_path):
-    bug = "from tests.soak.finding import Gap; raise Gap('no test fails')"
+@pytest.mark.parametrize(("kind", "heading", "code"), [("Gap", "Gaps in the tests", 0), ("Undecided", "Undecided", 3)])
+def test_a_gap_passes_and_an_undecided_case_does_not(tmp_path, kind, heading, code):
+    bug = f"from tests.soak import finding; raise finding.{kind}('the reason')"
     (tmp_path / "sitecustomize.py").write_text(BUG.format(bug=bug))
     done = soak(tmp_path, "--only", "consensus", "--seed", "12", "--cases", "2")
-    assert done.returncode == 0, done.stderr
-    assert "Gaps in the tests:\n  consensus: no test fails\n    scripts/soak --only consensus --seed 12 " in done.stdout
+    assert done.returncode == code, done.stderr
+    assert f"{heading}:\n  consensus: the reason\n    scripts/soak --only consensus --seed 12 " in done.stdout
 
 
 @pytest.mark.full

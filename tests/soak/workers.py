@@ -17,7 +17,7 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from typing import NamedTuple
 
-from tests.soak.finding import Finding, Gap
+from tests.soak.finding import Finding, Gap, Undecided
 from tests.soak.parts import PARTS
 
 FAILURES_MAX = 5
@@ -28,6 +28,7 @@ NICENESS = 5
 OVERTIME_SHARE, OVERTIME_S_MIN = 0.1, 30.0
 """How long a job may take to finish its last case, as a fraction of the run."""
 CLEANUP_S = 30.0
+FAILED, GAP, UNDECIDED = "FAILED", "found a gap", "is undecided"
 
 
 @dataclass
@@ -57,7 +58,7 @@ class Totals:
     cpu_s: float = 0
     failures: list[Note] = field(default_factory=list)
     gaps: list[Note] = field(default_factory=list)
-    unfinished: list[Note] = field(default_factory=list)
+    undecided: list[Note] = field(default_factory=list)
 
 
 @dataclass(frozen=True)
@@ -67,7 +68,8 @@ class Outcome:
     reason: str = ""
     traceback: str = ""
     replay: str = ""
-    is_gap: bool = False
+    verdict: str = FAILED
+    """Applies only if there is a reason."""
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
@@ -101,7 +103,9 @@ def play(job: Job, parent: Connection) -> None:
             try:
                 outcome = Outcome(part.run(seed, job.seconds if part.open_ended else end - time.monotonic()))
             except Gap as gap:
-                outcome = Outcome(reason=str(gap), is_gap=True)
+                outcome = Outcome(reason=str(gap), verdict=GAP)
+            except Undecided as doubt:
+                outcome = Outcome(reason=str(doubt), verdict=UNDECIDED)
             except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001
                 if stop := next((each for each in _chain(error) if isinstance(each, KeyboardInterrupt)), None):
                     # The case may have been shrinking a failure, or cleaning up after one.
@@ -190,7 +194,7 @@ class Workers:
         worker.is_stopped, worker.stop_at = True, now + CLEANUP_S
         worker.process.terminate()
         reason = f"seed {job.seed} was stopped after {now - worker.case_began:.0f} s"
-        self.totals[job.part].unfinished.append(Note(reason, job.replay(job.cases or 1)))
+        self.totals[job.part].undecided.append(Note(reason, job.replay(job.cases or 1)))
 
     def _receive(self, connection: Connection) -> None:
         worker = self._running[connection]
@@ -209,9 +213,9 @@ class Workers:
         totals.counts.update(outcome.counts)
         totals.cpu_s += outcome.cpu_s
         if details := outcome.traceback or outcome.reason:
-            notes, verdict = (totals.gaps, "found a gap") if outcome.is_gap else (totals.failures, "FAILED")
+            notes = {FAILED: totals.failures, GAP: totals.gaps, UNDECIDED: totals.undecided}[outcome.verdict]
             notes.append(Note(outcome.reason, outcome.replay or job.replay()))
-            print(f"== {job.part} {verdict}\n{details}\nReplay it with: {notes[-1].replay}", flush=True)
+            print(f"== {job.part} {outcome.verdict}\n{details}\nReplay it with: {notes[-1].replay}", flush=True)
         worker.case_began = time.monotonic()
         job.seed += 1
         if job.cases:

@@ -9,7 +9,7 @@ A write may fail if `quota_filling` came one to two weeks earlier, or if a major
 has warned. The run also fails on `quota_filling` six weeks early, a node that exits, and an early delivery. It fails on
 a failed backup or a watch that ends, unless its node or a majority is down or short of space.
 
-Timeouts do not scale. If one expires while a process mostly waits for a core, the run reports a gap, not a failure.
+Timeouts do not scale. If one expires while a process mostly waits for a core, the run is undecided.
 
 Two nodes restart, and the third never does. A disk fills every ten days, and every third time a majority does.
 
@@ -30,7 +30,7 @@ import subprocess
 import sys
 from collections import Counter
 
-from tests.soak.finding import Finding, Gap, evidence
+from tests.soak.finding import Finding, Undecided, evidence
 from tests.soak.year.calendar import DAY_S_MIN, DAYS_MIN, YEAR_DAYS
 from tests.soak.year.judge import SAMPLES_MIN
 from tests.support import ROOT
@@ -69,10 +69,12 @@ def play(
     if result["findings"]:
         raise Finding("\n".join([*result["findings"], f"The logs and samples are in {folder}"]), replay)
     counts = Counter(result["counts"])
-    gaps = [f"undecided, because the machine was starved: {each}" for each in result["undecided"]]
+    doubts = [f"on a starved machine, {each}" for each in result["undecided"]]
     if missed := [what for what in MUST_HAPPEN if not counts[what]]:
-        gaps.append(f"the run had no {', no '.join(missed)}")
-    if gaps:
-        raise Gap("\n".join([*gaps, f"It has covered {dict(counts)}", f"The logs and samples are in {folder}"]), replay)
+        doubts.append(f"the run had no {', no '.join(missed)}")
+    if counts["samples while starved"] > counts["samples with enough CPU"]:
+        doubts.append("the machine was starved for most of the run, which hides growth of CPU time")
+    if doubts:
+        raise Undecided("\n".join([*doubts, f"It has covered {dict(counts)}", f"The logs and samples are in {folder}"]))
     shutil.rmtree(folder)
     return counts
