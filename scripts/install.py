@@ -85,7 +85,7 @@ def main() -> None:
     if versions == "pinned":
         is_installed = install_pinned(extras, needed)
     else:
-        runner = re.findall(r"(?m)^(?:pytest|hypothesis).*", PINNED.read_text())
+        runner = re.findall(r"(?m)^(?:pytest|hypothesis|pyte=).*", PINNED.read_text())
         exact = floors(needed) if versions == "lowest" else []
         is_installed = pip_install(*runner, *exact, "-e", project(extras))
         if is_installed and exact:  # where a node has a higher floor, the SDK's is the one that nothing else tests
