@@ -217,8 +217,10 @@ async def test_a_tls_handshake_gets_the_whole_timeout(contexts, monkeypatch, dia
 async def test_a_cancellation_counts_while_the_slower_address_is_given_up(monkeypatch):
     loop = asyncio.get_running_loop()
     sock_connect = loop.sock_connect
+    sockets = []
 
     async def connect_unless_silent(sock, target):
+        sockets.append(sock)
         if target[0] == "127.0.0.2":
             try:
                 await loop.create_future()
@@ -233,3 +235,4 @@ async def test_a_cancellation_counts_while_the_slower_address_is_given_up(monkey
         attempt = asyncio.create_task(dial(f"localhost:{server.getsockname()[1]}", 3600))
         with pytest.raises(asyncio.CancelledError):
             await attempt
+    assert [sock.fileno() for sock in sockets] == [-1, -1]
