@@ -72,8 +72,8 @@ class Locks:
     async def start(self, clients: Clients, keys: Keyspace, timeout_s: float) -> AsyncIterator[Operation]:
         async def lock_and_unlock(caller: int) -> None:
             name = b"%s%d" % (keys.locks_prefix, 0 if self.contended else caller)
-            async with clients[caller % len(clients)].lock(name, LOCK_TTL_S, timeout=timeout_s):
-                pass
+            async with clients[caller % len(clients)].lock(name, LOCK_TTL_S, timeout=timeout_s) as lock:
+                await lock.release()  # the end of the block would only log a failure
 
         # A lease that is cancelled during its grant may be granted after its revocation, and has no key by which the
         # cleanup could find it. So an interrupted run lets the attempts go on for a moment.
