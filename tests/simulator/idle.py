@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
+from raftkv.raft.election_timeout import RECURRING_HEARTBEATS
 from raftkv.sim.cluster import SimCluster, leads
 from raftkv.sim.history import InvariantViolation, OperationKind, Outcome
 
@@ -32,6 +33,9 @@ def check_idle_failover(cluster: SimCluster, random: Random) -> None:
     if len(voters) < 2 or not leads(leader):
         return
 
+    # In its first minute, a leader still expects the silences that it has seen as a follower.
+    is_new = leader.raft.now - leader.raft.leader_since < RECURRING_HEARTBEATS * config.heartbeat_ticks
+    quorum_timeout = max(config.election_ticks, leader.raft.learned_timeout.ticks if is_new else 0)
     fault = random.choice(("crash", "pause", "isolate"))
     cluster.add_to_trace(f"{fault} of the idle leader {leader.id}")
     if fault == "crash":
@@ -46,7 +50,7 @@ def check_idle_failover(cluster: SimCluster, random: Random) -> None:
         FIRST_WRITE_TIMEOUTS * election_ticks,
     )
     cluster.workload.send_operation(random.choice(voters).id, write, deadline_ticks=10 * limit_ticks)
-    step_down_ticks = election_ticks + (config.heartbeat_ticks + 1) / options.raft_ticks_per_tick
+    step_down_ticks = (quorum_timeout + config.heartbeat_ticks + 1) / options.raft_ticks_per_tick
     cluster.run(step_down_ticks)
     if fault == "isolate" and config.check_quorum and leads(leader):
         raise InvariantViolation("V1", f"the idle leader {leader.id} still leads long after it was cut off")
