@@ -42,7 +42,10 @@ def test_a_mutant_is_killed_by_the_test_of_its_boundary(early_retry: Mutant) -> 
 
 
 def test_a_mutant_that_survives_needs_an_explanation(early_retry: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
-    others = [each for each in judge.measure(judge.UNIT_TESTS) if "is_repeated" not in each.test]
+    others = judge.candidates(early_retry, judge.UNIT_TESTS, 60)
+    while killer := judge.first_failure(others, early_retry):
+        others = [each for each in others if each.test != killer]
+        assert others, "some test must run the line without noticing"
     monkeypatch.setattr(judge, "measure", lambda globs: others if globs else [])
     with pytest.raises(Gap, match=r"\n\+ +if self.in_round and tick - self._round_tick >= "):
         mutation.run(0, 0)
