@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.raft.errors import InvalidConfChange, InvalidTransferee
+from raftkv.raft.log import entry_bytes
 from raftkv.raft.messages import Heartbeat, HeartbeatReply, TimeoutNow
 from raftkv.raft.room import ABSENCE_FACTOR, SMALL_BACKLOG_BYTES, Capacity, Space
 from raftkv.raft.types import ConfChange, ConfChangeKind, Role
@@ -320,3 +321,16 @@ def test_a_backlog_is_measured_again_if_the_disk_fills_up_meanwhile(cluster, is_
     cluster.heal()
     cluster.tick(3 * ELECTION)
     assert cluster[3].raft.log.last == last
+
+
+@pytest.mark.parametrize(("excess", "fits"), [(0, True), (1, False)])
+def test_a_backlog_may_use_the_reported_capacity_to_the_byte(cluster, excess, fits):
+    fill(cluster, 3, Space.EXHAUSTED, backlog_mib=1)
+    write(cluster, "a")
+    log = cluster[1].raft.log
+    [first] = log.slice(log.last, log.last + 1, MIB)
+    overhead = entry_bytes(first) - len("a")
+    write(cluster, "b" * (MIB - entry_bytes(first) - overhead + excess))
+    cluster[2].crash()
+    cluster.tick(3 * ELECTION)
+    assert (b"a" in cluster[3].data) == fits
