@@ -374,3 +374,9 @@ async def test_calls_that_time_out_before_a_node_is_connected_are_forgotten(make
         with pytest.raises(DeadlineExceeded):
             await client.put("k", bytes(1000), timeout=0.02)
     assert not client._context.pool.shared(Pipeline)._queue
+
+
+async def test_a_timeout_may_exceed_what_a_request_can_state(table: Table, make_client: MakeClient) -> None:
+    client = make_client(timeout=365 * 86_400)
+    await client.put("k", "1")
+    assert (await client.get("k")).text == "1"

@@ -1,0 +1,103 @@
+"""Blocking calls return or raise, whatever the host does to their tasks and their thread."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import CancelledError, ThreadPoolExecutor
+
+import pytest
+
+from raftkv import Client, Closed
+from raftkv.client.blocking import loop_thread
+from raftkv.client.blocking.loop_thread import LoopThread
+from tests.support.waiting import until
+from tests.unit.client.leasing import node_in_thread
+
+
+@pytest.fixture(autouse=True)
+def own_thread(monkeypatch):
+    """The other tests of this process keep their thread."""
+    monkeypatch.setattr(loop_thread, "_shared_thread", None)
+    first = LoopThread()._bind()
+    yield first
+    for shared in {first, loop_thread._shared_thread}:
+        shared.shut_down()
+        shared.thread.join()
+        shared.loop.close()
+
+
+async def answer():
+    return 42
+
+
+def test_a_tracer_may_wrap_each_task(own_thread):
+    async def traced(coroutine):
+        return await coroutine
+
+    own_thread.loop.set_task_factory(lambda loop, work, **options: asyncio.Task(traced(work), loop=loop, **options))
+    with node_in_thread() as node, Client(node.endpoint) as client:
+        client.put("k", "1")
+        client.put("k", "2", ttl=60)
+        assert client.get("k").text == "2"
+        assert client.with_options(retry=None).delete("k").deleted == 1
+
+
+@pytest.mark.parametrize(
+    ("how", "error"), [("factory", LookupError), ("wrapper", LookupError), ("cancel", CancelledError)]
+)
+def test_a_task_that_cannot_start_fails_only_its_call(own_thread, how, error):
+    async def broken_wrapper():
+        raise LookupError
+
+    def create(loop, work, **options):
+        loop.set_task_factory(None)
+        if how == "factory":
+            raise LookupError
+        if how == "wrapper":
+            return loop.create_task(broken_wrapper())
+        (task := loop.create_task(work)).cancel()
+        return task
+
+    own_thread.loop.set_task_factory(create)
+    with pytest.raises(error):
+        LoopThread().run(answer())
+    assert LoopThread().run(answer()) == 42
+    assert not own_thread.running_calls
+
+
+@pytest.mark.parametrize("how", ["stopped", "failed"])
+def test_the_end_of_the_thread_fails_running_queued_and_later_calls(own_thread, how, caplog):
+    thread, loop, may_end, queued = LoopThread(), own_thread.loop, threading.Event(), answer()
+    is_ending, never = threading.Event(), loop.create_future()
+
+    async def wait_for_ever():
+        loop.call_soon(end)
+        await never
+
+    def end():
+        is_ending.set()
+        may_end.wait()
+        if how == "stopped":
+            loop.stop()
+        else:
+            loop._selector.select = lambda _: 1 / 0
+
+    with ThreadPoolExecutor(2) as callers:
+        calls = [callers.submit(thread.run, wait_for_ever())]
+        is_ending.wait()
+        calls.append(callers.submit(thread.run, queued))
+        until(lambda: len(own_thread.running_calls) == 2)
+        may_end.set()
+        errors = [call.exception(timeout=30) for call in calls]
+    assert [type(error) for error in errors] == [Closed, Closed]
+    assert errors[0].perhaps_done
+    with pytest.raises(Closed, match="its thread has failed") as later:
+        thread.run(answer())
+    assert not later.value.perhaps_done
+    assert "the thread of the blocking clients has failed" in caplog.text
+    assert LoopThread().run(answer()) == 42, "a new client gets a new thread"
+
+    vars(loop._selector).pop("select", None)
+    never.set_result(None)
+    loop.run_until_complete(asyncio.sleep(0.01))
