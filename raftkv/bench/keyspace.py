@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import random
 import secrets
 from typing import Final
 
 from raftkv.bench.callers import share_out
 from raftkv.client import AsyncClient, LeaseNotFound, Put
 from raftkv.client.kv import TXN_OPS_MAX
+from raftkv.common.randomness import RANDOM
 
 KEYS_MAX: Final = 10_000_000  # a key has seven digits
 DELETE_KEYS_MAX: Final = 10_000  # for one request; a million keys would hold up the cluster's other writes for seconds
@@ -30,7 +30,7 @@ class Keyspace:
         self.key_count: Final = key_count
         self.value_bytes: Final = value_bytes
         self.handed_out = 0
-        self._pool = random.randbytes(VALUE_POOL_BYTES + value_bytes)
+        self._pool = RANDOM.randbytes(VALUE_POOL_BYTES + value_bytes)
         self._offset = 0
 
     def next_key(self) -> bytes:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import random
 from typing import NamedTuple
+
+from raftkv.common.randomness import RANDOM
 
 
 class Backoff(NamedTuple):
@@ -21,4 +22,4 @@ class Backoff(NamedTuple):
         bound_s = min(self.max_s, self.first_s * self.factor ** min(earlier, 64))
         if not self.jitter:
             return bound_s
-        return bound_s * (1 - self.jitter + self.jitter * (random.random() if chance is None else chance))
+        return bound_s * (1 - self.jitter + self.jitter * (RANDOM.random() if chance is None else chance))

@@ -14,7 +14,6 @@ import contextlib
 import errno
 import fcntl
 import os
-import random
 import socket
 import tempfile
 import threading
@@ -22,6 +21,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from raftkv.common.randomness import RANDOM
 from raftkv.local.errors import LocalClusterError, PortInUse
 
 _LOWEST_PORT = 10240  # most registered services use lower ports
@@ -65,7 +65,7 @@ def reserve_free(count: int, host: str = "127.0.0.1") -> PortReservation:
         LocalClusterError: fewer than `count` ports are free.
     """
     candidates = _candidates()
-    random.shuffle(candidates)
+    RANDOM.shuffle(candidates)
     with _unlocked_on_error() as reserved_ports:
         for port in candidates:
             if len(reserved_ports) == count:

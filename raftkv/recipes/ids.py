@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -27,6 +26,7 @@ from typing import Final, NamedTuple, Self
 from raftkv.client import AsyncClient, ConfigError, Duration, LockLost, OutcomeUnknown, Overloaded, RaftkvError, Text
 from raftkv.client.for_recipes import cancel_on_caller_deadline, check_ttl, no_deadline
 from raftkv.common import time_limits
+from raftkv.common.randomness import RANDOM
 from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork
 from raftkv.host_process.real_time import perf_counter
@@ -209,7 +209,7 @@ class Ids(Named):
                     f"all {WORKER_NUMBER_COUNT} worker numbers under {owners_prefix!r} are taken",
                     code="NO_WORKER_NUMBER",
                 )
-            worker = random.choice(list(free_numbers))  # random, so that processes starting together rarely collide
+            worker = RANDOM.choice(list(free_numbers))  # random, so that processes starting together rarely collide
             owner_key = owners_prefix + b"%04d" % worker
             reservation_key = self._prefix + b"reserved/%04d" % worker
             # This ownership is long-lived, so it gets a lease of its own.

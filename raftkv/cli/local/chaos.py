@@ -14,7 +14,6 @@ import contextlib
 import dataclasses
 import math
 import os
-import random
 import shlex
 import shutil
 from collections.abc import AsyncIterator, Mapping, Sequence
@@ -39,6 +38,7 @@ from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import run_until_signal
 from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.common.durations import format_duration
+from raftkv.common.randomness import RANDOM
 from raftkv.local.errors import ClusterNotRunning, LocalClusterError
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ def run(
         raise click.UsageError("choose one cluster: by --endpoints, by --local or --dir, or by --nodes and --command")
     if hook and not is_remote:
         raise click.UsageError("--hook needs --endpoints")
-    seed = random.randrange(1_000_000) if seed is None else seed
+    seed = RANDOM.randrange(1_000_000) if seed is None else seed
     is_json = settings.output == "json"  # if so, all other text goes to stderr
 
     def print_event(time: float, text: str) -> None:

@@ -19,7 +19,6 @@ import itertools
 import json
 import logging
 import os
-import random
 import re
 import shlex
 import signal
@@ -41,6 +40,7 @@ from starlette.routing import Route
 
 from raftkv import AsyncClient, BreakerConfig, Client, Put, RaftkvError
 from raftkv.cli.signals import exit_on_signals
+from raftkv.common.randomness import RANDOM
 from raftkv.local import LocalCluster, lifeline
 from raftkv.recipes import (
     Bulkhead,
@@ -342,7 +342,7 @@ def disturb(cluster: LocalCluster, workers: Workers, customers: Customers, kills
         (node,) = cluster.kill("leader")
         go_on(f"SIGKILL to the leader {node}")
         cluster.restart(node)
-        (node,) = cluster.kill(random.choice(sorted(set(cluster.names) - {cluster.wait_leader()})))
+        (node,) = cluster.kill(RANDOM.choice(sorted(set(cluster.names) - {cluster.wait_leader()})))
         go_on(f"SIGKILL to the follower {node}")
         cluster.restart(node)
     frozen = workers.processes[0]

@@ -24,6 +24,7 @@ from raftkv.client.errors import ConfigError
 from raftkv.client.options import to_seconds
 from raftkv.common.backoff import Backoff
 from raftkv.common.pickles import loads_older_pickles
+from raftkv.common.randomness import RANDOM
 
 UNCLASSIFIED_ATTEMPTS_MAX = 3  # for errors of no known kind; enough to try each node of a typical cluster once
 
@@ -121,7 +122,7 @@ class Retries:
             )
             if fault is STREAM_ENDED or (is_local and self._pool.view.has_alternative(self.tried)):
                 return 0.0
-        pause_s = backoff_s(self.policy or _DEFAULT, self._backoff_count, self._pool.random.random())
+        pause_s = backoff_s(self.policy or _DEFAULT, self._backoff_count, RANDOM.random())
         self._backoff_count, self.tried = self._backoff_count + 1, ()
         return max(pause_s, fault.retry_after_s)
 
@@ -148,7 +149,7 @@ class Retries:
         because etcd may invalidate tokens on every permission change.
         """
         earlier, self._token_rejections = self._token_rejections, self._token_rejections + 1
-        return _after(backoff_s(_DEFAULT, earlier - 1, self._pool.random.random()) if earlier else 0.0, remaining_s)
+        return _after(backoff_s(_DEFAULT, earlier - 1, RANDOM.random()) if earlier else 0.0, remaining_s)
 
 
 def decide_retry(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
@@ -11,6 +10,7 @@ from typing import Any
 from raftkv._pb.common_pb2 import TraceStep
 from raftkv.client.errors import ConfigError
 from raftkv.client.methods import Method, ResponseT
+from raftkv.common.randomness import RANDOM
 
 traceparent: ContextVar[str] = ContextVar("traceparent", default="")
 """The W3C trace header that is sent to the node with the call in progress; empty for an untraced call."""
@@ -43,7 +43,6 @@ class CallTracer:
         except ImportError:
             raise ConfigError("trace_ratio", "needs OpenTelemetry: install raftkv with the [otel] extra") from None
         self._ratio = ratio
-        self._random = random.SystemRandom()  # independent of the program's seed, and safe across forks
         self._api = trace
         self._tracer = trace.get_tracer("raftkv")
 
@@ -51,7 +50,7 @@ class CallTracer:
         """Make a call. If it is traced, record a span. Spans never contain keys, values or error messages."""
         api = self._api
         parent = api.get_current_span().get_span_context()
-        if not (parent.trace_flags.sampled if parent.is_valid else self._random.random() < self._ratio):
+        if not (parent.trace_flags.sampled if parent.is_valid else RANDOM.random() < self._ratio):
             return await call()
         attributes = {"db.system.name": "raftkv", "db.operation.name": method.name}
         start_ns = time.time_ns()

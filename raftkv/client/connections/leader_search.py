@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
-from random import Random
 from typing import Final, Protocol
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
@@ -23,6 +22,7 @@ from raftkv.client.connections.view import ClusterView
 from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS
 from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
+from raftkv.common.randomness import RANDOM
 from raftkv.rpc.grpc_library import rpc_errors
 
 STATUS_BACKOFF: Final = Backoff(0.05, 2.0, factor=3, jitter=0.5)  # while a node's status leaves a doubt
@@ -34,7 +34,6 @@ class SearchPool(Protocol):
     """What `LeaderSearch` uses of the pool."""
 
     view: ClusterView[Endpoint]
-    random: Random
     budget: Budget
     login: Login
     members: MemberTracker
@@ -102,7 +101,7 @@ class LeaderSearch:
         pool, leader = self._pool, self._pool.view.leader()
         others = [each for each in pool.view.nodes if each is not leader and each not in self._asked]
         if others := [each for each in others if each.is_usable() and not (each.suspect or each.is_learner)]:
-            self._asked.add(endpoint := pool.random.choice(others))
+            self._asked.add(endpoint := RANDOM.choice(others))
             await pool.budget.spend()
             await self._has_leader(endpoint)
             self._asked.discard(endpoint)
@@ -121,7 +120,7 @@ class LeaderSearch:
                         if view.must_hold_writes() and (healthy := list(filter(Endpoint.is_healthy, view.nodes))):
                             await pool.budget.spend(is_vital=True)
                             generation = view.generation
-                            if await self._has_leader(pool.random.choice(healthy)) and generation == view.generation:
+                            if await self._has_leader(RANDOM.choice(healthy)) and generation == view.generation:
                                 break
             view.release_writes()
             self.writes_held.clear()

@@ -16,7 +16,6 @@ import contextlib
 import logging
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from random import Random
 from typing import Final, Protocol
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
@@ -42,6 +41,7 @@ from raftkv.client.methods import (
 from raftkv.client.options import Discovery
 from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
+from raftkv.common.randomness import RANDOM
 from raftkv.rpc.grpc_library import rpc_errors
 
 LOG: Final = logging.getLogger("raftkv")
@@ -58,7 +58,6 @@ class MembersPool(Protocol):
     is_default: bool
     tls: TLS | None
     view: ClusterView[Endpoint]
-    random: Random
     budget: Budget
     login: Login
 
@@ -123,7 +122,7 @@ class MemberTracker:
                 async with time_limits.timeout(BACKOFF.pause_s(quiet_checks)):
                     await self._requested.wait()
                 await asyncio.sleep(BACKOFF.pause_s(0) / 2)  # a check must not compete with the failover
-            await self._pool.wait_until(self._is_urgent, SPREAD_S * self._pool.random.random())
+            await self._pool.wait_until(self._is_urgent, SPREAD_S * RANDOM.random())
             quiet_checks = max(0 if self._requested.is_set() else quiet_checks + 1, 0 if self._is_urgent() else 3)
             self._requested.clear()
             self._add_local_nodes()
@@ -146,7 +145,7 @@ class MemberTracker:
         """Return whether one of the client's endpoints has answered, and serves."""
         pool = self._pool
         usable = [endpoint for endpoint in pool.view.nodes if endpoint.is_usable()]
-        pool.random.shuffle(usable)  # or all clients would ask the same node
+        RANDOM.shuffle(usable)  # or all clients would ask the same node
         for endpoint in sorted(usable, key=lambda each: (each.health is Health.NOT_SERVING, each.suspect)):
             if await self._learn_from(endpoint):
                 if endpoint.health is not Health.NOT_SERVING:

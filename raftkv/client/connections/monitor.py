@@ -19,6 +19,7 @@ from raftkv.client.connections.tls import TLS
 from raftkv.client.connections.watchdog import Watchdog, WatchdogPool
 from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
+from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import CONNECTING, IDLE, READY, TRANSIENT_FAILURE
 from raftkv.rpc.dialing import NEXT_ADDRESS_DELAY_S
 from raftkv.rpc.grpc_library import grpc
@@ -60,7 +61,7 @@ class ClusterMonitor:
         if pool.tls is None or len(pool.view.nodes) == 1:
             self.dial_all()
         else:
-            (first := pool.random.choice(pool.view.nodes)).connectivity(connect=True)
+            (first := RANDOM.choice(pool.view.nodes)).connectivity(connect=True)
             pool.spawn(self._dial_after(first), "spare connections")
         for endpoint in pool.view.nodes:
             self.start_monitoring(endpoint)
@@ -160,7 +161,7 @@ class ClusterMonitor:
                 min(3 * (first.clock() - started_at - NEXT_ADDRESS_DELAY_S), SPARE_BACKOFF.first_s)
             ):
                 await first.wait_for_state_change(CONNECTING)
-        pause_s = min(first.clock() - started_at, SPARE_BACKOFF.max_s) * pool.random.uniform(1, 6)
+        pause_s = min(first.clock() - started_at, SPARE_BACKOFF.max_s) * RANDOM.uniform(1, 6)
         await pool.wait_until(
             lambda: not first.is_usable() or first.is_learner or pool.view.must_hold_writes(), pause_s
         )
@@ -197,7 +198,7 @@ class ClusterMonitor:
                     await endpoint.wait_for_state_change(state)
             except TimeoutError:
                 # The slower the other nodes answer, the fewer clients add a handshake.
-                is_due = self._pool.random.random() * self.slowness() < 1
+                is_due = RANDOM.random() * self.slowness() < 1
                 endpoint.connectivity(connect=is_due and not self._is_starting)
             dialed_at = dialed_at if state is CONNECTING else endpoint.clock()
         return endpoint.clock() - dialed_at

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Callable
 from typing import Final
 
 from raftkv.client.connections.node import Node
+from raftkv.common.randomness import RANDOM
 
 PATIENCE_MIN_S: Final = 0.075  # a third of the time in which a cluster replaces a silent leader
 PATIENCE_MAX_S: Final = 2.0  # also how long a connection with open streams may be silent
@@ -17,8 +17,8 @@ SAVINGS_S: Final = 6.0  # the budget holds at most what it gains in this time
 class Budget:
     """A token bucket for all that no caller has asked for: probes, searches for the leader, member lists and dials."""
 
-    def __init__(self, per_s: Callable[[], float], rng: random.Random) -> None:
-        self._per_s, self._random = per_s, rng
+    def __init__(self, per_s: Callable[[], float]) -> None:
+        self._per_s = per_s
         self._full_at = 0.0
 
     async def spend(self, *, is_vital: bool = False) -> None:
@@ -30,7 +30,7 @@ class Budget:
             self._full_at = clock() + debt_s + cost_s * (missing_s <= 0)
             if missing_s <= 0:
                 return
-            await asyncio.sleep(missing_s + cost_s * self._random.random())
+            await asyncio.sleep(missing_s + cost_s * RANDOM.random())
 
 
 class Lateness:

@@ -21,7 +21,6 @@ import contextvars
 import enum
 import logging
 import os
-import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from dataclasses import astuple, dataclass, replace
 from functools import partial
@@ -43,6 +42,7 @@ from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.options import Discovery, Routing
 from raftkv.common import time_limits
+from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import Channel
 from raftkv.rpc.dialing import ClientTls
 from raftkv.rpc.grpc_library import grpc
@@ -123,7 +123,6 @@ class Pool:
         self.is_default = is_default  # neither an argument nor a variable has named the endpoints
         self.hooks: Final = hooks  # the user's event callbacks
         self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
-        self.random = random.Random()  # for backoff jitter and for breaking ties between endpoints
         self.state = ConnectionState.LOST
         self.closed = False
         self.counters: Final = Counters()
@@ -156,9 +155,9 @@ class Pool:
         self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
         self._listeners: list[Callable[[ConnectionState], None]] = []  # called with each new `state`
         # A little more than the dials take while no endpoint can be reached.
-        self.budget = Budget(lambda: 1.25 * len(self.addresses) + 1, self.random)
+        self.budget = Budget(lambda: 1.25 * len(self.addresses) + 1)
         self.monitor: Final = ClusterMonitor(self)
-        self.view: ClusterView[Endpoint] = ClusterView(routing, self.random, self.monitor)
+        self.view: ClusterView[Endpoint] = ClusterView(routing, RANDOM, self.monitor)
         self.members: MemberTracker = MemberTracker(self, discover, self.monitor.slowness)
         self.outages: Final = Outages(self)
         log_in = None if authenticate is None else partial(authenticate, self)

@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable
-from random import Random
 from typing import Any, Final, Protocol
 
 from raftkv.client.connections.endpoint import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, REQUIRE_LEADER, Endpoint
@@ -25,6 +24,7 @@ from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S, Bud
 from raftkv.client.connections.view import ClusterView
 from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
+from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import READY
 from raftkv.rpc.grpc_library import rpc_errors
 
@@ -38,7 +38,6 @@ class WatchdogPool(Protocol):
     """What `Watchdog` uses of the pool."""
 
     view: ClusterView[Endpoint]
-    random: Random
     budget: Budget
     members: MemberTracker
 
@@ -192,7 +191,7 @@ class Watchdog:
             self.redials = 0
         await asyncio.sleep(self._probed_at + SILENCE_S - endpoint.clock() if endpoint.suspect else ELECTION_S)
         if self._is_draining:  # it serves until it ends the streams, so clients take turns
-            turn_s = REDIAL_BACKOFF.max_s * pool.random.random()
+            turn_s = REDIAL_BACKOFF.max_s * RANDOM.random()
             await pool.wait_until(lambda: endpoint.suspect or not view.has_healthy_node(), turn_s)
         self._must_move_streams = True
         self.review()

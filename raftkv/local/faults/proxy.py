@@ -12,12 +12,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import random
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any, Self
 
 from raftkv.common import time_limits
 from raftkv.common.host_port import join_host_port, split_host_port
+from raftkv.common.randomness import RANDOM
 from raftkv.local import ports
 
 RETRANSMIT_S = 0.2
@@ -68,14 +68,14 @@ class ProxiedLink:
         """
         now = asyncio.get_running_loop().time
         retransmit_s = RETRANSMIT_S
-        while random.random() < self.conditions.drop:  # the packet is lost, so wait for its retransmission
+        while RANDOM.random() < self.conditions.drop:  # the packet is lost, so wait for its retransmission
             if await self._wait_for_change(sent_at + retransmit_s):
                 continue  # decide again under the new conditions
             sent_at, retransmit_s = sent_at + retransmit_s, 2 * retransmit_s
         while (arrival_time := sent_at + self.conditions.delay_s) > now() and await self._wait_for_change(arrival_time):
             pass
         await self.wait_until_restored()
-        if random.random() < self.conditions.reset:
+        if RANDOM.random() < self.conditions.reset:
             raise ConnectionResetError
 
     async def _wait_for_change(self, deadline: float) -> bool:

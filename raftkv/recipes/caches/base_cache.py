@@ -20,7 +20,6 @@ import abc
 import asyncio
 import logging
 import math
-import random
 import sys
 import warnings
 from collections.abc import Awaitable, Callable
@@ -44,6 +43,7 @@ from raftkv.client import (
 )
 from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, keep_open_during, no_deadline, to_bytes
 from raftkv.common import time_limits
+from raftkv.common.randomness import RANDOM
 from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.caches.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
@@ -414,7 +414,7 @@ class BaseCache(abc.ABC, Generic[V]):
                 del self._flights[key]
         if is_current:
             ttl_s = self._miss_ttl_s if value is None else self._ttl_s
-            self._cache_value(key, value, revision, started_at + ttl_s * (1 - self._jitter * random.random()))
+            self._cache_value(key, value, revision, started_at + ttl_s * (1 - self._jitter * RANDOM.random()))
         return value
 
     def _cache_value(self, key: str, value: V | None, revision: int, fresh_until: float) -> None:

@@ -25,7 +25,6 @@ import contextlib
 import json
 import logging
 import math
-import random
 import secrets
 import threading
 import time
@@ -47,6 +46,7 @@ from raftkv.client import (
 )
 from raftkv.client.for_recipes import SharedLease, cancel_on_caller_deadline, check_seconds, clock
 from raftkv.common.backoff import Backoff
+from raftkv.common.randomness import RANDOM
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
@@ -396,7 +396,7 @@ class RateLimit(Named):
             self._batch_tokens, self._bucket_tokens, self._last_exchange_sent_at = size, bucket.tokens, now
             self._last_response_at = clock.now()
             # The jitter keeps any one process from always polling first.
-            self._next_poll_at = self._last_response_at + self._batch_interval_s * random.uniform(0.5, 1.0)
+            self._next_poll_at = self._last_response_at + self._batch_interval_s * RANDOM.uniform(0.5, 1.0)
         self._resolve_waiters(decisions)
         return size
 

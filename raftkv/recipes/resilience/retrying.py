@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack
@@ -25,6 +24,7 @@ from typing import Final, Self
 
 from raftkv.client import ConfigError, Duration, OutcomeUnknown, Retry, Unavailable
 from raftkv.client.for_recipes import Fault, FaultKind, check_seconds, retry_delay_s
+from raftkv.common.randomness import RANDOM
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.resilience.deadlines import DeadlineBlock, TimeIsUp, remaining_s
 from raftkv.recipes.resilience.wrapping import (
@@ -178,7 +178,7 @@ class RetryAttempt:
             self._config.fault_of(error),
             self._config.policy,
             self.number,
-            random.random(),
+            RANDOM.random(),
             is_mutation=not self._config.idempotent,  # treat the call like a write, which must not run twice
             remaining_s=self._deadline - time.monotonic(),
         )

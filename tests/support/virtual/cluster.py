@@ -249,9 +249,7 @@ class Cluster:
 
     def client(self, *members: Member, **options: Any) -> AsyncClient:
         """Return a client of these members, or of all. It belongs to the loop on which it is first used."""
-        client = AsyncClient([member.config.listen_client for member in members or self.members], **options)
-        client._context.pool.random.seed(self.random.getrandbits(64))
-        return client
+        return AsyncClient([member.config.listen_client for member in members or self.members], **options)
 
     def run(self, coroutine: Coroutine[Any, Any, T], timeout_s: float = 3600) -> T:
         """Run the coroutine on `loop`, and the nodes with it. An unexpected error in any of them ends the run."""

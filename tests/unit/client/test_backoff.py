@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -64,6 +65,11 @@ CALLS = {
 }
 
 
+@pytest.fixture(autouse=True)
+def _mean_jitter(monkeypatch):
+    monkeypatch.setattr("raftkv.client.calls.retry.RANDOM", SimpleNamespace(random=lambda: 0.5))
+
+
 async def pauses_of(virtual, refused, method, retry):
     await virtual.start(1)
     events = []
@@ -72,7 +78,6 @@ async def pauses_of(virtual, refused, method, retry):
         events.append((running().time(), event.delay_s))
 
     async with virtual.client(retry=retry, timeout=60, event_hooks={"attempt_failed": note}) as client:
-        client._context.pool.random.random = lambda: 0.5
         refused.add(method)
         running().call_later(20, refused.clear)
         await CALLS[method](client)
@@ -90,7 +95,6 @@ async def test_the_pauses_of_a_rejected_put_grow(cluster, table, make_client):
     node, events = nodes_of(cluster)[0], []
     node.rule = puts_only(refusal("TOO_MANY_REQUESTS", 8), times=5)
     client = make_client(node, retry=GROWING, event_hooks={"attempt_failed": events.append})
-    client._context.pool.random.random = lambda: 0.5
     await client.put("k", "v")
     assert [event.delay_s for event in events] == pytest.approx(PAUSES)
 
@@ -144,7 +148,6 @@ async def test_a_long_backoff_before_a_session_does_not_block_the_others(virtual
     await virtual.start(3)
     async with virtual.client() as client:
         await client.get("k")
-        client._context.pool.random.random = lambda: 0.5
         virtual.network.drop(NODES, NODES)
         gentle = asyncio.create_task(client.with_options(retry=GENTLE, timeout=120).put("batch", "v"))
         await asyncio.sleep(16)

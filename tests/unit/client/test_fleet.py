@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 
 import pytest
 
@@ -156,7 +155,7 @@ async def test_with_tls_one_handshake_goes_first(virtual, monkeypatch, is_first_
 
 
 async def test_the_budget_limits_optional_work_and_keeps_a_reserve():
-    budget, spent, clock = Budget(lambda: 4, random.Random(0)), [], running().time
+    budget, spent, clock = Budget(lambda: 4), [], running().time
 
     async def spend():
         while True:

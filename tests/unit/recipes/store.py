@@ -79,7 +79,6 @@ class CountingClient(AsyncClient):
 
     def __init__(self, store: Store) -> None:
         super().__init__(store.member.config.listen_client)
-        self._context.pool.random.seed(0)
         self.store, self.reads = store, 0
         store.clients.append(self)
 

@@ -20,7 +20,6 @@ import asyncio
 import contextlib
 import contextvars
 import inspect
-import random
 import time
 from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
@@ -58,6 +57,7 @@ from raftkv.client.for_recipes import (
 )
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.prefixes import prefix_end
+from raftkv.common.randomness import RANDOM
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.failures import FailureLog
@@ -162,7 +162,7 @@ class Backlog:
         """
         if not self._available_ids:
             return None
-        id = random.choice(list(islice(self._available_ids, CANDIDATES_MAX)))
+        id = RANDOM.choice(list(islice(self._available_ids, CANDIDATES_MAX)))
         del self._available_ids[id]
         return id
 
