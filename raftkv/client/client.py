@@ -17,7 +17,7 @@ import asyncio
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import asdict, replace
+from dataclasses import asdict, fields, replace
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
@@ -36,6 +36,7 @@ from raftkv.client.connections.events import Hook, Hooks
 from raftkv.client.connections.local_cluster import find_local_nodes
 from raftkv.client.connections.pool import ClientStats, ConnectionState, Pool
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.tls import TLS, tls_from_environment
 from raftkv.client.coordination.election import ElectionCalls
 from raftkv.client.coordination.holds import Holds
@@ -52,8 +53,6 @@ from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import (
     CONSISTENCIES,
     DEFAULT,
-    DISCOVERIES,
-    ROUTINGS,
     Consistency,
     Default,
     Discovery,
@@ -61,6 +60,8 @@ from raftkv.client.options import (
     Routing,
     Timeout,
     TimeoutArg,
+    Transport,
+    check_choice,
     check_seconds,
     timeout_from,
 )
@@ -122,11 +123,15 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         breaker: the settings for each endpoint's circuit breaker.
         event_hooks: callbacks by event: `attempt_failed` (one attempt of a call failed), `breaker` (a circuit breaker
             changed its state), `leader` (a new leader became known), `connection` (the client's `state` changed).
-        channel_options: gRPC channel options; they override the SDK's. With these or `interceptors`, grpc.aio replaces
-            the SDK's transport. It is slower, does not reload TLS files, and can keep a closed client's connections
-            open until the next garbage collection. A timeout in a service config fails calls at once; use `timeout`.
+        transport: "grpcio" sends all calls through grpc.aio. It is slower, does not reload TLS files, and can keep a
+            closed client's connections open until the next garbage collection. "auto", the default, uses the SDK's own
+            gRPC, unless `channel_options` or `interceptors` are given.
+        channel_options: options of grpc.aio's channels; they override the SDK's. A timeout in a service config fails
+            calls at once; use `timeout`.
         interceptors: interceptors of grpc.aio, for instance for tracing. On raftkv, writes and single-key reads share
             a stream, so unary interceptors do not see them.
+        keepalive_s: the client pings a connection that has been silent for this many seconds, and replaces it unless
+            the ping is answered within 5 s. At least 5, and no less than the nodes' `--grpc-keepalive-min-time`.
         lost_after_s: after this many seconds without any connection, the client's state is LOST.
         tls: which servers to trust, and the certificate to present; None uses no encryption.
         user, password: the client logs in automatically, and logs in again whenever its token is rejected. It is safe
@@ -160,6 +165,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         password: str | None = None,
         trace_ratio: float | None = None,
         discover: Discovery = "replacements",
+        keepalive_s: float = 10.0,
+        transport: Transport = "auto",
     ) -> None:
         grpc_library.load()  # now, or it would delay the first retry after a failure
         url: dict[str, Any] = {}
@@ -173,10 +180,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         namespace = url["namespace"] if namespace is None else namespace
         consistency = url["consistency"] if consistency is None else consistency
         routing = url["routing"] if routing is None else routing
-        _check_choice("routing", routing, ROUTINGS)
-        _check_choice("consistency", consistency, CONSISTENCIES)
-        _check_choice("discover", discover, DISCOVERIES)
-        lost_after_s = check_seconds("lost_after_s", lost_after_s)
+        check_choice("consistency", consistency, CONSISTENCIES)
         retry = _or_default("retry", retry, DEFAULT_RETRY) if retry else None
         breaker = _or_default("breaker", breaker, DEFAULT_BREAKER)
         credentials = credentials_from(user, password)
@@ -184,34 +188,34 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
             tls = tls or tls_from_environment()
             if credentials is None and all(env_credentials := user_and_password_from_environment()):
                 credentials = credentials_from(*env_credentials)
-        if tls is not None and not isinstance(tls, TLS):
-            raise ConfigError("tls", f"must be None or a `raftkv.TLS`, such as TLS(ca=PATH), not {type(tls).__name__}")
         self._credentials = credentials
         self._root: AsyncClient | None = None  # a clone (see `with_options`) stores its original here
         self._close_delays: dict[asyncio.Task[Any], float] = {}  # task -> its timeout; see `delay_close`
         self._before_close: dict[Callable[[], Awaitable[object]], None] = {}  # an ordered set
-        pool_options: dict[str, Any] = {
-            "routing": routing,
-            "breaker": breaker,
-            "channel_options": tuple(channel_options),
-            "interceptors": tuple(interceptors),
-            "lost_after_s": lost_after_s,
-            "tls": tls,
-            "discover": discover,
-        }
+        settings = PoolSettings(
+            routing=routing,
+            discover=discover,
+            breaker=breaker,
+            lost_after_s=lost_after_s,
+            keepalive_s=keepalive_s,
+            tls=tls,
+            transport=transport,
+            channel_options=tuple(channel_options),
+            interceptors=tuple(interceptors),
+        )
         is_default = endpoints is None and not has_endpoint_variable()
         if is_default and discover != "none":
             endpoints = find_local_nodes().default_endpoints
         pool = Pool(
             resolve_endpoints(endpoints, tls=tls is not None),
+            settings,
             is_default=is_default,
             hooks=Hooks(event_hooks),
             authenticate=None if credentials is None else partial(authenticate, credentials),
-            **pool_options,
         )
         # The settings that `with_options` cannot change. They are needed to copy or pickle this client.
         self._fixed_settings: Mapping[str, Any] = {
-            **pool_options,
+            **{each.name: getattr(settings, each.name) for each in fields(settings)},
             "event_hooks": event_hooks,
             "trace_ratio": trace_ratio,
         }
@@ -267,7 +271,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         if namespace is not None:
             context = replace(context, namespace=Namespace(to_bytes(namespace, "namespace")))
         if consistency is not None:
-            _check_choice("consistency", consistency, CONSISTENCIES)
+            check_choice("consistency", consistency, CONSISTENCIES)
             context = replace(context, consistency=consistency)
         clone = type(self).__new__(type(self))
         clone._root = self.root
@@ -299,6 +303,9 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         for name in ("event_hooks", "interceptors"):
             if settings[name]:
                 raise TypeError(f"a client with {name} cannot be pickled; create a client in the process that uses it")
+        for name in ("keepalive_s", "transport"):  # 0.7.0 lacks these, and can load a client that does not use them
+            if settings[name] == getattr(PoolSettings(), name):
+                del settings[name]
         return settings
 
     def __setstate__(self, settings: dict[str, Any]) -> None:
@@ -486,8 +493,3 @@ def _or_default(field: str, value: _T, default: _T) -> _T:
     text = f"raftkv: {field}={value!r} is ignored, because it is not a `raftkv.{type(default).__name__}(...)`"
     warn_at_caller(text)
     return default
-
-
-def _check_choice(field: str, value: str, choices: Sequence[str]) -> None:
-    if value not in choices:
-        raise ConfigError(field, f"{value!r} is not one of {', '.join(choices)}")

@@ -24,6 +24,10 @@ Routing: TypeAlias = Literal["auto", "leader", "any"]
 # Which members a client uses besides its endpoints: all once one of its own was removed, all from the start, or none.
 Discovery: TypeAlias = Literal["replacements", "all", "none"]
 
+# What carries the calls: grpc.aio, or ("auto") the SDK's own gRPC unless another option needs grpc.aio.
+Transport: TypeAlias = Literal["auto", "grpcio"]
+
+TRANSPORTS: Final[tuple[Transport, ...]] = ("auto", "grpcio")
 DISCOVERIES: Final[tuple[Discovery, ...]] = ("replacements", "all", "none")
 CONSISTENCIES: Final[tuple[Consistency, ...]] = ("linearizable", "serializable", "read-your-writes")
 ROUTINGS: Final[tuple[Routing, ...]] = ("auto", "leader", "any")
@@ -86,6 +90,12 @@ def check_seconds(field: str, value: object, *, allow_zero: bool = False) -> flo
         if 0 < seconds < math.inf or (allow_zero and seconds == 0):
             return seconds
     raise ConfigError(field, f"{value!r} is not a number of seconds {'from 0 on' if allow_zero else 'above 0'}")
+
+
+def check_choice(field: str, value: str, choices: tuple[str, ...]) -> None:
+    """Raise ConfigError for the option `field` unless `value` is one of `choices`."""
+    if value not in choices:
+        raise ConfigError(field, f"{value!r} is not one of {', '.join(choices)}")
 
 
 def timeout_from(value: TimeoutArg, default: Timeout, field: str = "timeout") -> Timeout:

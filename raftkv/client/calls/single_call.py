@@ -9,11 +9,11 @@ from raftkv.client.calls.authenticate import authenticate
 from raftkv.client.calls.caller import RpcCaller
 from raftkv.client.calls.retry import Retry
 from raftkv.client.connections.addresses import resolve_endpoints
-from raftkv.client.connections.breaker import BreakerConfig
 from raftkv.client.connections.credentials import credentials_from
 from raftkv.client.connections.events import Hooks
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import DEFAULT, Timeout, timeout_from
@@ -35,16 +35,10 @@ async def call_once(
     credentials = credentials_from(user, password)
     pool = Pool(
         resolve_endpoints(endpoints, tls=tls is not None),
+        PoolSettings(tls=tls),
         is_default=is_default,
-        routing="auto",
-        breaker=BreakerConfig(),
         hooks=Hooks(None),
-        channel_options=(),
-        interceptors=(),
-        lost_after_s=timeout_s,  # nobody looks at the state
-        tls=tls,
         authenticate=None if credentials is None else partial(authenticate, credentials),
-        discover="replacements",
     )
     caller = RpcCaller(pool, timeout_from(timeout_s, Timeout()), Retry())
     try:

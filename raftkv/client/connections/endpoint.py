@@ -13,6 +13,7 @@ from raftkv.client.connections.addresses import is_loopback, proxy_for
 from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerState
 from raftkv.client.connections.node import Node
 from raftkv.client.connections.pacing import PATIENCE_MAX_S, Lateness
+from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import SESSION_STREAM, Method, RequestT, ResponseT, StreamedT, StreamMethod
 from raftkv.rpc.channel import READY, Channel, ChannelState
@@ -28,7 +29,7 @@ KEEPALIVE_TIMEOUT_S: Final = 5.0  # the connection is closed if a ping is not ac
 LIMITS: Final = Limits(
     message_bytes_max=(1 << 31) - 1,  # responses of any size
     window_bytes=128 << 20,  # more than a call's window, so that a watch that is not read blocks no other call
-    keepalive_s=KEEPALIVE_S,
+    keepalive_s=PoolSettings().keepalive_s,
     ping_timeout_s=KEEPALIVE_TIMEOUT_S,
     batches_writes=True,  # one socket write per event-loop iteration
 )
@@ -38,7 +39,6 @@ LIMITS: Final = Limits(
 # server. `grpc.keepalive_timeout_ms` alone has no effect, because gRPC takes the ping timeout from
 # `grpc.http2.ping_timeout_ms` (one minute by default).
 CHANNEL_OPTIONS: Final[Mapping[str, int]] = {
-    "grpc.keepalive_time_ms": int(KEEPALIVE_S * 1000),
     "grpc.keepalive_timeout_ms": int(KEEPALIVE_TIMEOUT_S * 1000),
     "grpc.http2.ping_timeout_ms": int(KEEPALIVE_TIMEOUT_S * 1000),
     "grpc.keepalive_permit_without_calls": 1,
@@ -226,16 +226,16 @@ def _state_of(channel: grpc.aio.Channel, try_to_connect: bool = False) -> Channe
     return ChannelState[channel.get_state(try_to_connect).name]
 
 
-def grpc_channel(
-    address: str,
-    options: Sequence[tuple[str, Any]],
-    interceptors: Sequence[grpc.aio.ClientInterceptor],
-    tls: TLS | None,
-) -> grpc.aio.Channel:
-    """Return a grpc.aio channel, for a user who passes options or interceptors. `raftkv.rpc` has neither."""
-    default_options: dict[str, Any] = {**CHANNEL_OPTIONS, "grpc.enable_http_proxy": int(not is_loopback(address))}
-    merged_options = {**default_options, **(tls.channel_options() if tls else {}), **dict(options)}
-    settings: dict[str, Any] = {"options": list(merged_options.items()), "interceptors": list(interceptors)}
+def grpc_channel(address: str, settings: PoolSettings, tls: TLS | None) -> grpc.aio.Channel:
+    """Return a channel of grpc.aio. `tls` has the server name for this address."""
+    options = {
+        **CHANNEL_OPTIONS,
+        "grpc.keepalive_time_ms": int(settings.keepalive_s * 1000),
+        "grpc.enable_http_proxy": int(not is_loopback(address)),
+        **(tls.channel_options() if tls else {}),
+        **dict(settings.channel_options),
+    }
+    arguments: dict[str, Any] = {"options": list(options.items()), "interceptors": list(settings.interceptors)}
     if tls is None:
-        return grpc.aio.insecure_channel(address, **settings)
-    return grpc.aio.secure_channel(address, tls.credentials(), **settings)
+        return grpc.aio.insecure_channel(address, **arguments)
+    return grpc.aio.secure_channel(address, tls.credentials(), **arguments)

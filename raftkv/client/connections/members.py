@@ -26,7 +26,7 @@ from raftkv.client.connections.health import Health
 from raftkv.client.connections.local_cluster import find_local_nodes
 from raftkv.client.connections.login import BAD_TOKEN_CODES, Login, TokenMetadata
 from raftkv.client.connections.pacing import Budget
-from raftkv.client.connections.tls import TLS
+from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import ConfigError
 from raftkv.client.methods import (
@@ -38,7 +38,6 @@ from raftkv.client.methods import (
     RequestT,
     ResponseT,
 )
-from raftkv.client.options import Discovery
 from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
@@ -56,7 +55,7 @@ class MembersPool(Protocol):
 
     addresses: tuple[str, ...]
     is_default: bool
-    tls: TLS | None
+    settings: PoolSettings
     view: ClusterView[Endpoint]
     budget: Budget
     login: Login
@@ -69,9 +68,9 @@ class MembersPool(Protocol):
 class MemberTracker:
     """Reads the member list now and then, and adds and removes the endpoints of a `Pool`."""
 
-    def __init__(self, pool: MembersPool, discover: Discovery, slowness: Callable[[], float]) -> None:
+    def __init__(self, pool: MembersPool, slowness: Callable[[], float]) -> None:
         self._pool, self._slowness = pool, slowness
-        self._discover = discover
+        self._discover = pool.settings.discover
         self._given = pool.addresses  # these are never dropped
         self._advertised: Mapping[str, int] = {}  # address -> member id, as last read
         self._history = 0  # as the client's own endpoints name it; 0 for etcd
@@ -215,7 +214,7 @@ class MemberTracker:
         request = MemberListRequest(linearizable=linearizable)
         pool, is_ours = self._pool, endpoint in self._pool.view.nodes
         token = pool.login.metadata
-        for metadata in (token,) if is_ours else dict.fromkeys(((), token if pool.tls else ())):
+        for metadata in (token,) if is_ours else dict.fromkeys(((), token if pool.settings.tls else ())):
             try:
                 response = await self._call(endpoint, MEMBER_LIST, request, metadata)
             except rpc_errors() as error:

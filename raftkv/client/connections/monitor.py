@@ -15,7 +15,7 @@ from raftkv.client.connections.health import Health
 from raftkv.client.connections.leader_search import LeaderSearch, SearchPool
 from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.connections.tls import TLS
+from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.watchdog import Watchdog, WatchdogPool
 from raftkv.common import time_limits
 from raftkv.common.backoff import Backoff
@@ -36,7 +36,7 @@ class MonitorPool(SearchPool, WatchdogPool, Protocol):
     """What `ClusterMonitor` uses of the pool."""
 
     closed: bool
-    tls: TLS | None
+    settings: PoolSettings
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], None]: ...
     def wake_waiters(self) -> None: ...
@@ -58,7 +58,7 @@ class ClusterMonitor:
     def start(self) -> None:
         """Start to connect, and start the tasks."""
         pool = self._pool
-        if pool.tls is None or len(pool.view.nodes) == 1:
+        if pool.settings.tls is None or len(pool.view.nodes) == 1:
             self.dial_all()
         else:
             (first := RANDOM.choice(pool.view.nodes)).connectivity(connect=True)
@@ -188,7 +188,7 @@ class ClusterMonitor:
     async def _connect(self, endpoint: Endpoint) -> float:
         """Wait until the endpoint is connected, and return how long the last attempt took."""
         view, failures, dialed_at = self._pool.view, 0, endpoint.clock()
-        factor = 1 if self._pool.tls is None else TLS_FACTOR
+        factor = 1 if self._pool.settings.tls is None else TLS_FACTOR
         while (state := endpoint.connectivity(connect=not (self._is_starting or view.has_healthy_node()))) is not READY:
             if state is TRANSIENT_FAILURE:
                 failures += 1

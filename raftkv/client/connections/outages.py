@@ -12,7 +12,7 @@ from raftkv.client.connections.addresses import is_loopback, proxy_variable
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.local_cluster import LocalNodes, find_local_nodes
 from raftkv.client.connections.members import MemberTracker
-from raftkv.client.connections.tls import TLS
+from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import DeadlineExceeded, NoLeaderInTime
 
@@ -28,7 +28,7 @@ class OutagesPool(Protocol):
 
     addresses: tuple[str, ...]
     is_default: bool
-    tls: TLS | None
+    settings: PoolSettings
     loop: asyncio.AbstractEventLoop | None
     view: ClusterView[Endpoint]
     members: MemberTracker
@@ -85,7 +85,7 @@ class Outages:
         pool, local = self._pool, self._local()
         local_names = set(map(local.name_at, pool.addresses)) - {""}
         settings = " ".join(f"{name}={shlex.quote(value)}" for name, value in local.variables.items())
-        if local_names and pool.tls is None and "RAFTKV_CACERT" in local.variables:
+        if local_names and pool.settings.tls is None and "RAFTKV_CACERT" in local.variables:
             yield f"the local cluster needs TLS: pass `tls`, or use `export {settings}` and no endpoints"
             return
         others = [address for address, name in local.names.items() if name not in local_names] if local_names else []

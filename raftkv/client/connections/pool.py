@@ -21,14 +21,14 @@ import contextvars
 import enum
 import logging
 import os
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
 from raftkv.client.callbacks import call_logged
 from raftkv.client.connections.addresses import proxy_for
-from raftkv.client.connections.breaker import BreakerConfig, BreakerState
+from raftkv.client.connections.breaker import BreakerState
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.login import Login
@@ -37,10 +37,9 @@ from raftkv.client.connections.monitor import ClusterMonitor
 from raftkv.client.connections.outages import Outages
 from raftkv.client.connections.pacing import Budget
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.connections.tls import TLS
+from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
-from raftkv.client.options import Discovery, Routing
 from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import Channel
@@ -107,18 +106,13 @@ class Pool:
     def __init__(
         self,
         endpoints: Sequence[str],
+        settings: PoolSettings,
         *,
-        routing: Routing,  # which nodes to prefer: "auto", "leader" or "any"
-        breaker: BreakerConfig,
         hooks: Hooks,
-        channel_options: Iterable[tuple[str, Any]],
-        interceptors: Iterable[grpc.aio.ClientInterceptor],
-        lost_after_s: float,
-        tls: TLS | None = None,
-        authenticate: Authenticate | None = None,  # asks the cluster for an auth token
-        discover: Discovery = "none",
-        is_default: bool = False,
+        authenticate: Authenticate | None,
+        is_default: bool,
     ) -> None:
+        self.settings = settings
         self.addresses = tuple(endpoints)  # each as `host:port`
         self.is_default = is_default  # neither an argument nor a variable has named the endpoints
         self.hooks: Final = hooks  # the user's event callbacks
@@ -126,16 +120,7 @@ class Pool:
         self.state = ConnectionState.LOST
         self.closed = False
         self.counters: Final = Counters()
-        self._breaker_config: Final = breaker
-        self._channel_options: Final = tuple(channel_options)
-        self._interceptors: Final = tuple(interceptors)
-        self._lost_after_s: Final = lost_after_s
-        self._settings_of_parts: dict[str, Any] = {
-            "routing": routing,
-            "authenticate": authenticate,
-            "discover": discover,
-        }
-        self.tls = tls
+        self._authenticate: Final = authenticate
         self.server_names: dict[str, str] = {}
         """Overrides `tls.server_name` for single endpoints, by address. Set this before the pool opens."""
         self._rpc_tls: ClientTls | None = None  # `tls`, converted for the `raftkv.rpc` transport
@@ -157,8 +142,8 @@ class Pool:
         # A little more than the dials take while no endpoint can be reached.
         self.budget = Budget(lambda: 1.25 * len(self.addresses) + 1)
         self.monitor: Final = ClusterMonitor(self)
-        self.view: ClusterView[Endpoint] = ClusterView(routing, RANDOM, self.monitor)
-        self.members: MemberTracker = MemberTracker(self, discover, self.monitor.slowness)
+        self.view: ClusterView[Endpoint] = ClusterView(settings.routing, RANDOM, self.monitor)
+        self.members: MemberTracker = MemberTracker(self, self.monitor.slowness)
         self.outages: Final = Outages(self)
         log_in = None if authenticate is None else partial(authenticate, self)
         # The nodes may refuse to name the leader until the client has a token.
@@ -214,22 +199,18 @@ class Pool:
             )
         if self._failure is not None:
             raise RaftkvError(f"this client's background work failed: {self._failure!r}") from self._failure
-        if _grpc_pid not in (None, pid) and self._needs_grpc():
+        if _grpc_pid not in (None, pid) and self.settings.uses_grpcio:
             raise Closed(
                 f"this process ({pid}) was forked from process {_grpc_pid} after raftkv had connected there; gRPC "
                 "does not survive a fork, so start the child with `spawn` or subprocess, or fork before the first call"
             )
 
-    def _needs_grpc(self) -> bool:
-        """Return whether any endpoint needs grpc.aio instead of the built-in `raftkv.rpc` transport."""
-        return bool(self._channel_options or self._interceptors)
-
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         global _grpc_pid
         self._pid = os.getpid()
-        if self._needs_grpc():
+        if self.settings.uses_grpcio:
             _grpc_pid = self._pid
-        self._rpc_tls = None if self.tls is None else self.tls.secured()
+        self._rpc_tls = None if self.settings.tls is None else self.settings.tls.secured()
         self.loop = loop
         self.view.set_nodes([self.new_endpoint(address) for address in self.addresses])
         self.monitor.start()
@@ -238,16 +219,17 @@ class Pool:
     def new_endpoint(self, address: str) -> Endpoint:
         """Return an endpoint with the pool's settings. It gets no calls before `set_endpoints` includes it."""
         assert self.loop is not None
-        server_name = self.server_names.get(address, None if self.tls is None else self.tls.server_name)
+        settings = self.settings
+        server_name = self.server_names.get(address, None if settings.tls is None else settings.tls.server_name)
         channel: Channel | grpc.aio.Channel
-        if self._needs_grpc():
-            tls = self.tls and replace(self.tls, server_name=server_name)
-            channel = grpc_channel(address, self._channel_options, self._interceptors, tls)
+        if settings.uses_grpcio:
+            channel = grpc_channel(address, settings, settings.tls and replace(settings.tls, server_name=server_name))
         else:
+            limits = replace(LIMITS, keepalive_s=settings.keepalive_s)
             rpc_tls = self._rpc_tls and replace(self._rpc_tls, server_name=server_name)
-            channel = Channel(address, LIMITS, rpc_tls, proxy_for(address), partial(self.budget.spend, is_vital=True))
+            channel = Channel(address, limits, rpc_tls, proxy_for(address), partial(self.budget.spend, is_vital=True))
         on_breaker, on_late = self._breaker_changed, self.monitor.on_late
-        return Endpoint(address, channel, breaker=self._breaker_config, on_breaker=on_breaker, on_late=on_late)
+        return Endpoint(address, channel, breaker=settings.breaker, on_breaker=on_breaker, on_late=on_late)
 
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
         """Use these endpoints from now on. The caller closes the channels of those that it has left out."""
@@ -341,14 +323,10 @@ class Pool:
         Pool.__init__(
             self,
             self.addresses,
-            breaker=self._breaker_config,
+            self.settings,
             hooks=self.hooks,
-            channel_options=self._channel_options,
-            interceptors=self._interceptors,
-            lost_after_s=self._lost_after_s,
-            tls=self.tls,
+            authenticate=self._authenticate,
             is_default=self.is_default,
-            **self._settings_of_parts,
         )
 
     async def _shut_down(self, grace_s: float) -> None:
@@ -471,7 +449,7 @@ class Pool:
             self._lost_timer.cancel()
         if state is ConnectionState.SUSPENDED:
             loop = asyncio.get_running_loop()
-            self._lost_timer = loop.call_later(self._lost_after_s, self._set_state, ConnectionState.LOST)
+            self._lost_timer = loop.call_later(self.settings.lost_after_s, self._set_state, ConnectionState.LOST)
         for listener in tuple(self._listeners):
             call_logged("raftkv client: the connection listener %r failed", listener, listener, state)
         self.hooks.fire("connection", ConnectionChanged(state))

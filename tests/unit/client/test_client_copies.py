@@ -27,6 +27,8 @@ SETTINGS: dict[str, Any] = {
     "lost_after_s": 3.0,
     "tls": None,
     "discover": "all",
+    "keepalive_s": 20.0,
+    "transport": "grpcio",
 }
 
 
@@ -52,6 +54,10 @@ def test_a_copy_has_the_same_settings(kind: type, copied: Callable[[Any], Any]) 
         "interceptors": (),
     }
     assert settings_of(copied(client.with_options(namespace="b/", timeout=None)))["namespace"] == b"b/"
+
+
+def test_a_pickle_leaves_out_the_unused_options_that_an_earlier_release_lacks() -> None:
+    assert not AsyncClient("127.0.0.1:1").__getstate__().keys() & {"keepalive_s", "transport"}
 
 
 def test_a_copy_keeps_its_hooks_but_pickle_refuses_them() -> None:

@@ -29,7 +29,7 @@ def make_client(request: pytest.FixtureRequest, make_client: MakeClient) -> Make
     """Creates clients with either kind of channel."""
     if request.param == "own channel":
         return make_client
-    return partial(make_client, channel_options=[("grpc.primary_user_agent", "test")])
+    return partial(make_client, transport="grpcio")
 
 
 def asked_for(node: SessionNode, key: bytes) -> int:

@@ -55,7 +55,7 @@ async def test_interceptors_see_the_stream(cluster: FakeCluster, table: Table, m
 
 @pytest.mark.real_time
 async def test_options_apply_to_the_stream(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
-    client = make_client(channel_options=[("grpc.primary_user_agent", "test")])
+    client = make_client(transport="grpcio")
     await client.put("a", "1")
     assert not stream_of(client).endpoint.uses_builtin_rpc
 
@@ -65,7 +65,7 @@ async def test_a_proxy_variable_does_not_hide_a_cluster_on_this_machine(
     cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", "127.0.0.1:1")
-    for client in (make_client(), make_client(channel_options=[("grpc.primary_user_agent", "test")])):
+    for client in (make_client(), make_client(transport="grpcio")):
         await client.put("a", "1")
         assert (await client.get("a", serializable=True)).text == "1"
 
