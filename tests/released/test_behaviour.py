@@ -22,7 +22,7 @@ import pytest
 from raftkv.local import LocalCluster
 from tests.released.selection import VIRTUAL, Suite, Verdict, essence_of
 from tests.support import ROOT
-from tests.support.commands import environment
+from tests.support.commands import ISOLATED, environment
 from tests.support.released import LAST, RELEASED, extract, public_names, unpack_once
 
 pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration, pytest.mark.timeout(2400)]
@@ -37,8 +37,6 @@ MINIMUM_OF_LATER_RELEASES = (288, 0)
 # a lease lasts at least three election timeouts.
 ONE_NODE = {"PYTEST_ADDOPTS": "--raftkv-nodes=1"}
 PATIENT_NODES = {"RAFTKV_HEARTBEAT_MS": "400", "RAFTKV_ELECTION_MS": "2000"}
-# The rules leave out fixed addresses. Should they miss one, nothing else listens in a network namespace of our own.
-ISOLATED = ("unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
 # These start their own clusters, on free ports, and check their own results.
 ARGUMENTS = {
     "stock": ("--nodes=3", "--sellers=4", "--stock=50", "--kills=1"),
@@ -92,6 +90,7 @@ def run_tests(folder: Path, tests: list[str], report: Path, variables: dict[str,
     options = ["-q", "-m", "not system", "-o", "filterwarnings=", "-o", "junit_family=xunit1", f"--junitxml={report}"]
     options += ["--tb=short", "--timeout=300", "--timeout-method=signal"]
     inherited = {name: value for name, value in environment().items() if not name.startswith("PYTEST_")}
+    # The rules leave out fixed addresses. Should they miss one, nothing else listens in a network namespace of our own.
     done = subprocess.run(
         [*ISOLATED, sys.executable, "-m", "pytest", *options, *tests],
         cwd=folder,

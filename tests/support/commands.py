@@ -18,6 +18,8 @@ from raftkv import cli
 from tests.support.waiting import until
 
 RAFTKV = (sys.executable, "-m", "raftkv")
+ISOLATED = ("unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
+"""Runs a command in a network namespace of its own, which has only loopback."""
 NODE = (*RAFTKV, "node")
 _SETTINGS = ("RAFTKV_", "ETCDCTL_")
 
