@@ -133,10 +133,10 @@ class Login:
             self._done_event.set()
 
     def _start(self) -> asyncio.Event:
-        if self._done_event is None:
-            self._done_event = asyncio.Event()
-            self._pool.spawn(self._log_in(self._done_event), "login")
-        return self._done_event
+        if (done_event := self._done_event) is None:
+            done_event = self._done_event = asyncio.Event()
+            self._pool.spawn(self._log_in(done_event), "login")  # an eager task may end here already
+        return done_event
 
     async def _log_in(self, done_event: asyncio.Event) -> None:
         assert self._authenticate is not None

@@ -66,6 +66,17 @@ def test_a_task_that_cannot_start_fails_only_its_call(own_thread, how, error):
     assert not own_thread.running_calls
 
 
+async def test_a_result_is_undone_as_soon_as_its_caller_has_left():
+    undone, running = [], set()
+    running.add(call := loop_thread._Call(answer(), undone.append, running))
+    call.start(asyncio.get_running_loop())
+    await asyncio.sleep(0)  # the task has ended, and its callback is still to come
+    call.abandon()
+    assert undone == [42]
+    await asyncio.sleep(0.01)
+    assert (undone, running) == ([42], set())
+
+
 @pytest.mark.parametrize("how", ["stopped", "failed"])
 def test_the_end_of_the_thread_fails_running_queued_and_later_calls(own_thread, how, caplog):
     thread, loop, may_end, queued = LoopThread(), own_thread.loop, threading.Event(), answer()
