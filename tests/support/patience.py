@@ -17,8 +17,8 @@ import pytest
 _FOLDER = str(Path(__file__).with_name("patient"))
 _SDK_LIMITS = (
     "calls.pipeline.CLOSE_TIMEOUT_S",
-    "connections.watchdog.PROBE_MIN_S",
-    "connections.watchdog.SILENCE_S",
+    "connections.timing.PROBE_MIN_S",
+    "connections.timing.SILENCE_S",
     "coordination.lease.REVOKE_TIMEOUT_S",
 )
 

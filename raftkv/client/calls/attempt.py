@@ -10,8 +10,8 @@ from raftkv.client.calls.faults import STREAM_ENDED, Fault, FaultKind
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
-from raftkv.client.connections.pacing import PATIENCE_MAX_S
 from raftkv.client.connections.pool import Pool
+from raftkv.client.connections.timing import PATIENCE_MAX_S
 from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError, Unavailable
 
 
@@ -70,6 +70,8 @@ class Attempt:
             view.on_no_leader(endpoint)
         elif kind is FaultKind.LEADER_CHANGED:
             self._pool.monitor.find_leader()
+            if fault.code == "NOT_LEADER":  # only the leader can serve this call, and it may not be connected
+                self._pool.monitor.dial_all()
         return kind is FaultKind.TOKEN_REJECTED and self._pool.login.request_relogin(self.metadata)
 
     def report(self, method: str, fault: Fault, number: int, delay_s: float | None) -> None:

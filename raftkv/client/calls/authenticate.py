@@ -16,9 +16,9 @@ from raftkv.client.options import Timeout
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.trailers import ERROR_TRAILER
 
-# Seconds for the whole login, and for its first attempt. Checking a password is slow, so these timeouts are longer
-# than those of a read.
-TIMEOUT: Final = Timeout(total=15.0, attempt=1.0)
+# etcd finishes hashing a password even if the caller has left, so repeating a slow login only makes it slower. Like
+# any read, a login still leaves a node that ignores probes or has no leader.
+TIMEOUT: Final = Timeout(total=120.0, attempt=60.0)
 # The error codes which mean that authentication is off. Nodes that predate authentication return UNIMPLEMENTED.
 NO_TOKEN_NEEDED: Final = ("AUTH_NOT_ENABLED", "UNIMPLEMENTED")
 PLACEHOLDER_TOKEN: Final = "none"

@@ -10,8 +10,8 @@ from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_rpc_error
 from raftkv.client.calls.retry import Action, Decision, Retries
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.pacing import PATIENCE_MAX_S
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.timing import PATIENCE_MAX_S
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, next_within_deadline
 from raftkv.client.errors import RaftkvError
 from raftkv.client.methods import HASH_KV, MEMBER_LIST, STATUS, Method, RequestT, ResponseT

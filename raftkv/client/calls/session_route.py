@@ -10,11 +10,10 @@ import math
 from collections.abc import Collection
 from typing import Final
 
-from raftkv.client.connections.endpoint import KEEPALIVE_S, Endpoint
-from raftkv.client.connections.health import Health
-from raftkv.client.connections.pacing import PATIENCE_MAX_S
+from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.timing import PATIENCE_MAX_S, SETTLED_S
 
 
 class SessionRoute:
@@ -35,16 +34,16 @@ class SessionRoute:
         if self.endpoint is not None and (self.endpoint.suspect or self.home.ignores_probe) and self.home.is_ready():
             # The path may lose only large packets, which no probe would show. A single hiccup is forgiven.
             now = self.home.clock()
-            is_likely = self.endpoint is not self.home or now < self._shunned.get(self.home, -math.inf) + KEEPALIVE_S
-            self._shunned[self.home] = now + KEEPALIVE_S * is_likely
+            is_likely = self.endpoint is not self.home or now < self._shunned.get(self.home, -math.inf) + SETTLED_S
+            self._shunned[self.home] = now + SETTLED_S * is_likely
         self.endpoint = None
         home = self.home = await pool.pick(self._purpose, (*tried, *filter(self._is_shunned, self._shunned)))
         if sends_bulk or self._is_crowded():
             pool.monitor.open_bypass(home)
         if sends_bulk:
             left_s = home.bypass_dialed_at + PATIENCE_MAX_S / 4 + 5 * home.round_trip_s - home.clock()
-            await pool.wait_until(lambda: home.bypass is None or self._bypass(), max(0.0, left_s))
-        self.endpoint = self._bypass() or home
+            await pool.wait_until(lambda: home.bypass is None or home.serving_bypass(), max(0.0, left_s))
+        self.endpoint = home.serving_bypass() or home
         return self.endpoint
 
     @property
@@ -58,17 +57,13 @@ class SessionRoute:
         if self.endpoint is home:
             if self._is_crowded():
                 self._pool.monitor.open_bypass(home)
-            if home.bypass is not None and self._bypass():
+            if home.serving_bypass():
                 return True
         if self._accepts_leader and home.member_id == view.leader_id and not any(home.troubles()):
             return False  # a shortcut, because this runs before each message
         return view.has_better_node(home) or (
             view.should_move(self._purpose, home) and not self._is_shunned(view.leader())
         )
-
-    def _bypass(self) -> Endpoint | None:
-        bypass = self.home.bypass
-        return bypass if bypass and bypass.health is Health.SERVING and bypass.is_healthy() else None
 
     def _is_crowded(self) -> bool:
         connection = self.home.connection

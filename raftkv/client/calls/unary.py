@@ -21,9 +21,9 @@ from raftkv.client.calls.faults import (
 from raftkv.client.calls.retry import Action, Retries, Retry, attempt_timeout_s
 from raftkv.client.calls.tracing import traceparent
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
-from raftkv.client.connections.pacing import PATIENCE_MIN_S
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.timing import PATIENCE_MIN_S
 from raftkv.client.errors import DeadlineExceeded, NoLeaderInTime, RaftkvError
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import RepeatableTimeout, Timeout
@@ -58,10 +58,10 @@ async def invoke(
     is_mutation = purpose is RoutingPurpose.WRITE or purpose is RoutingPurpose.LEADER
     retries, may_move, cancellations = Retries(pool, retry), timeout.attempt is not None, cancellation_count()
     trace_metadata = (("traceparent", header),) if (header := traceparent.get()) else ()
-    needs_token = method.path != AUTHENTICATE.path  # etcd refuses a login that comes with an expired token
+    is_login = method.path == AUTHENTICATE.path
     try:
         while True:
-            if pool.login.is_required and needs_token:
+            if pool.login.is_required and not is_login:
                 await pool.pick(purpose, deadline=deadline, connect_s=timeout.connect)  # a login would wait longer
                 await pool.login.ensure_logged_in(deadline)
             while is_mutation and view.must_hold_writes():
@@ -81,10 +81,10 @@ async def invoke(
                 metadata += REQUIRE_LEADER
                 if isinstance(timeout, RepeatableTimeout) and timeout.attempt is not None:
                     timeout_s = min(timeout.attempt + 2 * endpoint.round_trip_s, timeout_s or float("inf"))
-            with Attempt(pool, endpoint, None if needs_token else ()) as attempt:
+            with Attempt(pool, endpoint, () if is_login else None) as attempt:  # etcd would refuse an expired token
                 call = endpoint.unary(method)(request, timeout=timeout_s, metadata=attempt.metadata + metadata)
                 # A read leaves a dead connection. In grpc.aio, however, a long response looks like silence.
-                if not is_mutation and endpoint.uses_builtin_rpc and retries.allows_another:
+                if not is_mutation and (endpoint.uses_builtin_rpc or is_login) and retries.allows_another:
                     (endpoint.open_streams if may_move else endpoint.pinned_reads)[call] = True
                     if not may_move and timeout.attempt is not None:
                         endpoint.moved_reads[call] = None
@@ -132,8 +132,8 @@ def _read_timeout_s(
         )
     )
     attempt_s = timeout.attempt + endpoint.round_trip_s
-    if endpoint.lateness.patience_s > PATIENCE_MIN_S:  # a node that is steadily slow is not frozen
-        attempt_s = max(attempt_s, endpoint.lateness.patience_s)
+    if endpoint.lateness.patience.seconds > PATIENCE_MIN_S:  # a node that is steadily slow is not frozen
+        attempt_s = max(attempt_s, endpoint.lateness.patience.seconds)
     return attempt_timeout_s(retries.count, attempt_s=attempt_s, remaining_s=remaining_s, can_fail_over=can_fail_over)
 
 

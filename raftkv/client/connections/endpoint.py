@@ -12,8 +12,9 @@ from raftkv.client.connections import health
 from raftkv.client.connections.addresses import is_loopback, proxy_for
 from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerState
 from raftkv.client.connections.node import Node
-from raftkv.client.connections.pacing import PATIENCE_MAX_S, Lateness
+from raftkv.client.connections.pacing import Lateness
 from raftkv.client.connections.settings import PoolSettings
+from raftkv.client.connections.timing import PATIENCE_MAX_S, SETTLED_S
 from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import SESSION_STREAM, Method, RequestT, ResponseT, StreamedT, StreamMethod
 from raftkv.rpc.channel import READY, Channel, ChannelState
@@ -23,7 +24,6 @@ from raftkv.rpc.limits import Limits
 
 # With this header, an etcd node that has no leader refuses a call. Without it, a write hangs for 7 s.
 REQUIRE_LEADER: Final = (("hasleader", "true"),)
-KEEPALIVE_S: Final = 10.0  # the interval between keepalive pings
 KEEPALIVE_TIMEOUT_S: Final = 5.0  # the connection is closed if a ping is not acknowledged in this time
 
 LIMITS: Final = Limits(
@@ -106,7 +106,7 @@ class Endpoint(Node):
         self.health_check: MultiCallable = channel.unary_unary(health.CHECK_PATH, *codec)
 
     def _report_late(self, on_late: Callable[[Endpoint, float], None], waited_s: float) -> bool:
-        on_late(self, self.lateness.patience_s)
+        on_late(self, self.lateness.patience.seconds)
         return self.unary_calls_in_flight > 0
 
     @property
@@ -197,11 +197,14 @@ class Endpoint(Node):
         """Return whether `cancel_streams` has ended this read."""
         return not (self.open_streams.get(call, True) and self.pinned_reads.get(call, True))
 
+    def serving_bypass(self) -> Endpoint | None:
+        """Return the bypass, if it is ready for calls."""
+        bypass = self.bypass
+        return bypass if bypass and bypass.health is health.Health.SERVING and bypass.is_healthy() else None
+
     def may_open_bypass(self) -> bool:
         """Return whether a bypass can be dialed now."""
-        return (
-            self.bypass is None and self.connection is not None and self.clock() > self.bypass_dialed_at + KEEPALIVE_S
-        )
+        return self.bypass is None and self.connection is not None and self.clock() > self.bypass_dialed_at + SETTLED_S
 
     async def fetch_connect_error(self) -> None:
         """Store in `connect_error` why the channel cannot connect.

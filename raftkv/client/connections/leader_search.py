@@ -14,20 +14,16 @@ from typing import Final, Protocol
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
-from raftkv.client.connections.endpoint import KEEPALIVE_S, Endpoint
+from raftkv.client.connections import timing
+from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.pacing import Budget
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS
 from raftkv.common import time_limits
-from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.grpc_library import rpc_errors
-
-STATUS_BACKOFF: Final = Backoff(0.05, 2.0, factor=3, jitter=0.5)  # while a node's status leaves a doubt
-HOLD_WRITES_S: Final = 3.0  # writes wait at most this long for an etcd election, which takes 1 to 2 s
-HANDOVER_S: Final = 0.1  # they wait at least this long for a handover, during which etcd drops forwarded writes
 
 
 class SearchPool(Protocol):
@@ -62,10 +58,10 @@ class LeaderSearch:
         while not endpoint.is_in_other_cluster:
             requested = self._requested
             doubts = doubts + 1 if not await self._fetch_status(endpoint) or view.is_in_doubt(endpoint) else 0
-            pause_s = STATUS_BACKOFF.pause_s(doubts - 1 + 2 * view.is_raftkv)  # raftkv's health reports the recovery
+            pause_s = timing.status_pause_s(doubts, is_raftkv=view.is_raftkv)
             with contextlib.suppress(TimeoutError):
                 async with time_limits.timeout(pause_s if doubts else None):
-                    await asyncio.sleep(STATUS_BACKOFF.pause_s(0))
+                    await asyncio.sleep(timing.STATUS_BACKOFF.pause_s(0))  # one question serves a burst of requests
                     await requested.wait()
             await self._pool.budget.spend()
 
@@ -79,12 +75,16 @@ class LeaderSearch:
                 # For etcd, a linearizable list proves that there is a leader.
                 request = MemberListRequest(linearizable=self._is_status_denied and not view.is_raftkv)
                 with contextlib.suppress(*() if self._is_status_denied else rpc_errors()):
-                    listed = await endpoint.unary(MEMBER_LIST)(request, timeout=KEEPALIVE_S, metadata=metadata)
+                    listed = await endpoint.unary(MEMBER_LIST)(
+                        request, timeout=timing.QUESTION_TIMEOUT_S, metadata=metadata
+                    )
                     members.remember(listed)
                     status = status_from_members(listed)
                     is_hidden = request.linearizable and not status.leader and not listed.history
             if not (status.leader or self._is_status_denied):
-                status = await endpoint.unary(STATUS)(StatusRequest(), timeout=KEEPALIVE_S, metadata=metadata)
+                status = await endpoint.unary(STATUS)(
+                    StatusRequest(), timeout=timing.QUESTION_TIMEOUT_S, metadata=metadata
+                )
         except rpc_errors() as error:
             login.renew_if_rejected(error, metadata)
             if error.code().name == "PERMISSION_DENIED" and was_logged_in and not self._is_status_denied:
@@ -114,9 +114,9 @@ class LeaderSearch:
             self.ask_all()
             self._dial_all()
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(HOLD_WRITES_S):
+                async with time_limits.timeout(timing.HOLD_WRITES_S):
                     while view.must_hold_writes():
-                        await asyncio.sleep(HANDOVER_S)
+                        await asyncio.sleep(timing.HANDOVER_S)
                         if view.must_hold_writes() and (healthy := list(filter(Endpoint.is_healthy, view.nodes))):
                             await pool.budget.spend(is_vital=True)
                             generation = view.generation
@@ -128,7 +128,7 @@ class LeaderSearch:
     async def _has_leader(self, endpoint: Endpoint) -> bool:
         """Return whether a linearizable read succeeds. etcd asks the leader before it checks the permission."""
         view, login = self._pool.view, self._pool.login
-        options = {"timeout": HOLD_WRITES_S, "metadata": (token := login.metadata)}
+        options = {"timeout": timing.HOLD_WRITES_S, "metadata": (token := login.metadata)}
         if not endpoint.is_ready():
             return False
         try:

@@ -20,6 +20,7 @@ from typing import Final, Protocol
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest
+from raftkv.client.connections import timing
 from raftkv.client.connections.addresses import is_loopback, parse_endpoint
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
@@ -39,13 +40,10 @@ from raftkv.client.methods import (
     ResponseT,
 )
 from raftkv.common import time_limits
-from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.grpc_library import rpc_errors
 
 LOG: Final = logging.getLogger("raftkv")
-BACKOFF: Final = Backoff(1.0, 30.0, factor=3, jitter=0.5)  # between two checks, since the last event
-SPREAD_S: Final = 8.0  # the checks of many clients after one event are spread over this time, unless they are urgent
 TIMEOUT_S: Final = 2.0  # for one call, without the round trips of connecting
 PROOF_TTL_S: Final = 10
 
@@ -68,8 +66,8 @@ class MembersPool(Protocol):
 class MemberTracker:
     """Reads the member list now and then, and adds and removes the endpoints of a `Pool`."""
 
-    def __init__(self, pool: MembersPool, slowness: Callable[[], float]) -> None:
-        self._pool, self._slowness = pool, slowness
+    def __init__(self, pool: MembersPool) -> None:
+        self._pool = pool
         self._discover = pool.settings.discover
         self._given = pool.addresses  # these are never dropped
         self._advertised: Mapping[str, int] = {}  # address -> member id, as last read
@@ -118,10 +116,10 @@ class MemberTracker:
         quiet_checks = 0
         while self._discover != "none":
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(BACKOFF.pause_s(quiet_checks)):
+                async with time_limits.timeout(timing.MEMBERS_BACKOFF.pause_s(quiet_checks)):
                     await self._requested.wait()
-                await asyncio.sleep(BACKOFF.pause_s(0) / 2)  # a check must not compete with the failover
-            await self._pool.wait_until(self._is_urgent, SPREAD_S * RANDOM.random())
+                await asyncio.sleep(timing.FAILOVER_PAUSE_S * RANDOM.uniform(0.6, 1.2))
+            await self._pool.wait_until(self._is_urgent, timing.MEMBERS_SPREAD_S * RANDOM.random())
             quiet_checks = max(0 if self._requested.is_set() else quiet_checks + 1, 0 if self._is_urgent() else 3)
             self._requested.clear()
             self._add_local_nodes()
@@ -129,8 +127,8 @@ class MemberTracker:
                 quiet_checks = min(quiet_checks, 1)
 
     def _is_urgent(self) -> bool:
-        is_wanted = self._discover == "all" or sum(map(Endpoint.is_healthy, self._pool.view.nodes)) < 2
-        return is_wanted and (self._slowness() < 1 or not self._advertised)
+        """Health does not count: during an election no node serves, and a list from each client would prolong it."""
+        return self._discover == "all" or sum(map(Endpoint.is_usable, self._pool.view.nodes)) < 2
 
     def _add_local_nodes(self) -> None:
         """Use a local cluster that was started after this client was created."""
@@ -218,7 +216,8 @@ class MemberTracker:
             try:
                 response = await self._call(endpoint, MEMBER_LIST, request, metadata)
             except rpc_errors() as error:
-                if error.code().name not in BAD_TOKEN_CODES:
+                # Without a token, a node takes the client for the user in its certificate, who may not exist.
+                if error.code().name not in (*BAD_TOKEN_CODES, "PERMISSION_DENIED"):
                     break
                 if is_ours:
                     pool.login.renew_if_rejected(error, token)

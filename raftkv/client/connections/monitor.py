@@ -9,26 +9,21 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol
 
+from raftkv.client.connections import timing
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import LeaderSeen
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.leader_search import LeaderSearch, SearchPool
-from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.watchdog import Watchdog, WatchdogPool
 from raftkv.common import time_limits
-from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import CONNECTING, IDLE, READY, TRANSIENT_FAILURE
 from raftkv.rpc.dialing import NEXT_ADDRESS_DELAY_S
 from raftkv.rpc.grpc_library import grpc
 
 LOG: Final = logging.getLogger("raftkv")
-# Before a dial while another node serves. Hundreds of handshakes would disturb a failover, or a node that is starting.
-SPARE_BACKOFF: Final = Backoff(2.0, 5.0, jitter=0.75)
-TLS_FACTOR: Final = 3  # a handshake with TLS costs both sides several times as much
-HEAD_START_STEPS: Final = 25
 DRAIN_S: Final = 3600.0  # for the calls on a replaced connection, such as a backup; keepalive ends a dead one sooner
 
 
@@ -82,16 +77,10 @@ class ClusterMonitor:
         self._cancels.pop(endpoint)()
         endpoint.cancel_streams()
 
-    def slowness(self) -> float:
-        """Return how slowly probes are answered for the distance, from 0 to 4. Above 1, the nodes may be overloaded."""
-        delays = [watchdog.extra_s - 2 * watchdog.quickest_s for watchdog in self._watchdogs.values()]
-        return min(max([0.0, *delays]) / PATIENCE_MIN_S, 4)
-
     def on_late(self, endpoint: Endpoint, patience_s: float) -> None:
         """A response is late. Find out whether the connection works, and whether its node still leads."""
         self.probe(endpoint, patience_s)
-        if patience_s < PATIENCE_MAX_S:  # otherwise every response may be late
-            self.doubt_leader(endpoint)
+        self.doubt_leader(endpoint)
 
     def doubt_leader(self, endpoint: Endpoint) -> None:
         """If the node is taken for the leader, have another node confirm that or name the successor."""
@@ -153,15 +142,14 @@ class ClusterMonitor:
     async def _dial_after(self, first: Endpoint) -> None:
         """Put off the other TLS handshakes, so that clients that start together all get one connection first."""
         pool, started_at = self._pool, first.clock()
-        for _ in range(HEAD_START_STEPS):  # the steps show how busy this machine is, which also slows the handshake
+        for _ in range(timing.HEAD_START_STEPS):
             if first.connectivity() is CONNECTING:
-                await asyncio.sleep(NEXT_ADDRESS_DELAY_S / HEAD_START_STEPS)
+                await asyncio.sleep(NEXT_ADDRESS_DELAY_S / timing.HEAD_START_STEPS)
+        lag_s = first.clock() - started_at - NEXT_ADDRESS_DELAY_S
         with contextlib.suppress(TimeoutError):
-            async with time_limits.timeout(
-                min(3 * (first.clock() - started_at - NEXT_ADDRESS_DELAY_S), SPARE_BACKOFF.first_s)
-            ):
+            async with time_limits.timeout(timing.head_start_extension_s(lag_s)):
                 await first.wait_for_state_change(CONNECTING)
-        pause_s = min(first.clock() - started_at, SPARE_BACKOFF.max_s) * RANDOM.uniform(1, 6)
+        pause_s = timing.stagger_s(first.clock() - started_at)
         await pool.wait_until(
             lambda: not first.is_usable() or first.is_learner or pool.view.must_hold_writes(), pause_s
         )
@@ -181,25 +169,25 @@ class ClusterMonitor:
                 pool.view.on_connected(endpoint, fresh.round_trip_s)
                 watchdog = await self._watch(endpoint, watchdog.redials)
             pool.view.on_disconnected(endpoint)
-            if not pool.view.has_healthy_node():
+            if pool.view.lacks_spare():
                 self.dial_all()
             pool.on_connection_changed(endpoint)
 
     async def _connect(self, endpoint: Endpoint) -> float:
         """Wait until the endpoint is connected, and return how long the last attempt took."""
         view, failures, dialed_at = self._pool.view, 0, endpoint.clock()
-        factor = 1 if self._pool.settings.tls is None else TLS_FACTOR
+        uses_tls = self._pool.settings.tls is not None
         while (state := endpoint.connectivity(connect=not (self._is_starting or view.has_healthy_node()))) is not READY:
             if state is TRANSIENT_FAILURE:
                 failures += 1
                 await endpoint.fetch_connect_error()
             try:
-                async with time_limits.timeout(SPARE_BACKOFF.pause_s(failures) * factor if state is IDLE else None):
+                async with time_limits.timeout(
+                    timing.spare_pause_s(failures, uses_tls=uses_tls) if state is IDLE else None
+                ):
                     await endpoint.wait_for_state_change(state)
             except TimeoutError:
-                # The slower the other nodes answer, the fewer clients add a handshake.
-                is_due = RANDOM.random() * self.slowness() < 1
-                endpoint.connectivity(connect=is_due and not self._is_starting)
+                endpoint.connectivity(connect=not self._is_starting)
             dialed_at = dialed_at if state is CONNECTING else endpoint.clock()
         return endpoint.clock() - dialed_at
 

@@ -7,10 +7,9 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.client.connections.node import Node
+from raftkv.client.connections.timing import PATIENCE_MAX_S, Patience
 from raftkv.common.randomness import RANDOM
 
-PATIENCE_MIN_S: Final = 0.075  # a third of the time in which a cluster replaces a silent leader
-PATIENCE_MAX_S: Final = 2.0  # also how long a connection with open streams may be silent
 SAVINGS_S: Final = 6.0  # the budget holds at most what it gains in this time
 
 
@@ -34,27 +33,25 @@ class Budget:
 
 
 class Lateness:
-    """Notices when responses take twice as long as the slowest recent ones. A steadily slow cluster is never late."""
+    """Notices when a response takes longer than the `patience` allows. A steadily slow cluster is never late."""
 
     def __init__(self, on_late: Callable[[float], bool]) -> None:
         """`on_late` gets the time waited. While it returns True, it is called again whenever that time has doubled."""
-        self.patience_s = PATIENCE_MIN_S
+        self.patience: Final = Patience()
         self.is_late = False
         self._on_late, self._loop = on_late, asyncio.get_running_loop()
         self._node: Node | None = None  # from which a response is awaited
-        self._term = 0
-        self._since = self._learned_at = 0.0
+        self._since = 0.0
         self._is_round_trip = False  # the wait began with a request
         self._timer: asyncio.TimerHandle | None = None
 
     def asked(self, node: Node, term: int) -> None:
-        """A request was sent. The delays of an earlier term, and of the failover that ended it, count no longer."""
-        if term != self._term:
-            self._term, self.patience_s = term, PATIENCE_MIN_S
+        """A request was sent."""
+        self.patience.on_term(term)
         if self._node is None:
             self._node, self._since, self._is_round_trip = node, self._loop.time(), True
             if self._timer is None:  # one timer serves many quick requests
-                self._timer = self._loop.call_later(self.patience_s, self._check)
+                self._timer = self._loop.call_later(self.patience.seconds, self._check)
 
     def answered(self, *, awaits_more: bool, in_vain: bool = False) -> None:
         """A response has arrived, or the wait has ended `in_vain`."""
@@ -62,14 +59,10 @@ class Lateness:
         if node is None:
             return
         took_s = now - self._since
-        if took_s < node.round_trip_s and self._is_round_trip and not in_vain:
-            node.round_trip_s = took_s
-        is_outage = in_vain or (took_s > PATIENCE_MAX_S / 2 and not node.is_healthy())
-        if (2 * took_s > self.patience_s or now > self._learned_at + 1) and not is_outage:
-            # It grows in steps, so that one outage teaches little, and shrinks by the second, so that quick reads do
-            # not hide slow writes.
-            wanted_s = max(2 * took_s, 0.9 * self.patience_s, PATIENCE_MIN_S)
-            self.patience_s, self._learned_at = min(wanted_s, 3 * self.patience_s, PATIENCE_MAX_S), now
+        if not in_vain:
+            self.patience.learn(took_s, now)
+            if took_s < node.round_trip_s and self._is_round_trip:
+                node.round_trip_s = took_s
         self._node, self._since, self._is_round_trip = node if awaits_more else None, now, False
         if self.is_late and self._timer is not None:
             self._timer.cancel()
@@ -79,7 +72,7 @@ class Lateness:
         self._timer, self.is_late = None, False
         if self._node is not None:
             waited_s = self._loop.time() - self._since
-            left_s = self.patience_s + self._node.round_trip_s - waited_s
+            left_s = self.patience.seconds + self._node.round_trip_s - waited_s
             self.is_late = left_s < 0.001
             if self.is_late and not self._on_late(waited_s):
                 self._node, self.is_late = None, False

@@ -143,7 +143,7 @@ class Pool:
         self.budget = Budget(lambda: 1.25 * len(self.addresses) + 1)
         self.monitor: Final = ClusterMonitor(self)
         self.view: ClusterView[Endpoint] = ClusterView(settings.routing, RANDOM, self.monitor)
-        self.members: MemberTracker = MemberTracker(self, self.monitor.slowness)
+        self.members: MemberTracker = MemberTracker(self)
         self.outages: Final = Outages(self)
         log_in = None if authenticate is None else partial(authenticate, self)
         # The nodes may refuse to name the leader until the client has a token.

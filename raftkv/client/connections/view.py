@@ -128,6 +128,10 @@ class ClusterView(Generic[NodeT]):
         """Return whether a connected node has no troubles."""
         return any(node.is_usable() and not any(node.troubles()) for node in self.nodes)
 
+    def lacks_spare(self) -> bool:
+        """Return whether one more failure would leave no connected node without troubles."""
+        return sum(node.is_usable() and not any(node.troubles()) for node in self.nodes) < 2
+
     def has_alternative(self, tried: Collection[NodeT]) -> bool:
         """Return whether a node that was not tried is as sound as any other."""
         usable = [node for node in self.nodes if node.is_usable()]
@@ -303,7 +307,7 @@ class ClusterView(Generic[NodeT]):
 
     def on_no_leader(self, node: NodeT) -> None:
         """The node has refused a request for lack of a leader. Unlike raftkv, etcd keeps that out of its health."""
-        if self.is_etcd and not node.is_leaderless:
+        if (self.is_etcd or node.health is Health.SERVICE_UNKNOWN) and not node.is_leaderless:
             node.is_leaderless = True
             self._new_generation()
         if not self.is_raftkv:

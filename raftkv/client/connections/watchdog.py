@@ -17,21 +17,17 @@ import itertools
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from raftkv.client.connections.endpoint import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, REQUIRE_LEADER, Endpoint
+from raftkv.client.connections import timing
+from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.health import KV_SERVICE, LIVENESS, Health
+from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
-from raftkv.client.connections.pacing import PATIENCE_MAX_S, PATIENCE_MIN_S, Budget
+from raftkv.client.connections.pacing import Budget
 from raftkv.client.connections.view import ClusterView
 from raftkv.common import time_limits
-from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.channel import READY
 from raftkv.rpc.grpc_library import rpc_errors
-
-ELECTION_S: Final = 0.1  # a node that does not serve for longer is probably cut off
-PROBE_MIN_S: Final = 0.1  # the least time for a probe while a response is late
-SILENCE_S: Final = 0.5  # the time for any other probe, after which the streams move
-REDIAL_BACKOFF: Final = Backoff(0.3, 4.0, jitter=0.5)
 
 
 class WatchdogPool(Protocol):
@@ -39,6 +35,7 @@ class WatchdogPool(Protocol):
 
     view: ClusterView[Endpoint]
     budget: Budget
+    login: Login
     members: MemberTracker
 
     def new_endpoint(self, address: str) -> Endpoint: ...
@@ -59,13 +56,12 @@ class Watchdog:
         """`redials` counts the earlier replacements that have not lasted."""
         self._pool, self._endpoint, self._group, self.redials = pool, endpoint, group, redials
         self._dial_all = dial_all
-        self._started_at = self._probed_at = self._answered_at = endpoint.clock()
-        self._probe_timeout_s = SILENCE_S
-        self.quickest_s = endpoint.round_trip_s  # of all probes
-        self._slack_s = 0.0  # twice the time of the slowest recent probes
+        self._started_at = self._probed_at = endpoint.clock()
+        self._probe_timeout_s = timing.SILENCE_S
+        self._slack = timing.Slack()
         self._probe_requested = asyncio.Event()
         self._must_move_streams = self._is_draining = False
-        self._timer = asyncio.get_running_loop().call_later(PATIENCE_MAX_S, self._check_streams)
+        self._timer = asyncio.get_running_loop().call_later(timing.PATIENCE_MAX_S, self._check_streams)
         self._remedy: asyncio.Task[None] | None = None
         self.replacement: Endpoint | None = None  # it belongs to the caller once it is set
         self.ended: Final = group.create_task(endpoint.wait_for_state_change(READY))
@@ -74,8 +70,7 @@ class Watchdog:
     @property
     def extra_s(self) -> float:
         """What each timeout gets on top, so that a node that is far away or overloaded is not taken for a dead one."""
-        faded_s: float = self._slack_s * 0.5 ** (abs(self._endpoint.clock() - self._answered_at) / KEEPALIVE_TIMEOUT_S)
-        return max(self._endpoint.round_trip_s, faded_s)
+        return max(self._endpoint.round_trip_s, self._slack.seconds(self._endpoint.clock()))
 
     def stop(self) -> None:
         """End the tasks."""
@@ -86,7 +81,7 @@ class Watchdog:
     def probe(self, patience_s: float | None = None) -> None:
         """Request a probe. If a late response is the reason, the probe gets as much time as that had."""
         if patience_s is not None:
-            self._probe_timeout_s = max(PROBE_MIN_S, patience_s)
+            self._probe_timeout_s = max(timing.PROBE_MIN_S, patience_s)
         self._probe_requested.set()
 
     def review(self) -> None:
@@ -122,23 +117,22 @@ class Watchdog:
                     return
             finally:
                 call.cancel()  # grpc.aio does not cancel abandoned streams (grpc #43462)
-            # A node that is stopping ends each new stream at once.
             is_spare = self._is_draining and self._pool.view.has_healthy_node()
-            await asyncio.sleep(KEEPALIVE_TIMEOUT_S if is_spare else SILENCE_S)
+            await asyncio.sleep(timing.DRAINING_HEALTH_PAUSE_S if is_spare else timing.SILENCE_S)
             await self._pool.budget.spend()
 
     def _check_streams(self) -> None:
         endpoint = self._endpoint
-        left_s = endpoint.probe_at - endpoint.clock() if any(endpoint.open_streams.values()) else PATIENCE_MAX_S
-        if left_s < PATIENCE_MIN_S:
-            left_s = PATIENCE_MAX_S
+        left_s = endpoint.probe_at - endpoint.clock() if any(endpoint.open_streams.values()) else timing.PATIENCE_MAX_S
+        if left_s < timing.PATIENCE_MIN_S:
+            left_s = timing.PATIENCE_MAX_S
             self._probe_requested.set()
-        self._timer = asyncio.get_running_loop().call_later(min(left_s, PATIENCE_MAX_S), self._check_streams)
+        self._timer = asyncio.get_running_loop().call_later(min(left_s, timing.PATIENCE_MAX_S), self._check_streams)
 
     async def _send_probes(self) -> None:
         while await self._probe_requested.wait():
             if (connection := self._endpoint.connection) is not None and not connection.has_free_stream:
-                await asyncio.sleep(SILENCE_S)  # a probe would wait in the client, and prove nothing
+                await asyncio.sleep(timing.SILENCE_S)  # a probe would wait in the client, and prove nothing
             else:
                 await self._pool.budget.spend(is_vital=True)
                 await self._probe()
@@ -147,51 +141,51 @@ class Watchdog:
         endpoint, view = self._endpoint, self._pool.view
         connection, epoch, was_suspect = endpoint.connection, endpoint.breaker.connection_epoch, endpoint.suspect
         self._probed_at, timeout_s = endpoint.clock(), self._probe_timeout_s + self.extra_s
-        must_reach_node = was_suspect or endpoint.pinned_reads  # a proxy may answer a ping itself
+        # An etcd without a leader keeps a login waiting for 7 s, and says nothing about it in its health.
+        asks_for_leader = self._pool.login.is_required and endpoint.health is Health.SERVICE_UNKNOWN
+        must_reach_node = was_suspect or endpoint.pinned_reads or asks_for_leader  # a proxy may answer a ping itself
         pong = None if connection is None or must_reach_node else connection.try_ping()
-        answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS))
+        metadata = REQUIRE_LEADER if asks_for_leader else ()
+        answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS, metadata))
         try:
             for waits in itertools.count():
                 responses, reads = endpoint.response_count, connection and connection.socket_read_count
-                for _ in range(3):  # if our own loop is blocked for one part, the node has the others
-                    await asyncio.wait([answer], timeout=timeout_s / 3)
-                    if answer.done():
-                        break
+                await asyncio.wait([answer], timeout=timeout_s)
                 if answer.done():
                     break
                 if (responses, reads) == (endpoint.response_count, connection and connection.socket_read_count):
                     was_suspect = endpoint.ignores_probe = True
-                    if not (endpoint.suspect and waits % 5):  # each report counts against the breaker
+                    if not endpoint.suspect:
                         view.on_probe_unanswered(endpoint, epoch)
                 else:  # the answer is stuck behind other data
                     if connection is not None and responses != endpoint.response_count and waits:
                         connection.carries_bulk = True
                     view.on_response(endpoint, epoch)
-                timeout_s = SILENCE_S + self.extra_s
+                timeout_s = timing.SILENCE_S + self.extra_s
         finally:
             answer.cancel()
             endpoint.ignores_probe = False
         if answer.result() is None:
             view.on_probe_unanswered(endpoint, epoch)
-            await asyncio.sleep(SILENCE_S)
+            await asyncio.sleep(timing.SILENCE_S)
         else:
             self._probe_requested.clear()
-            self._probe_timeout_s, endpoint.probe_at = SILENCE_S, endpoint.clock() + PATIENCE_MAX_S
-            took_s, extra_s, self._answered_at = endpoint.clock() - self._probed_at, self.extra_s, endpoint.clock()
-            self.quickest_s = min(self.quickest_s, took_s)
-            # It grows in steps, so that one freeze teaches little.
-            self._slack_s = min(
-                max(2 * took_s, extra_s * (extra_s > endpoint.round_trip_s)), 2 * extra_s + SILENCE_S, PATIENCE_MAX_S
-            )
+            self._probe_timeout_s, endpoint.probe_at = timing.SILENCE_S, endpoint.clock() + timing.PATIENCE_MAX_S
+            took_s = endpoint.clock() - self._probed_at
+            self._slack.learn(took_s, endpoint.clock())
             view.on_probe_answered(endpoint, took_s, was_suspect=was_suspect)
+            if asks_for_leader and not answer.result():
+                view.on_no_leader(endpoint)
 
     async def _apply_remedies(self) -> None:
         pool, endpoint, view = self._pool, self._endpoint, self._pool.view
-        if endpoint.clock() > self._started_at + KEEPALIVE_S:
+        if endpoint.clock() > self._started_at + timing.SETTLED_S:
             self.redials = 0
-        await asyncio.sleep(self._probed_at + SILENCE_S - endpoint.clock() if endpoint.suspect else ELECTION_S)
-        if self._is_draining:  # it serves until it ends the streams, so clients take turns
-            turn_s = REDIAL_BACKOFF.max_s * RANDOM.random()
+        silence_s = timing.LOGIN_SILENCE_S if pool.login.is_required else timing.SILENCE_S
+        # Always yield, because an eager task would otherwise call `review` from within `review`.
+        await asyncio.sleep(self._probed_at + silence_s - endpoint.clock() if endpoint.suspect else 0)
+        if self._is_draining:
+            turn_s = timing.DRAIN_SPREAD_S * RANDOM.random()
             await pool.wait_until(lambda: endpoint.suspect or not view.has_healthy_node(), turn_s)
         self._must_move_streams = True
         self.review()
@@ -199,11 +193,11 @@ class Watchdog:
         if not view.has_healthy_node():
             self._dial_all()
         while self.replacement is None:
-            pause_s = REDIAL_BACKOFF.pause_s(self.redials) + 2 * self.extra_s
+            pause_s = timing.REDIAL_BACKOFF.pause_s(self.redials) + 2 * self.extra_s
             await asyncio.sleep(pause_s)
             view.has_better_node(endpoint)  # probes the others, which may be silent too
-            # There is no hurry while the calls have another node to go to.
-            await pool.wait_until(lambda: endpoint.pinned_reads or not view.has_healthy_node(), 10 * pause_s)
+            unhurried_s = timing.UNHURRIED_FACTOR * pause_s
+            await pool.wait_until(lambda: endpoint.pinned_reads or not view.has_healthy_node(), unhurried_s)
             if endpoint.suspect or (not view.has_healthy_node() and pool.members.may_be_balanced(endpoint)):
                 self.redials += 1
                 await self._redial()
@@ -217,7 +211,7 @@ class Watchdog:
             await self._pool.budget.spend(is_vital=True)
             started_at = fresh.clock()
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(KEEPALIVE_S):
+                async with time_limits.timeout(timing.QUESTION_TIMEOUT_S):
                     serves = await _check(fresh, KV_SERVICE, REQUIRE_LEADER)
                 if serves or (serves is not None and self._endpoint.suspect):
                     self.replacement, fresh.round_trip_s = fresh, fresh.clock() - started_at

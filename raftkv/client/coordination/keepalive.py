@@ -29,9 +29,9 @@ from raftkv.client.callbacks import LOG
 from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import NO_ANSWER, STREAM_ENDED, Fault, FaultKind, fault_from_rpc_error
 from raftkv.client.calls.retry import Retries
-from raftkv.client.connections.endpoint import REQUIRE_LEADER
-from raftkv.client.connections.pacing import PATIENCE_MAX_S
+from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.timing import PATIENCE_MAX_S
 from raftkv.client.errors import Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
 from raftkv.common import time_limits
@@ -201,22 +201,27 @@ class LeaseKeepAlive:
     async def _keep_alive(self) -> None:
         """Open one renewal stream after another. Each waits for a renewal, which spreads those of many clients."""
         pool, purpose, retries = self._pool, RoutingPurpose.STALE_READ, self._retries
+        stalled: Endpoint | None = None  # the connection on which the last renewal has timed out
         while True:
             while (due_at := self._next_stream_at()) > clock.now():
                 await self._sleep_until(due_at)
             try:
                 await pool.login.ensure_logged_in()
-                attempt = Attempt(pool, await pool.pick(purpose, retries.tried))
+                endpoint = await pool.pick(purpose, retries.tried)
             except RaftkvError as error:
                 self.failure = error.message
                 await real_time.sleep(LOGIN_RETRY_DELAY_S)
                 continue
+            if endpoint is stalled:  # there is no other node, and a large message may be in the way
+                endpoint = endpoint.serving_bypass() or endpoint
+            attempt = Attempt(pool, endpoint)
             ended: asyncio.Future[Fault | None] = asyncio.get_running_loop().create_future()
             pool.spawn(self._renew_via(attempt, ended), name="lease stream")
             self._is_sending = True
             fault = await shield(ended)
             self._is_sending = False
-            purpose = RoutingPurpose.SESSION if fault is NO_ANSWER else RoutingPurpose.STALE_READ
+            stalled = endpoint if fault is NO_ANSWER else None
+            purpose = RoutingPurpose.SESSION if stalled else RoutingPurpose.STALE_READ
             if fault is not None:
                 delay_s = self._on_fault(attempt, fault)
                 attempt.report("LeaseKeepAlive", fault, retries.count, delay_s)

@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Callable
 import pytest
 
 from raftkv.client import AsyncClient, Compacted, Unavailable
+from raftkv.client.connections.health import Health
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.local import AsyncLocalCluster, LocalCluster
 from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
 from raftkv.recipes import Semaphore
@@ -144,3 +146,20 @@ async def test_a_watch_that_was_away_raises_compacted(endpoints: tuple[str, ...]
         for watch in missed:
             with pytest.raises(Compacted):
                 await anext(watch)
+
+
+@pytest.mark.parametrize("transport", ["auto", "grpcio"])
+@pytest.mark.parametrize("fault", ["frozen", "cut off"])
+async def test_a_login_leaves_a_member_that_fails_after_the_handshake(network: Network, fault, transport) -> None:
+    cluster, proxies = network
+    leader = await cluster.wait_leader(timeout_s=60)
+    followers = {cluster.endpoint(name): name for name in cluster.names if name != leader}
+    async with AsyncClient(url(cluster, via=",".join(followers)), transport=transport) as client:
+        pool = client._context.pool
+        await eventually(lambda: all(each.health is Health.SERVICE_UNKNOWN for each in pool.endpoints))
+        sick = followers[pool.view.pick(RoutingPurpose.STALE_READ).address]
+        if fault == "frozen":
+            await cluster.pause(sick)
+        else:
+            proxies.cut(sick)
+        await client.connect(timeout=6.5)  # etcd itself gives up a login after 7 s

@@ -5,13 +5,15 @@ import urllib.request
 
 import pytest
 
-from raftkv import Client, PermissionDenied, Unauthenticated
+from raftkv import TLS, Client, PermissionDenied, Unauthenticated
 from raftkv.local import LocalCluster
+from raftkv.local.certificates import NODE_NAME, Authority
 from tests.browser.browsers import serving
 from tests.integration.dashboard.api import answer, is_whole, read_until, request
 from tests.support.clusters import COMMANDS
 from tests.support.commands import Terminal, ask_raftkv, run_raftkv
 from tests.support.kinds import ETCD_3_5
+from tests.support.nodes import Nodes
 from tests.support.ports import own_port
 from tests.support.pseudo_terminal import run_on_terminal
 from tests.support.waiting import until
@@ -70,6 +72,22 @@ def test_each_request_needs_its_user(node):
         assert root.cluster.status()[0].status.leader
         assert root.auth.status().enabled
         root.leases()
+
+
+def test_a_password_discovers_members_although_the_certificate_names_no_user(tmp_path):
+    authority = Authority(tmp_path / "tls")
+    files = authority.issue("nobody", hosts=())
+    tls = TLS(ca=files.ca, cert=files.cert, key=files.key)
+    with Nodes(tmp_path, 2) as nodes:
+        for name in nodes.names:
+            nodes.start(name, *authority.issue(NODE_NAME).node_arguments(), "--strict-auth", "--bcrypt-cost=4")
+        with Client(nodes.endpoints, tls=tls, timeout=60) as client:
+            client.auth.add_user("root", "secret")
+            client.auth.grant_role("root", "root")
+            client.auth.enable()
+        with Client(nodes.client["n1"], tls=tls, user="root", password="secret", discover="all", timeout=60) as client:
+            client.connect()
+            until(lambda: len(client.endpoints) == 2)
 
 
 def test_the_gateway_is_as_strict_but_health_stays_open(node):

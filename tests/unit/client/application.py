@@ -7,6 +7,7 @@ import contextlib
 import random
 from collections import Counter, defaultdict
 
+from raftkv import TLS
 from raftkv.rpc import redialing
 from raftkv.rpc.connection import Connection
 from tests.support.virtual.loop import running
@@ -29,6 +30,12 @@ def count_traffic(monkeypatch):
     monkeypatch.setattr(Connection, "open", counted_open)
     monkeypatch.setattr(redialing, "connect", counted_connect)
     return counts
+
+
+def like_tls(patch):
+    """Return the options of a client that believes that it uses TLS, which virtual time lacks."""
+    patch.setattr(TLS, "secured", lambda _: None)
+    return {"tls": TLS()}
 
 
 class Application:

@@ -12,7 +12,7 @@ from raftkv import AsyncClient, DeadlineExceeded, NoLeaderInTime, OutcomeUnknown
 from raftkv.rpc import redialing
 from raftkv.rpc.methods import MethodServer
 from tests.support.virtual.loop import running
-from tests.unit.client.application import NODES, Application, count_traffic, started
+from tests.unit.client.application import NODES, Application, count_traffic, like_tls, started
 
 BALANCER = "127.0.0.100:2379"
 LARGE = bytes(1_000_000)
@@ -119,6 +119,37 @@ async def test_a_renewal_does_not_wait_behind_a_large_put(virtual):
         await app.client.put("large", LARGE)
         assert (await app.client.get("large")).version == 1
         assert app.longest_s() < 0.2
+
+
+async def test_a_renewal_does_not_wait_behind_a_large_get(virtual):
+    await virtual.start(1)
+    async with virtual.client() as client:
+        await client.put("large", LARGE)
+    async with started(Application(virtual.client(timeout=30), calls=(), ttl=3), settle_s=2) as app:
+        virtual.network.bytes_per_s["n1", "clients"] = 250_000
+        for _ in range(3):
+            assert (await app.client.get("large")).value == LARGE
+
+
+async def test_a_rolling_restart_never_suspends_a_client(virtual, monkeypatch):
+    members, states = await virtual.start(3), []
+    async with virtual.client(event_hooks={"connection": states.append}, **like_tls(monkeypatch)):
+        await asyncio.sleep(2)
+        for member in members * 3:
+            await member.crash()
+            await asyncio.sleep(0.5)
+            member.start()
+            await asyncio.sleep(0.5)
+        assert [each.state.name for each in states] == ["CONNECTED"]
+
+
+async def test_a_call_for_the_leader_dials_it_without_a_pause(virtual, monkeypatch):
+    leader, follower, _ = await three_nodes(virtual)
+    async with virtual.client(**like_tls(monkeypatch)) as client:
+        await asyncio.sleep(2)
+        virtual.network.reset("clients", leader.name)
+        await asyncio.sleep(0.3)
+        await client.cluster.move_leader(follower.name, timeout=0.5)
 
 
 async def test_a_renewal_counts_although_its_stream_has_moved_meanwhile(virtual):

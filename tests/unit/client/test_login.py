@@ -10,7 +10,10 @@ import pytest
 from raftkv._pb import maintenance_pb2, session_pb2
 from raftkv.cli import run
 from raftkv.client import AsyncClient, Closed, ConfigError, DeadlineExceeded, OutcomeUnknown, Unauthenticated
+from raftkv.rpc.methods import MethodServer
+from tests.support.virtual.loop import running
 from tests.support.waiting import eventually
+from tests.unit.client.application import count_traffic
 from tests.unit.client.fake_cluster import FakeNode
 from tests.unit.client.session_nodes import nodes_of, puts_only, refusal, with_sessions
 
@@ -132,6 +135,35 @@ async def test_close_ends_the_calls_that_wait_for_a_login(make_client, logins):
     await eventually(lambda: logins.count and client.state.current.value == "connected")
     await client.close()
     assert [type(error) for error in await calls] == [Closed, Closed]
+
+
+async def test_a_slow_login_is_not_repeated(virtual, monkeypatch):
+    await virtual.start(3)
+    sent, serve = count_traffic(monkeypatch), MethodServer.serve
+
+    def serve_slowly(server, call):
+        running().call_later(25 * call.headers[":path"].endswith("/Authenticate"), serve, server, call)
+
+    monkeypatch.setattr(MethodServer, "serve", serve_slowly)
+    async with virtual.client(**USER) as client:
+        await client.connect(timeout=30)
+    assert sent["Authenticate"] == 1
+
+
+async def test_a_login_leaves_a_node_that_freezes(virtual, monkeypatch):
+    await virtual.start(3)
+    serve = MethodServer.serve
+
+    def freeze_once(server, call):
+        if not call.headers[":path"].endswith("/Authenticate"):
+            return serve(server, call)
+        monkeypatch.setattr(MethodServer, "serve", serve)
+        return running().stall(100)
+
+    monkeypatch.setattr(MethodServer, "serve", freeze_once)
+    async with virtual.client(**USER) as client:
+        await client.connect(timeout=3)
+        assert client.stats().retries == 1
 
 
 async def test_an_overloaded_node_is_left_alone_as_long_as_it_says(cluster, make_client):

@@ -10,6 +10,7 @@ from raftkv.client import AsyncClient, DeadlineExceeded, NoLeaderInTime, Outcome
 from raftkv.common import supervisor_record
 from raftkv.local.layout import Layout, NodeSpec
 from raftkv.server.settings.config import NodeConfig
+from tests.unit.client.fake_cluster import settled
 
 QUORUM = "the cluster has no leader or no quorum"
 RETRIES = pytest.mark.parametrize("retry", [Retry(), Retry(attempts_max=2), None], ids=["default", "two", "none"])
@@ -161,7 +162,8 @@ async def test_every_kind_of_call_names_the_missing_quorum(virtual, tmp_path, is
 @RETRIES
 async def test_a_write_that_the_leader_has_proposed_has_an_unknown_outcome(virtual, retry):
     await virtual.start(3)
-    async with virtual.client(retry=retry) as client:
+    async with virtual.client(retry=retry, routing="leader") as client:
+        await settled(client)
         await client.put("before", "1")
         for member in [each for each in virtual.members if each not in virtual.leaders()]:
             await member.crash()

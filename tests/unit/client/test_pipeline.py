@@ -15,7 +15,6 @@ from raftkv.client.calls import pipeline
 from raftkv.client.calls import session as sessions
 from raftkv.client.calls.pipeline import BATCH_BYTES_MAX, Pipeline
 from raftkv.client.calls.session import WINDOW, ServerSession
-from raftkv.client.connections.watchdog import ELECTION_S
 from tests.support.ports import own_port
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy
@@ -198,7 +197,7 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     await eventually(lambda: any(asked_for(node, b"meanwhile") for node in followers))
     other, mine = sorted(followers, key=lambda node: asked_for(node, b"meanwhile"))
     streams = mine.count("Stream")
-    await asyncio.sleep(3 * ELECTION_S)
+    await asyncio.sleep(0.3)
     # The client stays, because only the frozen node has not reported that it cannot serve.
     assert (asked_for(mine, b"meanwhile"), asked_for(other, b"meanwhile")) == (1, 0)
     assert (mine.count("Stream"), mine.streams) == (streams, 1)
@@ -233,7 +232,7 @@ async def test_the_stream_leaves_a_leader_that_is_cut_off_again_after_a_slow_ele
     await write_through(old, client)
     old.rule = lambda request: "mute"
     old.set_serving(False)
-    await asyncio.sleep(3 * ELECTION_S)
+    await asyncio.sleep(0.3)
     for node in others:
         node.set_serving(False)
     await eventually(client._context.pool.view.none_serves)

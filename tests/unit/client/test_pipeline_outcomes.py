@@ -284,6 +284,7 @@ async def test_a_denied_stream_says_nothing_about_a_write_on_an_earlier_one(
         yield
 
     client = make_client()
+    await settled(client)  # or the first stream may move to the leader
     if was_sent:
         await client.put("first", "v")
     for node in nodes_of(cluster):

@@ -8,8 +8,8 @@ import pytest
 
 from raftkv import AsyncClient
 from raftkv.client.connections import health
+from raftkv.client.connections.timing import SILENCE_S
 from raftkv.client.connections.view import orders_progress
-from raftkv.client.connections.watchdog import SILENCE_S
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.server import Server
 from tests.support.ports import own_port

@@ -96,6 +96,24 @@ async def test_a_server_that_does_not_name_the_leader_is_asked_for_it(cluster, m
     assert cluster.nodes[1].count("Range") == 1
 
 
+async def test_writes_wait_for_etcds_election(cluster, make_client, tools):
+    """A follower would forward them to the dead leader, and they would hang until their outcome is unknown."""
+    elected = asyncio.Event()
+    for node in cluster.nodes:
+        node.shows_leader, node.script = False, tools.holding(elected, "Range")
+    client = make_client()
+    await settled(client)
+    await cluster.nodes[0].stop()
+    await quiet()
+    put = asyncio.create_task(client.put("k", "v"))
+    await asyncio.sleep(2)
+    assert not any(node.count("Put") for node in cluster.nodes)
+    cluster.elect(2)
+    elected.set()
+    await put
+    assert cluster.nodes[1].count("Put") == 1
+
+
 async def test_one_endpoint_gets_everything(cluster, make_client):
     client = make_client(cluster.nodes[0])
     await client.put("k", "v")

@@ -1,0 +1,73 @@
+"""Each timing rule of the SDK earns its place: callers lose little with it, and much without it."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.client.connections import timing
+from raftkv.client.connections.members import MemberTracker
+from raftkv.common.backoff import Backoff
+from tests.unit.client import timing_scenarios as scenarios
+
+
+def nothing(*_, **__):
+    return 0
+
+
+def never_shrink(patience, took_s, now):
+    patience.seconds = max(patience.seconds, min(2 * took_s, 3 * patience.seconds, timing.PATIENCE_MAX_S))
+
+
+def grow_at_once(patience, took_s, now):
+    patience.seconds = max(patience.seconds, min(2 * took_s, timing.PATIENCE_MAX_S))
+
+
+def add_slack_at_once(slack, took_s, now):
+    slack._seconds, slack._learned_at = min(max(2 * took_s, slack.seconds(now)), timing.PATIENCE_MAX_S), now
+
+
+def pause_as_for_etcd(doubts, *, is_raftkv):
+    return timing.STATUS_BACKOFF.pause_s(doubts - 1)
+
+
+def urgent_if_unhealthy(members):
+    return members._pool.view.lacks_spare()
+
+
+# The scenario, a limit between its results with and without the rule, and the patch that removes the rule
+RULES = [
+    (scenarios.backlog_beside_slow_replication, 2, (timing.Patience, "learn", nothing)),
+    (scenarios.failure_after_a_slow_term, 0.5, (timing.Patience, "on_term", nothing)),
+    (scenarios.failure_long_after_a_slow_spell, 0.5, (timing.Patience, "learn", never_shrink)),
+    (scenarios.failure_after_one_slow_put, 1, (timing.Patience, "learn", grow_at_once)),
+    (scenarios.repeated_lists_on_overloaded_nodes, 15, (timing.Slack, "learn", nothing)),
+    (scenarios.failure_after_one_freeze, 1, (timing.Slack, "learn", add_slack_at_once)),
+    (scenarios.failure_long_after_freezes, 0.5, (timing, "SLACK_HALF_LIFE_S", 1e9)),
+    (scenarios.repeated_logins_at_a_busy_node, 0, (timing, "LOGIN_SILENCE_S", timing.SILENCE_S)),
+    (scenarios.backlog_of_a_stopping_node, 4, (timing, "DRAINING_HEALTH_PAUSE_S", timing.SILENCE_S)),
+    (scenarios.backlog_beside_a_stopping_node, 2.8, (timing, "DRAIN_SPREAD_S", 0)),
+    (scenarios.backlog_of_a_returning_node, 0.8, (timing, "SPARE_BACKOFF", Backoff(0.01, 0.01))),
+    (scenarios.backlog_of_a_returning_node_with_tls, 2.2, (timing, "TLS_FACTOR", 1)),
+    (scenarios.backlog_after_a_pause_of_the_leader, 0, (timing, "UNHURRIED_FACTOR", 0)),
+    (scenarios.backlog_after_a_pause_of_the_only_node, 0, (timing, "REDIAL_BACKOFF", Backoff(0, 0))),
+    (scenarios.put_after_many_forgotten_connections, 1.5, (timing, "SETTLED_S", 1e9)),
+    (scenarios.handshakes_of_a_new_client, 1, (timing, "stagger_s", nothing)),
+    (scenarios.handshakes_of_a_new_client_on_a_busy_machine, 1, (timing, "head_start_extension_s", nothing)),
+    (scenarios.member_lists_after_a_change_of_leader, 5, (timing, "MEMBERS_SPREAD_S", 0)),
+    (scenarios.urgent_member_lists_during_a_change_of_leader, 0, (timing, "FAILOVER_PAUSE_S", 0)),
+    (scenarios.member_lists_during_a_slow_election, 5, (MemberTracker, "_is_urgent", urgent_if_unhealthy)),
+    (scenarios.backlog_without_a_quorum, 1.2, (timing, "status_pause_s", pause_as_for_etcd)),
+]
+each_rule = pytest.mark.parametrize(("scenario", "limit", "removal"), RULES, ids=[each[0].__name__ for each in RULES])
+
+
+@each_rule
+async def test_with_the_rule(virtual, monkeypatch, scenario, limit, removal):
+    assert await scenario(virtual, monkeypatch) <= limit
+
+
+@pytest.mark.full
+@each_rule
+async def test_without_the_rule(virtual, monkeypatch, scenario, limit, removal):
+    monkeypatch.setattr(*removal)
+    assert await scenario(virtual, monkeypatch) > limit

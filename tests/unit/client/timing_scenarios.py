@@ -1,0 +1,322 @@
+"""Situations in which a timing rule of the SDK matters. Real nodes, virtual time. Each returns what callers lose.
+
+Virtual nodes have infinite speed, so `Backlog` gives a price to what clients send. Ten clients at these prices stand
+for some hundreds at real ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+
+from raftkv.rpc.connection import Connection
+from raftkv.rpc.methods import MethodServer
+from raftkv.rpc.server import Server
+from raftkv.server import assembly
+from tests.support.virtual.loop import running
+from tests.unit.client.application import NODES, Application, count_traffic, like_tls, started
+
+FLEET = 10
+STEADY = {"heartbeat_ms": 1000, "election_ms": 10_000}  # no stall causes an election
+
+
+class Backlog:
+    """How long a request would wait at a node, if from now on each call, ping and handshake took this long."""
+
+    def __init__(self, patch, *, call_s=0.0, handshake_s=0.0, nodes=NODES):
+        self._nodes, self.longest_s, self._free_at = nodes, 0.0, defaultdict(float)
+        self._charge(patch, MethodServer, "serve", call_s)
+        self._charge(patch, Connection, "_count_ping", call_s)
+        self._charge(patch, Server, "_on_accepted", handshake_s)
+
+    def _charge(self, patch, owner, name, cost_s):
+        original = getattr(owner, name)
+
+        def charged(*arguments, **options):
+            node, now = running().name, running().scheduler.now
+            self._free_at[node] = max(self._free_at[node], now) + cost_s * (node in self._nodes)
+            self.longest_s = max(self.longest_s, self._free_at[node] - now)
+            return original(*arguments, **options)
+
+        patch.setattr(owner, name, charged)
+
+    async def longest_within(self, seconds):
+        await asyncio.sleep(seconds)
+        return self.longest_s
+
+
+def fleet_of(virtual, calls=("put",), period_s=1, size=FLEET, **options):
+    return [
+        Application(virtual.client(timeout=60, **options), f"{number}.", period_s=period_s, calls=calls, ttl=60)
+        for number in range(size)
+    ]
+
+
+async def leader_and_followers(virtual, **settings):
+    members = await virtual.start(3, **settings)
+    return sorted(members, key=lambda each: each not in virtual.leaders())
+
+
+async def seconds_of(awaitable):
+    started_at = running().time()
+    await awaitable
+    return running().time() - started_at
+
+
+async def connected(virtual, stack, **options):
+    client = await stack.enter_async_context(virtual.client(timeout=60, **options))
+    await asyncio.sleep(1)
+    await client.put("k", "v")
+    return client
+
+
+@contextlib.contextmanager
+def slow_replication(virtual, delay_s):
+    arrival = virtual.network.arrival
+    virtual.network.arrival = lambda *ends: arrival(*ends) + delay_s * ("clients" not in ends)
+    yield
+    virtual.network.arrival = arrival
+
+
+async def put_without_leader_s(virtual, client):
+    """Return how long a put takes if the client's path to the leader has just failed."""
+    virtual.network.drop(["clients"], [virtual.leaders()[0].name])
+    return await seconds_of(client.put("k", "v"))
+
+
+# --- late responses ---------------------------------------------------------------------------------------------------
+
+
+async def backlog_beside_slow_replication(virtual, patch):
+    await virtual.start(3, **STEADY)
+    async with started(*fleet_of(virtual), settle_s=2):
+        with slow_replication(virtual, 0.15):
+            await asyncio.sleep(5)
+            return await Backlog(patch, call_s=0.1).longest_within(4)
+
+
+async def _put_after(virtual, patch, event):
+    members = await leader_and_followers(virtual, **STEADY)
+    async with contextlib.AsyncExitStack() as stack:
+        client = await connected(virtual, stack)
+        await event(client, *members)
+        return await put_without_leader_s(virtual, client)
+
+
+async def _slow_puts(virtual, client):
+    with slow_replication(virtual, 0.4):
+        for _ in range(4):
+            await client.put("k", "v")
+
+
+async def failure_after_a_slow_term(virtual, patch):
+    async def event(client, leader, follower, _):
+        await _slow_puts(virtual, client)
+        await client.cluster.move_leader(follower.name)
+        for _ in range(3):
+            await asyncio.sleep(0.2)
+            await client.put("k", "v")
+
+    return await _put_after(virtual, patch, event)
+
+
+async def failure_long_after_a_slow_spell(virtual, patch):
+    async def event(client, *_):
+        await _slow_puts(virtual, client)
+        for _ in range(35):
+            await asyncio.sleep(1.1)
+            await client.put("k", "v")
+
+    return await _put_after(virtual, patch, event)
+
+
+async def failure_after_one_slow_put(virtual, patch):
+    async def event(client, *_):
+        with slow_replication(virtual, 0.5):
+            await client.put("k", "v")
+
+    return await _put_after(virtual, patch, event)
+
+
+# --- probes -----------------------------------------------------------------------------------------------------------
+
+
+async def _stall(members, seconds, times):
+    for _ in range(times):
+        for member in members:
+            member.loop.stall(seconds)
+        await asyncio.sleep(seconds + 0.1)
+
+
+async def repeated_lists_on_overloaded_nodes(virtual, patch):
+    members = await virtual.start(3, **STEADY)
+    fleet = fleet_of(virtual, calls=("list",))
+    async with started(*fleet, settle_s=2):
+        await _stall(members, 1.2, 8)
+        before = sum(each.client.stats().retries for each in fleet)
+        await _stall(members, 1.2, 8)
+        return sum(each.client.stats().retries for each in fleet) - before
+
+
+async def _failure_after_stalls(virtual, patch, times, pause_s):
+    async def event(client, leader, *_):
+        [endpoint] = client._context.pool.select(leader.config.listen_client)
+        for _ in range(times):
+            leader.loop.stall(1.5)
+            client._context.pool.monitor.probe(endpoint)
+            await asyncio.sleep(1.6)
+        await asyncio.sleep(pause_s)
+
+    return await _put_after(virtual, patch, event)
+
+
+async def failure_after_one_freeze(virtual, patch):
+    return await _failure_after_stalls(virtual, patch, 1, 0)
+
+
+async def failure_long_after_freezes(virtual, patch):
+    return await _failure_after_stalls(virtual, patch, 3, 30)
+
+
+async def repeated_logins_at_a_busy_node(virtual, patch):
+    await virtual.start(3, **STEADY)
+    async with virtual.client(user="root", password="secret") as client:
+        await asyncio.sleep(1)
+        serve, sent = MethodServer.serve, count_traffic(patch)
+
+        def serve_slowly(server, call):
+            running().stall(1.5 * call.headers[":path"].endswith("/Authenticate"))
+            running().call_soon(serve, server, call)
+
+        patch.setattr(MethodServer, "serve", serve_slowly)
+        await client.connect()
+        return sent["Authenticate"] - 1
+
+
+async def _stop(virtual, patch, chosen):
+    patch.setattr(assembly, "SHUTDOWN_DELAY_PER_CLIENT_S", 10)
+    members = await leader_and_followers(virtual, **STEADY)
+    async with started(*fleet_of(virtual, calls=(), size=2 * FLEET, discover="none", routing="leader"), settle_s=2):
+        backlog = Backlog(patch, call_s=0.1, nodes=[each.name for each in members[chosen]])
+        await members[0].stop()
+        return backlog.longest_s
+
+
+async def backlog_of_a_stopping_node(virtual, patch):
+    return await _stop(virtual, patch, slice(1))
+
+
+async def backlog_beside_a_stopping_node(virtual, patch):
+    return await _stop(virtual, patch, slice(1, None))
+
+
+# --- dials ------------------------------------------------------------------------------------------------------------
+
+
+async def _return_of_a_node(virtual, patch, handshake_s, **options):
+    _, returning, _ = await leader_and_followers(virtual, **STEADY)
+    async with started(*fleet_of(virtual, calls=(), size=3 * FLEET, **options), settle_s=1):
+        await returning.crash()
+        returning.start()
+        return await Backlog(patch, handshake_s=handshake_s).longest_within(7)
+
+
+async def backlog_of_a_returning_node(virtual, patch):
+    return await _return_of_a_node(virtual, patch, 0.05)
+
+
+async def backlog_of_a_returning_node_with_tls(virtual, patch):
+    return await _return_of_a_node(virtual, patch, 0.15, **like_tls(patch))
+
+
+async def _pause(virtual, patch, size, seconds):
+    await virtual.start(size, **STEADY)
+    async with started(*fleet_of(virtual, period_s=0.2), settle_s=1):
+        virtual.leaders()[0].loop.stall(seconds)
+        return await Backlog(patch, handshake_s=0.15).longest_within(seconds + 1)
+
+
+async def backlog_after_a_pause_of_the_leader(virtual, patch):
+    return await _pause(virtual, patch, 3, 1.5)
+
+
+async def backlog_after_a_pause_of_the_only_node(virtual, patch):
+    return await _pause(virtual, patch, 1, 0.7)
+
+
+async def put_after_many_forgotten_connections(virtual, patch):
+    await virtual.start(1)
+    async with contextlib.AsyncExitStack() as stack:
+        client = await connected(virtual, stack)
+        for _ in range(5):
+            await asyncio.sleep(11)
+            virtual.network.forget("clients")
+            took_s = await seconds_of(client.put("k", "v"))
+        return took_s
+
+
+async def _handshakes_before_the_first_put(virtual, patch, handshake_s, turn_s):
+    """Each of them takes CPU time from the first handshakes of other clients."""
+    members, sent = await virtual.start(3, **STEADY), count_traffic(patch)
+
+    async def keep_busy():
+        while turn_s:
+            running().stall(turn_s)
+            await asyncio.sleep(0)
+
+    busy = asyncio.create_task(keep_busy())
+    for member in members:
+        member.loop.stall(handshake_s)
+    async with virtual.client(timeout=60, **like_tls(patch)) as client:
+        await client.put("k", "v")
+        busy.cancel()
+        return sent["dial"]
+
+
+async def handshakes_of_a_new_client(virtual, patch):
+    return await _handshakes_before_the_first_put(virtual, patch, 0.2, turn_s=0)
+
+
+async def handshakes_of_a_new_client_on_a_busy_machine(virtual, patch):
+    return await _handshakes_before_the_first_put(virtual, patch, 1.2, turn_s=0.01)
+
+
+# --- questions --------------------------------------------------------------------------------------------------------
+
+
+async def _member_lists_after_a_move(virtual, patch, seconds, **options):
+    _, follower, _ = await leader_and_followers(virtual, **STEADY)
+    fleet = fleet_of(virtual, calls=(), **options)
+    async with started(*fleet, settle_s=10):
+        await fleet[0].client.cluster.move_leader(follower.name)
+        sent = count_traffic(patch)
+        await asyncio.gather(asyncio.sleep(seconds), *(each.get() for each in fleet))
+        return sent["MemberList"]
+
+
+async def member_lists_after_a_change_of_leader(virtual, patch):
+    return await _member_lists_after_a_move(virtual, patch, 1)
+
+
+async def urgent_member_lists_during_a_change_of_leader(virtual, patch):
+    return await _member_lists_after_a_move(virtual, patch, 0.2, discover="all")
+
+
+async def member_lists_during_a_slow_election(virtual, patch):
+    leader, follower, _ = await leader_and_followers(virtual)
+    async with started(*fleet_of(virtual, calls=()), settle_s=10):
+        sent = count_traffic(patch)
+        virtual.network.drop([follower.name], NODES)
+        await leader.crash()
+        await asyncio.sleep(1)
+        return sent["MemberList"]
+
+
+async def backlog_without_a_quorum(virtual, patch):
+    _, *others = await virtual.start(3)
+    async with started(*fleet_of(virtual, calls=(), discover="none"), settle_s=2):
+        backlog = Backlog(patch, call_s=0.05)
+        for member in others:
+            await member.crash()
+        return await backlog.longest_within(2)
