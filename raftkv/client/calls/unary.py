@@ -98,7 +98,8 @@ async def invoke(
                     is_moved = endpoint.has_cancelled(call)
                     if cancellation_count() > cancellations or not (pool.closed or is_moved):
                         raise
-                    may_move = False  # it may be this very read that keeps each node from answering
+                    # It may be this very read that keeps each node from answering. A login must pass any minority.
+                    may_move = is_login and retries.count < len(view.nodes) // 2
                     delay_s = _retry_delay_s(pool, attempt, method, None, is_mutation, deadline, retries)
                 else:
                     endpoint.lateness.answered(awaits_more=endpoint.unary_calls_in_flight > 1)

@@ -127,8 +127,9 @@ class MemberTracker:
                 quiet_checks = min(quiet_checks, 1)
 
     def _is_urgent(self) -> bool:
-        """Health does not count: during an election no node serves, and a list from each client would prolong it."""
-        return self._discover == "all" or sum(map(Endpoint.is_usable, self._pool.view.nodes)) < 2
+        # During an election no node serves. Every client's list would prolong it, and can only add unused addresses.
+        is_enough = Endpoint.is_healthy if self.unused_addresses() else Endpoint.is_usable
+        return self._discover == "all" or sum(map(is_enough, self._pool.view.nodes)) < 2
 
     def _add_local_nodes(self) -> None:
         """Use a local cluster that was started after this client was created."""

@@ -45,6 +45,11 @@ class Lateness:
         self._is_round_trip = False  # the wait began with a request
         self._timer: asyncio.TimerHandle | None = None
 
+    @property
+    def waited_s(self) -> float:
+        """How long a response has been awaited."""
+        return 0.0 if self._node is None else self._loop.time() - self._since
+
     def asked(self, node: Node, term: int) -> None:
         """A request was sent."""
         self.patience.on_term(term)
@@ -71,7 +76,7 @@ class Lateness:
     def _check(self) -> None:
         self._timer, self.is_late = None, False
         if self._node is not None:
-            waited_s = self._loop.time() - self._since
+            waited_s = self.waited_s
             left_s = self.patience.seconds + self._node.round_trip_s - waited_s
             self.is_late = left_s < 0.001
             if self.is_late and not self._on_late(waited_s):

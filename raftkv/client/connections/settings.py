@@ -46,7 +46,7 @@ class PoolSettings:
             object.__setattr__(self, name, check_seconds(name, getattr(self, name)))
         if not KEEPALIVE_MIN_S <= self.keepalive_s <= KEEPALIVE_MAX_S:
             limits = f"from {KEEPALIVE_MIN_S:g} s, the shortest interval that nodes accept, to {KEEPALIVE_MAX_S:g} s"
-            raise ConfigError("keepalive_s", f"{self.keepalive_s:g} must be {limits}")
+            raise ConfigError("keepalive_s", f"{self.keepalive_s} must be {limits}")
         if self.tls is not None and not isinstance(self.tls, TLS):
             kind = type(self.tls).__name__  # type: ignore[unreachable]
             raise ConfigError("tls", f"must be None or a `raftkv.TLS`, such as TLS(ca=PATH), not {kind}")

@@ -7,6 +7,7 @@ callers lose without each.
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 from raftkv.common.backoff import Backoff
@@ -20,6 +21,8 @@ QUESTION_TIMEOUT_S: Final = 10.0  # for a call that no caller waits for
 PROBE_MIN_S: Final = 0.1  # the least time for a probe while a response is late
 SILENCE_S: Final = 0.5  # the time for any other probe, after which the streams move
 LOGIN_SILENCE_S: Final = 2.0  # the same during a login, since hashing many passwords can silence a node
+BUSY_PROBE_S: Final = 0.1  # a probe that takes longer shows that an etcd may be hashing passwords
+SILENT_WAITS_PER_FAILURE: Final = 5  # so that a frozen node opens its breaker, but a short pause does not
 SLACK_HALF_LIFE_S: Final = 5.0
 DRAIN_SPREAD_S: Final = 4.0  # a stopping node still serves, so its clients leave one after another
 DRAINING_HEALTH_PAUSE_S: Final = 5.0  # such a node ends each new health stream at once
@@ -62,16 +65,25 @@ class Slack:
 
     def __init__(self) -> None:
         self._seconds = self._learned_at = 0.0
+        self._slow_at = -math.inf
 
     def seconds(self, now: float) -> float:
         """Return the slack, which fades."""
         return self._seconds * float(0.5 ** (abs(now - self._learned_at) / SLACK_HALF_LIFE_S))
 
-    def learn(self, took_s: float, now: float) -> None:
-        """Grow in steps, so that one freeze teaches little."""
-        before_s = self.seconds(now)
-        self._seconds = min(max(2 * took_s, before_s), 2 * before_s + SILENCE_S, PATIENCE_MAX_S)
-        self._learned_at = now
+    def learn(self, took_s: float, round_trip_s: float, now: float) -> None:
+        """Learn from a probe. After a freeze, `round_trip_s` is its length, and the next probe replaces the slack."""
+        kept_s = before_s if (before_s := self.seconds(now)) > 2 * round_trip_s else 0.0
+        self._seconds, self._learned_at = min(max(2 * took_s, kept_s), PATIENCE_MAX_S), now
+        if took_s > BUSY_PROBE_S:
+            self._slow_at = now
+
+    def has_lost_login(self, waited_s: float, now: float) -> bool:
+        """Return whether an etcd has answered all probes at once while a login waited, and so is not hashing.
+
+        If it is cut off, or has forwarded the login to a leader that has died, it would say so only after 7 s.
+        """
+        return LOGIN_SILENCE_S < waited_s < now - self._slow_at
 
 
 def spare_pause_s(failures: int, *, uses_tls: bool) -> float:

@@ -307,7 +307,7 @@ class ClusterView(Generic[NodeT]):
 
     def on_no_leader(self, node: NodeT) -> None:
         """The node has refused a request for lack of a leader. Unlike raftkv, etcd keeps that out of its health."""
-        if (self.is_etcd or node.health is Health.SERVICE_UNKNOWN) and not node.is_leaderless:
+        if self.is_etcd and not node.is_leaderless:
             node.is_leaderless = True
             self._new_generation()
         if not self.is_raftkv:

@@ -141,12 +141,9 @@ class Watchdog:
         endpoint, view = self._endpoint, self._pool.view
         connection, epoch, was_suspect = endpoint.connection, endpoint.breaker.connection_epoch, endpoint.suspect
         self._probed_at, timeout_s = endpoint.clock(), self._probe_timeout_s + self.extra_s
-        # An etcd without a leader keeps a login waiting for 7 s, and says nothing about it in its health.
-        asks_for_leader = self._pool.login.is_required and endpoint.health is Health.SERVICE_UNKNOWN
-        must_reach_node = was_suspect or endpoint.pinned_reads or asks_for_leader  # a proxy may answer a ping itself
+        must_reach_node = was_suspect or endpoint.pinned_reads  # a proxy may answer a ping itself
         pong = None if connection is None or must_reach_node else connection.try_ping()
-        metadata = REQUIRE_LEADER if asks_for_leader else ()
-        answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS, metadata))
+        answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS))
         try:
             for waits in itertools.count():
                 responses, reads = endpoint.response_count, connection and connection.socket_read_count
@@ -155,7 +152,7 @@ class Watchdog:
                     break
                 if (responses, reads) == (endpoint.response_count, connection and connection.socket_read_count):
                     was_suspect = endpoint.ignores_probe = True
-                    if not endpoint.suspect:
+                    if not endpoint.suspect or waits % timing.SILENT_WAITS_PER_FAILURE == 0:
                         view.on_probe_unanswered(endpoint, epoch)
                 else:  # the answer is stuck behind other data
                     if connection is not None and responses != endpoint.response_count and waits:
@@ -172,10 +169,11 @@ class Watchdog:
             self._probe_requested.clear()
             self._probe_timeout_s, endpoint.probe_at = timing.SILENCE_S, endpoint.clock() + timing.PATIENCE_MAX_S
             took_s = endpoint.clock() - self._probed_at
-            self._slack.learn(took_s, endpoint.clock())
+            self._slack.learn(took_s, endpoint.round_trip_s, endpoint.clock())
             view.on_probe_answered(endpoint, took_s, was_suspect=was_suspect)
-            if asks_for_leader and not answer.result():
-                view.on_no_leader(endpoint)
+            is_etcd_login = self._pool.login.is_required and endpoint.health is Health.SERVICE_UNKNOWN
+            if is_etcd_login and self._slack.has_lost_login(endpoint.lateness.waited_s, endpoint.clock()):
+                endpoint.cancel_streams()
 
     async def _apply_remedies(self) -> None:
         pool, endpoint, view = self._pool, self._endpoint, self._pool.view

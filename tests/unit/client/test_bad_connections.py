@@ -255,7 +255,7 @@ async def test_a_list_that_blocks_its_node_does_not_hop_for_ever(virtual, monkey
         sent = count_traffic(monkeypatch)
         for _ in range(5):
             await client.range("k", prefix=True)
-        assert sent["Range"] <= (15 if timeout.attempt else 5)
+        assert sent["Range"] <= (20 if timeout.attempt else 5), "each list has three attempts, and may move once"
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -150,20 +150,20 @@ async def test_a_slow_login_is_not_repeated(virtual, monkeypatch):
     assert sent["Authenticate"] == 1
 
 
-async def test_a_login_leaves_a_node_that_freezes(virtual, monkeypatch):
-    await virtual.start(3)
-    serve = MethodServer.serve
+async def test_a_login_passes_a_minority_that_freezes(virtual, monkeypatch):
+    await virtual.start(5)
+    serve, frozen = MethodServer.serve, []
 
-    def freeze_once(server, call):
-        if not call.headers[":path"].endswith("/Authenticate"):
+    def freeze_twice(server, call):
+        if len(frozen) == 2 or not call.headers[":path"].endswith("/Authenticate"):
             return serve(server, call)
-        monkeypatch.setattr(MethodServer, "serve", serve)
+        frozen.append(server)
         return running().stall(100)
 
-    monkeypatch.setattr(MethodServer, "serve", freeze_once)
+    monkeypatch.setattr(MethodServer, "serve", freeze_twice)
     async with virtual.client(**USER) as client:
-        await client.connect(timeout=3)
-        assert client.stats().retries == 1
+        await client.connect(timeout=5)
+        assert client.stats().retries == 2
 
 
 async def test_an_overloaded_node_is_left_alone_as_long_as_it_says(cluster, make_client):

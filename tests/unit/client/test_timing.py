@@ -22,7 +22,7 @@ def grow_at_once(patience, took_s, now):
     patience.seconds = max(patience.seconds, min(2 * took_s, timing.PATIENCE_MAX_S))
 
 
-def add_slack_at_once(slack, took_s, now):
+def keep_all_slack(slack, took_s, round_trip_s, now):
     slack._seconds, slack._learned_at = min(max(2 * took_s, slack.seconds(now)), timing.PATIENCE_MAX_S), now
 
 
@@ -40,9 +40,11 @@ RULES = [
     (scenarios.failure_after_a_slow_term, 0.5, (timing.Patience, "on_term", nothing)),
     (scenarios.failure_long_after_a_slow_spell, 0.5, (timing.Patience, "learn", never_shrink)),
     (scenarios.failure_after_one_slow_put, 1, (timing.Patience, "learn", grow_at_once)),
-    (scenarios.repeated_lists_on_overloaded_nodes, 15, (timing.Slack, "learn", nothing)),
-    (scenarios.failure_after_one_freeze, 1, (timing.Slack, "learn", add_slack_at_once)),
-    (scenarios.failure_long_after_freezes, 0.5, (timing, "SLACK_HALF_LIFE_S", 1e9)),
+    (scenarios.repeated_lists_on_overloaded_nodes, 25, (timing.Slack, "learn", nothing)),
+    (scenarios.failure_after_one_freeze, 1, (timing.Slack, "learn", keep_all_slack)),
+    (scenarios.failure_long_after_an_overload, 0.5, (timing, "SLACK_HALF_LIFE_S", 1e9)),
+    (scenarios.breakers_opened_by_a_pause, 0, (timing, "SILENT_WAITS_PER_FAILURE", 1)),
+    (scenarios.freezes_that_open_no_breaker, 0, (timing, "SILENT_WAITS_PER_FAILURE", 1000)),
     (scenarios.repeated_logins_at_a_busy_node, 0, (timing, "LOGIN_SILENCE_S", timing.SILENCE_S)),
     (scenarios.backlog_of_a_stopping_node, 4, (timing, "DRAINING_HEALTH_PAUSE_S", timing.SILENCE_S)),
     (scenarios.backlog_beside_a_stopping_node, 2.8, (timing, "DRAIN_SPREAD_S", 0)),
@@ -56,6 +58,7 @@ RULES = [
     (scenarios.member_lists_after_a_change_of_leader, 5, (timing, "MEMBERS_SPREAD_S", 0)),
     (scenarios.urgent_member_lists_during_a_change_of_leader, 0, (timing, "FAILOVER_PAUSE_S", 0)),
     (scenarios.member_lists_during_a_slow_election, 5, (MemberTracker, "_is_urgent", urgent_if_unhealthy)),
+    (scenarios.put_after_the_removal_of_all_endpoints, 1.5, (MemberTracker, "unused_addresses", nothing)),
     (scenarios.backlog_without_a_quorum, 1.2, (timing, "status_pause_s", pause_as_for_etcd)),
 ]
 each_rule = pytest.mark.parametrize(("scenario", "limit", "removal"), RULES, ids=[each[0].__name__ for each in RULES])
@@ -71,3 +74,13 @@ async def test_with_the_rule(virtual, monkeypatch, scenario, limit, removal):
 async def test_without_the_rule(virtual, monkeypatch, scenario, limit, removal):
     monkeypatch.setattr(*removal)
     assert await scenario(virtual, monkeypatch) > limit
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "probe_s", "is_lost"), [(2.4, 0.002, True), (2.4, 0.5, False), (1.2, 0.002, False)]
+)
+def test_etcd_has_lost_a_login_only_if_it_was_never_busy_meanwhile(waited_s, probe_s, is_lost):
+    slack = timing.Slack()
+    for took_s, now in ((1, 50), (probe_s, 99), (0.002, 100)):
+        slack.learn(took_s, 0.001, now)
+    assert slack.has_lost_login(waited_s, 100) == is_lost

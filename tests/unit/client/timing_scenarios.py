@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections import defaultdict
 
+from raftkv import Unavailable
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.methods import MethodServer
 from raftkv.rpc.server import Server
@@ -159,24 +160,42 @@ async def repeated_lists_on_overloaded_nodes(virtual, patch):
         return sum(each.client.stats().retries for each in fleet) - before
 
 
-async def _failure_after_stalls(virtual, patch, times, pause_s):
+async def _failure_after_stalls(virtual, patch, stalls_s, pause_s):
     async def event(client, leader, *_):
         [endpoint] = client._context.pool.select(leader.config.listen_client)
-        for _ in range(times):
-            leader.loop.stall(1.5)
+        for stall_s in stalls_s:
+            leader.loop.stall(stall_s)
             client._context.pool.monitor.probe(endpoint)
-            await asyncio.sleep(1.6)
+            await asyncio.sleep(stall_s + 0.1)
         await asyncio.sleep(pause_s)
 
     return await _put_after(virtual, patch, event)
 
 
 async def failure_after_one_freeze(virtual, patch):
-    return await _failure_after_stalls(virtual, patch, 1, 0)
+    return await _failure_after_stalls(virtual, patch, [1.5], 0)
 
 
-async def failure_long_after_freezes(virtual, patch):
-    return await _failure_after_stalls(virtual, patch, 3, 30)
+async def failure_long_after_an_overload(virtual, patch):
+    return await _failure_after_stalls(virtual, patch, [0.4, 0.8, 1], 30)
+
+
+async def _breakers_opened(virtual, seconds):
+    leader, *_ = await leader_and_followers(virtual, **STEADY)
+    async with started(Application(virtual.client(), calls=("get",), ttl=60), settle_s=1) as app:
+        leader.loop.stall(seconds)
+        app.client._context.pool.monitor.probe(*app.client._context.pool.select(leader.config.listen_client))
+        app.tolerated = (Unavailable,)
+        await asyncio.sleep(seconds)
+        return app.client.stats().breakers_opened
+
+
+async def breakers_opened_by_a_pause(virtual, patch):
+    return await _breakers_opened(virtual, 4)
+
+
+async def freezes_that_open_no_breaker(virtual, patch):
+    return int(not await _breakers_opened(virtual, 13))
 
 
 async def repeated_logins_at_a_busy_node(virtual, patch):
@@ -311,6 +330,19 @@ async def member_lists_during_a_slow_election(virtual, patch):
         await leader.crash()
         await asyncio.sleep(1)
         return sent["MemberList"]
+
+
+async def put_after_the_removal_of_all_endpoints(virtual, patch):
+    members = await virtual.start(5)
+    removed = [each for each in members if each not in virtual.leaders()][:2]
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(virtual.client(*removed, timeout=60)) for _ in range(5)]
+        admin = await connected(virtual, stack)
+        await asyncio.sleep(10)
+        for member in removed:
+            await admin.cluster.remove(member.name)
+            await asyncio.sleep(1)
+        return await seconds_of(asyncio.gather(*(each.put("k", "v") for each in clients)))
 
 
 async def backlog_without_a_quorum(virtual, patch):
