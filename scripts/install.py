@@ -17,6 +17,7 @@ from pathlib import Path
 ENVIRONMENT = Path(sys.prefix)
 LOG = ENVIRONMENT / "install.log"
 PINNED = Path("constraints/pinned.txt")
+TOOL_EXTRAS = ("test", "dev")
 PROJECT = tomllib.loads(Path("pyproject.toml").read_text(encoding="utf-8"))["project"]
 WHEELS_ONLY = ("--only-binary", ":all:", "--no-binary", "pysyncobj,yattag")  # these two are pure Python
 
@@ -59,11 +60,11 @@ def install_pinned(extras: list[str], needed: list[str]) -> bool:
     """Install the pinned versions. Where one has no wheel for this platform, take another version that has."""
     if pip_install("-c", str(PINNED), "-e", project(extras)):
         return True
-    product = project([extra for extra in extras if extra != "dev"])
+    product = project([extra for extra in extras if extra not in TOOL_EXTRAS])
     if not (pip_install("-c", str(PINNED), "-e", product) or pip_install("-e", product)):
         return False
-    if "dev" in extras:
-        tools = install_each(requirements("dev"), needed)
+    if wanted := [line for extra in extras if extra in TOOL_EXTRAS for line in requirements(extra)]:
+        tools = install_each(wanted, needed)
         (ENVIRONMENT / "left-out.txt").write_text("".join(f"{name_of(each)}\n" for each in tools))
     return True
 
@@ -80,7 +81,9 @@ def install_each(tools: list[str], needed: list[str]) -> list[str]:
 
 def main() -> None:
     extras, versions = [extra for extra in sys.argv[1].split(",") if extra], sys.argv[2]
-    needed = PROJECT["dependencies"] + [line for extra in extras if extra != "dev" for line in requirements(extra)]
+    needed = PROJECT["dependencies"] + [
+        line for extra in extras if extra not in TOOL_EXTRAS for line in requirements(extra)
+    ]
     pip_install("--upgrade", "pip")  # 23.2, which came with Python 3.11, misreads newer metadata
     if versions == "pinned":
         is_installed = install_pinned(extras, needed)

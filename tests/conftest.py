@@ -191,4 +191,4 @@ def pytest_report_teststatus(report: pytest.TestReport) -> tuple[str, str, str] 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     if counts := [f"{count} tests {LEVELS[level]}" for level, count in config.stash[LEFT_OUT].items() if count]:
-        terminalreporter.write_line(f"left out: {', and '.join(counts)}", yellow=True)
+        terminalreporter.write_line(f"deselected: {', and '.join(counts)}", yellow=True)

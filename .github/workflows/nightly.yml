@@ -42,7 +42,7 @@ jobs:
       - if: matrix.python == '3.15'
         run: brew install leveldb
       - run: scripts/demo
-      - run: scripts/test
+      - run: scripts/test -m "smoke or not (integration or system or full)"
 
   emulated:
     runs-on: ubuntu-latest
@@ -76,7 +76,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0, persist-credentials: false}  # tests run the code of earlier releases
-      - run: scripts/test --stall
+      - run: scripts/test --stall -m "smoke or not (integration or system or full)"
 
   # A failure here breaks no installation. It says that the caps in pyproject.toml cannot be raised yet.
   newest-h2:

@@ -28,12 +28,8 @@ from tests.support.seeds import REGRESSIONS, play, replay
 SEEDS = int(os.environ.get("RAFTKV_SIM_SEEDS", "240"))
 FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
 LONG_SEEDS = 9
-PARTS = 12
+PARTS = 3
 LONG_PARTS = 3
-
-
-def seeds_of(part: int) -> range:
-    return range(FIRST + part, FIRST + SEEDS, PARTS)
 
 
 KINDS = {item.name for item in fields(FaultMix)} - {
@@ -55,22 +51,14 @@ def check_that_something_happened(reports: list[Report]) -> None:
     assert len({report.nodes for report in reports}) > 1
 
 
-@pytest.fixture(scope="module")
-def reports() -> list[Report]:
-    """The reports of all seeds that passed in this process."""
-    return []
+def test_a_few_seeds() -> None:
+    assert sum(play(seed, ticks=100).acknowledged for seed in range(1000, 1010)) > 300
 
 
-@pytest.mark.parametrize("part", range(PARTS))
-def test_short_seeds(part: int, reports: list[Report]) -> None:
-    reports.extend(play(seed, ticks=100) for seed in seeds_of(part))
-
-
-def test_the_short_seeds_prove_something(reports: list[Report]) -> None:
-    # Other processes may have run some of the seeds, and the counts must not depend on which.
-    missing = set(range(FIRST, FIRST + SEEDS)) - {report.seed for report in reports}
-    reports.extend(play(seed, ticks=100) for seed in sorted(missing))
-    check_that_something_happened(reports)
+@pytest.mark.slow
+@pytest.mark.parametrize("part", [0, *(pytest.param(part, marks=pytest.mark.full) for part in range(1, PARTS))])
+def test_short_seeds(part: int) -> None:
+    check_that_something_happened([play(seed, ticks=100) for seed in range(FIRST + part, FIRST + SEEDS, PARTS)])
 
 
 @pytest.mark.full
@@ -83,6 +71,7 @@ def test_long_seeds(nodes: int, part: int) -> None:
         play(seed, ticks=1500, nodes=nodes)
 
 
+@pytest.mark.slow
 def test_the_backlog_of_a_limited_link_does_not_count_as_a_lost_leader() -> None:
     """Entries of a deposed leader arrive long after the last fault, so its followers elect no other."""
     replay(9000064, ticks=200)

@@ -76,6 +76,7 @@ async def is_refused(client, size=1):
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("place", "free_mib"), [(0, 100), (1, 30)], ids=["leader", "follower"])
 @in_virtual_time
 async def test_the_others_go_on_and_the_node_catches_up(cluster, place, free_mib):
@@ -100,6 +101,7 @@ async def test_the_others_go_on_and_the_node_catches_up(cluster, place, free_mib
         assert not short.conditions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "places"), [(1, [0]), (3, [1, 2]), (3, [0, 1]), (3, [0, 1, 2])])
 @in_virtual_time
 async def test_without_a_majority_the_alarm_lasts_until_there_is_room(cluster, count, places):
@@ -218,6 +220,7 @@ async def test_a_node_that_is_left_out_can_be_defragmented(cluster):
         await client.maintenance.defragment(timeout=5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", [0, 1], ids=["leader", "follower"])
 @in_virtual_time
 async def test_a_restart_beside_a_full_disk_only_delays_puts(cluster, place):
@@ -252,6 +255,7 @@ async def test_an_exhausted_node_stands_in_if_its_backlog_fits(cluster, settings
         assert (await client.delete("bulk")).deleted == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["nothing", "restart", "operator"])
 @in_virtual_time
 async def test_the_others_end_the_alarm_of_a_node_that_is_gone(cluster, then):

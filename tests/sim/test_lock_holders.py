@@ -105,6 +105,7 @@ MUTANTS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS, ids=named)
 def test_sound(check: Callable) -> None:
     with Cluster() as cluster:

@@ -25,7 +25,8 @@ SEEDS = int(os.environ.get("RAFTKV_SIM_SEEDS", "120"))
 FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
 
 
-@pytest.mark.parametrize("part", range(2))
+@pytest.mark.slow
+@pytest.mark.parametrize("part", [0, pytest.param(1, marks=pytest.mark.full)])
 def test_operator_seeds(part: int) -> None:
     counts: Counter[str] = Counter()
     for seed in range(FIRST + part, FIRST + SEEDS, 2):

@@ -59,6 +59,7 @@ def test_paxos_keeps_a_value_of_which_no_node_knows_that_it_is_chosen(seed: int)
     assert nodes_at(play("paxos", seed), "Tea it is")[1]["caption"] == "learned tea"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lesson", ["raft", "figure-8"])
 def test_an_action_changes_only_what_comes_after_it(lesson: str) -> None:
     plain, changed = play(lesson, 3), play(lesson, 3, [(400.0, "kill", "n2")])
@@ -68,6 +69,7 @@ def test_an_action_changes_only_what_comes_after_it(lesson: str) -> None:
     assert nodes_at(changed, "n2 is killed")[1]["process"] == "down"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_whatever_is_clicked_breaks_no_rule_of_raft(seed: int) -> None:
     random = Random(seed)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from random import Random
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
@@ -318,6 +319,7 @@ class Replicas(RuleBasedStateMachine):
             assert not member.calls, f"node {member.id} still owes {[str(operation) for operation in member.calls]}"
 
 
+@pytest.mark.slow
 def test_replicas() -> None:
     run_state_machine_as_test(
         Replicas,

@@ -185,7 +185,8 @@ def run_seed(seed, patch):
         return cluster
 
 
-@pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [FIRST, *(pytest.param(FIRST + n, marks=pytest.mark.full) for n in range(1, SEEDS))])
 def test_only_damaged_replicas_are_repaired(seed, monkeypatch):
     cluster = run_seed(seed, monkeypatch)
     assert len(logged(cluster, "scrub_finished")) > 20
@@ -257,6 +258,7 @@ async def test_a_wrong_leader_hands_over_before_it_is_repaired(virtual, is_contr
     assert leader.name not in logged(virtual, "snapshot_sending")
 
 
+@pytest.mark.slow
 async def test_two_with_the_same_damage_do_not_outvote_the_sound_one(virtual):
     gone = await start(virtual, 3)
     *damaged, sound = virtual.members
@@ -281,6 +283,7 @@ async def test_two_with_the_same_damage_do_not_outvote_the_sound_one(virtual):
         assert await client.get("gone") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("voters", [1, 3])
 async def test_without_any_sound_replica_the_cluster_serves_on_and_says_so(virtual, voters):
     await damage(virtual.members, await start(virtual, voters))
@@ -292,6 +295,7 @@ async def test_without_any_sound_replica_the_cluster_serves_on_and_says_so(virtu
             [chunk async for chunk in client.maintenance.snapshot()]
 
 
+@pytest.mark.slow
 async def test_a_leader_that_has_not_found_its_damage_yet_sends_no_snapshot(virtual, monkeypatch):
     monkeypatch.setattr(Sender, "_snapshot_file", checked_snapshot_file)
     leader, _, late = await start_with_one_behind(virtual)
@@ -323,6 +327,7 @@ async def test_three_different_contents_are_all_kept(virtual):
     assert not logged(virtual, "set aside", "replica_differs")
 
 
+@pytest.mark.slow
 async def test_among_older_nodes_a_damaged_one_keeps_its_data_until_they_are_upgraded(virtual):
     gone = await start(virtual, 3)
     *others, victim = virtual.members
@@ -382,6 +387,7 @@ async def test_a_pass_gives_way_if_the_tables_that_it_keeps_fill_the_disk(virtua
     await until(lambda: logged(virtual, "scrub_postponed"), 1)
 
 
+@pytest.mark.slow
 async def test_a_slow_pass_outlasts_its_leader_and_is_not_overdue(virtual, monkeypatch):
     await start(virtual, 3)
     async with virtual.client() as client:
@@ -407,6 +413,7 @@ async def slow_down(virtual, monkeypatch):
     monkeypatch.setattr(scrubber, "PAUSE_FACTOR", 1000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged_count", [1, 2])
 async def test_an_outvoted_replica_stops_at_once_and_the_scrub_then_decides(virtual, monkeypatch, damaged_count):
     gone = await start(virtual, 3)
@@ -426,6 +433,7 @@ async def test_an_outvoted_replica_stops_at_once_and_the_scrub_then_decides(virt
     assert logged(virtual, "set aside") == ([odd.name] if damaged_count == 1 else [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["the next pass", "the healthy voter is away", "all restart"])
 async def test_a_leader_whose_data_is_disputed_does_not_copy_it(virtual, monkeypatch, event):
     leader, healthy, late = await start_with_one_behind(virtual)
@@ -457,6 +465,7 @@ async def test_a_leader_whose_data_is_disputed_does_not_copy_it(virtual, monkeyp
     await until(lambda: not healthy.node.api.machine.is_disputed)
 
 
+@pytest.mark.slow
 async def test_a_much_slower_member_is_compared_too(virtual, monkeypatch):
     await start(virtual, 3)
     await slow_down(virtual, monkeypatch)
@@ -472,6 +481,7 @@ async def test_a_much_slower_member_is_compared_too(virtual, monkeypatch):
     assert logged(virtual, "set aside") == [slow.name]
 
 
+@pytest.mark.slow
 async def test_a_member_that_finishes_no_pass_does_not_keep_the_others_busy(virtual):
     await start(virtual, 3)
     own = next(each for each in virtual.members if each not in virtual.leaders()).node.api.scrub

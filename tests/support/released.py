@@ -29,8 +29,8 @@ WITH_ADAPTERS = RELEASED[RELEASED.index("0.4.0") :]
 
 
 def as_params(versions: list[str]) -> list[Any]:
-    """Of the releases since 0.5.0, the gate tests only the last, so that a release does not make it slower."""
-    full_only = RELEASED[RELEASED.index("0.5.0") : -1]
+    """The gate tests only the oldest and the last of them, so that a release does not make it slower."""
+    full_only = versions[1:-1]
     return [pytest.param(each, marks=pytest.mark.full if each in full_only else ()) for each in versions]
 
 

@@ -173,7 +173,7 @@ def main() -> None:
     )
     plugins = ["-p", "pytest_asyncio.plugin", "-p", "pytest_timeout", "-p", "no:cacheprovider"]
     options = ["--disable-plugin-autoload", "--tb=no", "--assert=plain", "-q", f"--basetemp={orders['scratch']}"]
-    marks = "not slow and not real_time"  # those may use grpcio's channels, which `stay_local` does not see
+    marks = "not real_time"  # those may use grpcio's channels, which `stay_local` does not see
     pytest.main([*plugins, *options, "-m", marks, "-k", "not mutant"], plugins=[Trial(orders)])
 
 

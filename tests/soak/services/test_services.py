@@ -75,6 +75,11 @@ def test_a_loop_can_be_killed_after_a_callback_has_raised() -> None:
 
 
 @pytest.mark.slow
+def test_a_few_seeds_pass() -> None:
+    assert sum((World(seed).play() for seed in range(10)), Counter[str]())["checked writes"]
+
+
+@pytest.mark.full
 def test_seeds_pass_and_exercise_every_feature() -> None:
     counts = Counter[str]()
     for seed in range(400):  # a change to raftkv turns each seed into another run, which may miss a rare case

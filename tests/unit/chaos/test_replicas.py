@@ -61,6 +61,7 @@ async def test_a_member_that_is_down_is_left_out(virtual):
     assert [note.partition(":")[0] for note in notes] == ["n3 was not compared"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("lag_s", "checked"), [(10, 3), (1000, 2)])
 async def test_a_member_that_lags_is_awaited_or_left_out(virtual, lag_s, checked):
     members = await virtual.start(3)

@@ -31,6 +31,7 @@ HEAVY = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["put", "--help"], ["cluster", "--help"], ["nosuch"]])
 def test_help_imports_nothing_heavy(arguments: list[str]) -> None:
     code = (
@@ -45,6 +46,7 @@ def test_help_imports_nothing_heavy(arguments: list[str]) -> None:
     assert shown.stderr.splitlines()[-1] == "[]"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["put", "watch", "lock", "snapshot save", "lease revoke", "member list"])
 def test_a_commands_own_options_stand_before_the_shared_ones(name: str) -> None:
     # In a process of its own: click caches a command's help option, without -h if another test calls it directly.
@@ -102,6 +104,7 @@ def test_the_process_exits_with_that_code() -> None:
     assert "no such command" in run_raftkv("nosuch", code=2).stderr
 
 
+@pytest.mark.slow
 def test_a_failed_call_has_exit_code_1_and_one_line() -> None:
     shown = run_raftkv("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "get", "a")
     assert shown.returncode == 1
@@ -254,6 +257,7 @@ def test_a_detached_cluster_that_cannot_start_says_why(tmp_path: Path) -> None:
     assert shown.stderr == "Error: base_port: 65530 leaves no room for the nodes' ports below 65536\n"
 
 
+@pytest.mark.slow
 def test_a_command_that_is_taken_for_the_name_of_a_lock_gives_a_warning() -> None:
     """`raftkv lock $UNSET -- true`: this holds a lock with the name 'true', and runs nothing."""
     shown = run_raftkv("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "lock", "--wait", "100ms", "--", "true")

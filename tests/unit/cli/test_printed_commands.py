@@ -61,6 +61,7 @@ def unknown_words(text: str) -> list[str]:
     return [word for word in words if re.match("--?[a-z]", word) and word.partition("=")[0] not in options]
 
 
+@pytest.mark.slow
 def test_every_command_in_a_message_or_a_guess_exists() -> None:
     guesses = [*cli.cli.guesses.values(), *(f"cluster {name}" for name in cluster.guesses.values())]
     commands = {*commands_in_the_source(), *guesses}
@@ -161,6 +162,7 @@ def test_an_option_after_a_command_without_dashes_is_named(words: str, options: 
     assert re.findall("Warning: raftkv reads (.*) itself", run(*words.split()).stderr) == [options] * bool(options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["get a", "status", "lock x -- true"])
 def test_only_a_command_without_endpoints_suggests_a_local_cluster(words: str, monkeypatch, tmp_path: Path) -> None:
     address = f"127.0.0.1:{own_port()}"

@@ -99,6 +99,7 @@ async def test_the_pauses_of_a_rejected_put_grow(cluster, table, make_client):
     assert [event.delay_s for event in events] == pytest.approx(PAUSES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("retry", [None, Retry(attempts_max=1)], ids=["none", "one attempt"])
 @pytest.mark.parametrize("method", STREAMS)
 async def test_streams_resume_although_calls_are_not_retried(virtual, refused, method, retry):
@@ -109,6 +110,7 @@ async def test_a_long_backoff_costs_no_lease(virtual, refused):
     assert len(await pauses_of(virtual, refused, "LeaseKeepAlive", GENTLE)) < 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["crash", "stop"])
 async def test_a_long_backoff_does_not_delay_a_move(virtual, end):
     members = await virtual.start(3)

@@ -23,6 +23,7 @@ async def three_nodes(virtual):
     return sorted(members, key=lambda each: each not in virtual.leaders())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("calls", [("put", "get", "list"), ("list",), ("status",), ()], ids=str)
 @pytest.mark.parametrize("size", [1, 3])
 async def test_forgotten_connections_are_replaced(virtual, size, calls):
@@ -36,6 +37,7 @@ async def test_forgotten_connections_are_replaced(virtual, size, calls):
         assert [each.state.name for each in states] == ["CONNECTED"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["cut off", "frozen"])
 @pytest.mark.parametrize("victim", [0, 1], ids=["leader", "follower"])
 async def test_a_client_behind_one_address_finds_a_node_that_serves(virtual, victim, fault):
@@ -63,6 +65,7 @@ async def test_a_client_that_sees_only_a_minority_says_so(virtual):
             await client.get("k")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [2_000, 100_000])
 @pytest.mark.parametrize("ways", [(1,), (-1,), (1, -1)], ids=["up", "down", "both"])
 async def test_calls_stay_away_from_a_path_that_loses_large_packets(virtual, ways, value_bytes):
@@ -74,6 +77,7 @@ async def test_calls_stay_away_from_a_path_that_loses_large_packets(virtual, way
         assert sum(end - start > 0.15 for start, end in app.waits["put"][:-1]) <= 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [4, 8, 14, 40])
 async def test_all_calls_work_soon_after_a_partition(virtual, seconds):
     await virtual.start(3)
@@ -224,6 +228,7 @@ async def test_large_puts_are_quick_although_no_bypass_can_be_dialed(virtual, mo
         assert sent["dial"] == sent["Stream"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", [2, 4, 6])
 async def test_dials_do_not_starve_the_search_for_replacements(virtual, dead):
     first, *others = await virtual.start(3)
@@ -237,6 +242,7 @@ async def test_dials_do_not_starve_the_search_for_replacements(virtual, dead):
         await client.put("k", "v")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("seconds", [0.8, 1.5])
 @pytest.mark.parametrize("timeout", [Timeout(total=60, attempt=None), Timeout()], ids=["patient", "default"])
@@ -258,6 +264,7 @@ async def test_a_list_that_blocks_its_node_does_not_hop_for_ever(virtual, monkey
         assert sent["Range"] <= (20 if timeout.attempt else 5), "each list has three attempts, and may move once"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 async def test_a_medium_put_on_a_very_slow_link_arrives_and_costs_no_lock(virtual, size):
     await virtual.start(size)
@@ -268,6 +275,7 @@ async def test_a_medium_put_on_a_very_slow_link_arrives_and_costs_no_lock(virtua
         assert (await app.client.get("k")).version == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_client_recovers_from_any_mix_of_faults_and_leaves_nothing_behind(virtual, monkeypatch, seed):
     members, network, rng = await virtual.start(3), virtual.network, random.Random(seed)

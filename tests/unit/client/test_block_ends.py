@@ -60,6 +60,7 @@ async def revoke(client, lock):
     await client.revoke_lease((await client.get(lock.key)).lease)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*LOCKS, "lease"])
 async def test_a_covered_body_ends_normally_without_a_quorum(client, member, kind, caplog):
     await run_block(client, kind, lambda _: member.crash())
@@ -157,6 +158,7 @@ async def test_a_deletion_counts_before_its_reason_is_known(client, other, monke
         await run_block(client, "lock", body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "write"])
 @pytest.mark.parametrize(
     "end",

@@ -203,6 +203,7 @@ def test_a_client_that_was_made_before_a_fork_works_in_both_processes(cluster_in
     assert printed == "2\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_threads", [True, False])
 @pytest.mark.parametrize("options", ["{}", "{'channel_options': [('grpc.enable_retries', 0)]}"], ids=["own", "grpc"])
 def test_an_atexit_function_can_use_a_younger_client(cluster_in_thread, options, has_threads):
@@ -254,6 +255,7 @@ def test_a_process_ends_quietly_with_a_client_left_open(cluster_in_thread):
     assert run(program, cluster_in_thread) == "done\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", ["client.get('hold', timeout=20)", "next(client.scan('hold', timeout=20))"])
 def test_ctrl_c_interrupts_a_waiting_call(cluster_in_thread, call):
     printed = run(
@@ -273,6 +275,7 @@ def test_ctrl_c_interrupts_a_waiting_call(cluster_in_thread, call):
     assert printed == "interrupted\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", ["import aetcd, raftkv.client", "import raftkv.client, aetcd"])
 def test_another_etcd_client_lives_in_the_same_process(cluster_in_thread, order):
     printed = run(
@@ -289,6 +292,7 @@ def test_another_etcd_client_lives_in_the_same_process(cluster_in_thread, order)
     assert printed == "v Client\n"
 
 
+@pytest.mark.slow
 def test_an_unknown_outcome_reaches_the_thread_that_asked(client):
     with pytest.raises(OutcomeUnknown):
         client.put("hold", "v", timeout=2)

@@ -74,6 +74,7 @@ def leadership_of(client: Client) -> BlockingLock:
     return client.election("x", ttl=9).campaign("me").acquire()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [lock_of, leadership_of])
 def test_a_thread_sees_the_loss_while_the_loop_thread_is_held_up(
     make: Callable[[Client], BlockingLock], client: Client, clock: Clock
@@ -96,6 +97,7 @@ def test_a_thread_sees_the_loss_while_the_loop_thread_is_held_up(
         lock.release()
 
 
+@pytest.mark.slow
 def test_a_thread_sees_the_end_of_a_lease_while_the_loop_thread_is_held_up(client: Client, clock: Clock) -> None:
     lease = client.lease(9)
     assert not lease.lost.is_set()
@@ -141,6 +143,7 @@ def test_a_waiting_thread_reads_the_clock_again_at_the_deadline() -> None:
     assert event.is_set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["sys.exit(0)", "os.kill(os.getpid(), signal.SIGINT); time.sleep(30)"])
 def test_the_end_of_a_process_gives_back_what_it_holds(end: str, node: LeasingNode) -> None:
     program = f"""
@@ -157,6 +160,7 @@ while len(client.range("x/", prefix=True)) < 2: pass
     assert not node.cluster.leases
 
 
+@pytest.mark.slow
 def test_a_leader_task_is_stopped_while_it_waits_or_works(client: Client, node: LeasingNode) -> None:
     working, finish = threading.Event(), threading.Event()
 

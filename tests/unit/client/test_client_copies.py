@@ -88,6 +88,7 @@ def put_in_child(client: Client) -> None:
         client.put("from-child", "1")
 
 
+@pytest.mark.slow
 def test_a_client_is_an_argument_of_a_spawned_process(cluster_in_thread: str) -> None:
     with Client(cluster_in_thread, namespace="app/") as client:
         client.connect()

@@ -69,6 +69,7 @@ def test_a_dropped_client_disconnects_and_is_freed(node):
     until(lambda: gc.collect() >= 0 and pool() is None and not node.watching)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:raftkv.*it was dropped")
 @pytest.mark.parametrize("kind", OBTAINED)
 def test_what_was_obtained_keeps_the_client_open(node, kind):
@@ -80,6 +81,7 @@ def test_what_was_obtained_keeps_the_client_open(node, kind):
     await_close(pool)
 
 
+@pytest.mark.slow
 def test_a_lock_without_any_reference_is_renewed_until_it_is_lost(node, clock):
     pool = Client(node.endpoint).lock("x", ttl=9).acquire()._wrapped._context.pool
     assert stays_open(pool)
@@ -99,6 +101,7 @@ def test_a_listener_keeps_the_client_open(node):
     await_close(pool)
 
 
+@pytest.mark.slow
 def test_a_failed_release_is_finished_first(node):
     client, pool = connected(node, retry=None)
     lock = client.lock("x", ttl=3600).acquire()
@@ -128,6 +131,7 @@ def test_the_exit_releases_the_lock_of_a_dropped_client(node):
     assert (len(node.cluster.granted), node.cluster.leases, result.stderr) == (1, {}, "")
 
 
+@pytest.mark.slow
 def test_buffered_writes_are_stored_first(node):
     client, pool = connected(node)
     source, is_up = {}, threading.Event()

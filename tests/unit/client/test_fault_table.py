@@ -104,6 +104,7 @@ def slow_down_clients(network, monkeypatch, round_trip_s=ROUND_TRIP_S):
     monkeypatch.setattr(network, "arrival", lambda *ends: arrival(*ends) + round_trip_s / 2 * ("clients" in ends))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("call", EXPECTED, ids=lambda call: call.__name__)
 async def test_a_call_meets_a_fault(virtual, monkeypatch, call, fault):

@@ -24,6 +24,7 @@ def calls_of(fleet):
     return sum(each.client.stats().calls for each in fleet)
 
 
+@pytest.mark.slow
 async def test_idle_clients_only_read_the_member_list_and_check_their_streams(virtual, monkeypatch):
     await virtual.start(3)
     sent = count_traffic(monkeypatch)
@@ -35,6 +36,7 @@ async def test_idle_clients_only_read_the_member_list_and_check_their_streams(vi
         assert sent["Check"] <= 5 * SIZE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slowness", ["replication", "stalls", "network"])
 async def test_a_slow_cluster_gets_little_extra_work(virtual, monkeypatch, slowness):
     members, arrival = await virtual.start(3, heartbeat_ms=400, election_ms=3000), virtual.network.arrival
@@ -60,6 +62,7 @@ async def test_a_slow_cluster_gets_little_extra_work(virtual, monkeypatch, slown
         assert sent.total() - lists <= (calls_of(fleet) - calls) / 5, sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["kill", "move", "freeze"])
 async def test_a_failover_costs_each_client_a_few_calls(virtual, monkeypatch, event):
     members = await virtual.start(3)
@@ -80,6 +83,7 @@ async def test_a_failover_costs_each_client_a_few_calls(virtual, monkeypatch, ev
         assert max(each.longest_s() for each in fleet) < (3 if event == "freeze" else 0.6)
 
 
+@pytest.mark.slow
 async def test_no_lock_or_put_is_lost_in_a_rolling_restart(virtual):
     members, fleet = await virtual.start(3), fleet_of(virtual)
     async with started(*fleet, settle_s=4):
@@ -90,6 +94,7 @@ async def test_no_lock_or_put_is_lost_in_a_rolling_restart(virtual):
         assert max(each.longest_s() for each in fleet) < 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "clients", "delay_s"), [(3, 5, 0.3), (3, 100, 1.5), (1, 100, 0.3)])
 async def test_a_stopping_node_gives_many_clients_time_to_leave(virtual, nodes, clients, delay_s):
     await virtual.start(nodes)
@@ -116,6 +121,7 @@ async def test_nodes_that_stop_together_do_not_pass_the_leadership_around(virtua
         assert max(each.node.raft.term for each in members) <= term + 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("busy_s", "dials"), [(0, 3), (3, 3), (7, 6)])
 async def test_clients_start_at_once(virtual, monkeypatch, busy_s, dials):
     for member in await virtual.start(3):

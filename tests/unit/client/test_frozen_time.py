@@ -42,6 +42,7 @@ def await_renewal(node: LeasingNode, clock: Clock) -> None:
         time.sleep(0.01)
 
 
+@pytest.mark.slow
 def test_a_blocking_client_renews_during_and_after_a_freeze(node: LeasingNode, clock: Clock) -> None:
     with contextlib.ExitStack() as stack:
         with frozen():
@@ -51,6 +52,7 @@ def test_a_blocking_client_renews_during_and_after_a_freeze(node: LeasingNode, c
         assert lock.held
 
 
+@pytest.mark.slow
 def test_a_blocking_call_times_out_during_a_freeze(node: LeasingNode) -> None:
     node.script = Tools.holding(asyncio.Event(), "Put")
     with Client(node.endpoint) as client:
@@ -64,6 +66,7 @@ def test_a_wait_for_a_loss_times_out_during_a_freeze() -> None:
         assert not LostEvent(lambda: False, lambda: 5.0).wait(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.real_time
 async def test_a_frozen_event_loop_renews_and_reports_a_loss(
     node: LeasingNode, clock: Clock, caplog: pytest.LogCaptureFixture

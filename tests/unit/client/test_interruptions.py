@@ -89,6 +89,7 @@ def register(client: Client) -> None:
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # the interruption came before the call began
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # it came while an object was freed
 @pytest.mark.filterwarnings("ignore:raftkv. .* was dropped")  # it came at the very start of `__exit__`

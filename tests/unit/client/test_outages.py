@@ -118,6 +118,7 @@ async def test_a_pinned_client_stays_and_names_the_other_members(virtual, tmp_pa
 # A lost quorum.
 
 
+@pytest.mark.slow
 @RETRIES
 @pytest.mark.parametrize("how", ["crash", "freeze"])
 async def test_writes_without_a_quorum_are_known_not_to_be_executed(virtual, retry, how):
@@ -170,6 +171,7 @@ async def test_a_write_that_the_leader_has_proposed_has_an_unknown_outcome(virtu
         assert QUORUM in await error_of(client.put("k", "v"), OutcomeUnknown)
 
 
+@pytest.mark.slow
 @RETRIES
 async def test_a_waiting_write_is_sent_once_the_quorum_is_back(virtual, retry):
     await virtual.start(3)
@@ -235,6 +237,7 @@ async def test_hooks_logs_and_errors_name_the_member(virtual, caplog):
 # The next step.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [1, 8])  # before and after the first attempt to connect has timed out
 @pytest.mark.parametrize("count", [2, 3])
 async def test_silent_local_nodes_are_to_be_resumed_not_started(virtual, tmp_path, count, timeout):

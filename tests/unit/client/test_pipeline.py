@@ -127,6 +127,7 @@ async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
     assert sorted(table.executed) == [b"a", b"large", b"small"]
 
 
+@pytest.mark.slow
 async def test_a_call_that_is_given_up_between_two_attempts_makes_room_for_the_next(
     cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,6 +179,7 @@ async def test_the_session_is_ended_with_the_client(
     assert not table.answers
 
 
+@pytest.mark.slow
 async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     cluster: FakeCluster,
     table: Table,
@@ -244,6 +246,7 @@ async def test_the_stream_leaves_a_leader_that_is_cut_off_again_after_a_slow_ele
     assert table.executed.count(b"meanwhile") == 1
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_only_slow_keeps_the_stream(
     cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:

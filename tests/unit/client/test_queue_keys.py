@@ -53,6 +53,7 @@ async def test_data_between_the_holder_and_a_waiter(virtual):
         assert (await waiter).held
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", ["later", "on the node", "by watch"])
 async def test_an_overwritten_key_holds_as_long_as_its_lease_lasts(virtual, wait):
     await virtual.start(3)

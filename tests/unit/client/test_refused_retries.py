@@ -36,6 +36,7 @@ async def test_a_transaction_whose_ranges_have_grown_since_is_not_called_invalid
         assert (await other.get("done")).version == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "limit", [{"max_txn_ops": 4}, {"max_key_bytes": 64}, {"max_request_bytes": 2000, "max_key_bytes": 200}], ids=str
 )

@@ -36,6 +36,7 @@ def pending(client):
     return client._context.pool.shared(revoker.Revoker)._pending
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["fails to enter", "is cancelled", "fails to leave"])
 @pytest.mark.parametrize("kind", HOLDS)
 async def test_nothing_stays_held_after_a_stall(virtual, kind, ending):

@@ -70,6 +70,7 @@ async def test_a_proxy_variable_does_not_hide_a_cluster_on_this_machine(
         assert (await client.get("a", serializable=True)).text == "1"
 
 
+@pytest.mark.slow
 @pytest.mark.real_time
 async def test_the_error_names_the_variable_of_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://user:secret@127.0.0.1:1")

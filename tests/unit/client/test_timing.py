@@ -64,6 +64,7 @@ RULES = [
 each_rule = pytest.mark.parametrize(("scenario", "limit", "removal"), RULES, ids=[each[0].__name__ for each in RULES])
 
 
+@pytest.mark.slow
 @each_rule
 async def test_with_the_rule(virtual, monkeypatch, scenario, limit, removal):
     assert await scenario(virtual, monkeypatch) <= limit

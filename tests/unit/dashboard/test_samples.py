@@ -57,6 +57,7 @@ def random_request(rng):
     return rng.choices(requests, [14, 3, 1, 3, 1])[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_pages_equal_the_state_after_random_writes(seed, monkeypatch):
     monkeypatch.setattr(locks, "ENTRIES_PER_STEP", 2)

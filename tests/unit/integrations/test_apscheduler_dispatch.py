@@ -54,6 +54,7 @@ def scheduler(group):
     scheduler.shutdown()
 
 
+@pytest.mark.slow
 def test_a_run_without_an_outcome_does_not_reserve_its_job_forever(scheduler, group):
     class Breaking(BaseExecutor):
         def _do_submit_job(self, job, run_times):

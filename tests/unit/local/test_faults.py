@@ -98,6 +98,7 @@ async def exchange(proxy: Proxy) -> bytes:
         return await reader.read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bad", [Conditions(is_cut=True), Conditions(drop=1), Conditions(delay_s=600)])
 async def test_what_is_under_way_arrives_when_the_fault_ends(proxy: Proxy, bad: Conditions) -> None:
     proxy.link.set(bad)

@@ -61,6 +61,7 @@ async def test_a_cluster_comes_up_shows_its_table_and_leaves_nothing() -> None:
     assert not directory.exists()
 
 
+@pytest.mark.slow
 async def test_kill_pause_resume_restart_by_name_list_and_role() -> None:
     async with AsyncLocalCluster(3, command=STANDIN) as cluster:
         assert await cluster.kill("leader") == ["n1"]
@@ -85,6 +86,7 @@ async def test_kill_pause_resume_restart_by_name_list_and_role() -> None:
             await cluster.pause("leader")
 
 
+@pytest.mark.slow
 async def test_only_the_nodes_that_are_down_are_started() -> None:
     async with AsyncLocalCluster(5, command=STANDIN) as cluster:
         assert await cluster.start_nodes() == []
@@ -100,6 +102,7 @@ async def test_only_the_nodes_that_are_down_are_started() -> None:
         assert rows[3].process == "paused"
 
 
+@pytest.mark.slow
 async def test_resolve_waits_for_a_leader_while_a_majority_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """During an election, or if nodes answer late, one status call finds no leader."""
     async with AsyncLocalCluster(3, command=STANDIN) as cluster:
@@ -140,6 +143,7 @@ async def test_a_node_that_ends_at_start_is_reported_with_its_last_log_line(tmp_
     assert not (tmp_path / "c").exists()
 
 
+@pytest.mark.slow
 async def test_a_cluster_that_does_not_become_healthy_is_stopped() -> None:
     cluster = AsyncLocalCluster(1, command=(sys.executable, "-c", "import time; time.sleep(60)"))
     starting = asyncio.create_task(cluster.start(timeout_s=0.5))
@@ -214,6 +218,7 @@ def test_a_lock_on_a_file_that_was_removed_meanwhile_is_taken_again(
     os.close(lock)
 
 
+@pytest.mark.slow
 async def test_a_kept_directory_is_taken_up_again_with_the_same_ports(tmp_path: Path) -> None:
     async with AsyncLocalCluster(2, directory=tmp_path / "c", command=STANDIN) as cluster:
         endpoints = cluster.endpoints
@@ -257,6 +262,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT, signal.SIGTERM])
 def test_no_node_outlives_its_launcher_not_even_a_paused_one(number: signal.Signals) -> None:
     code = textwrap.dedent(LAUNCHER.format(command=STANDIN))
@@ -301,6 +307,7 @@ with LocalCluster(1, command={command!r}) as cluster:
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_leaves_the_cluster_to_its_parent() -> None:
     ended = subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK.format(command=STANDIN)],

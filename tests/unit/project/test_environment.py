@@ -90,9 +90,12 @@ def test_only_the_tools_without_a_wheel_are_left_out(monkeypatch):
 @pytest.mark.slow
 def test_missing_wheels_are_named_without_the_output_of_pip(tmp_path):
     venv.create(tmp_path / "venv", symlinks=True)  # outdated and activated: its own interpreter has to replace it
+    shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
+    shutil.copytree(ROOT / "constraints", tmp_path / "constraints")
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "raftkv"\ndependencies = ["grpcio", "protobuf"]')
     no_index = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "PYTHON": str(tmp_path / "venv/bin/python")}
     command = ["bash", "-c", '. scripts/environment; make_environment "$0" ""', tmp_path / "venv"]
-    done = subprocess.run(command, cwd=ROOT, env=os.environ | no_index, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=tmp_path, env=os.environ | no_index, capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (1, "")
     _making, cause, _advice = done.stderr.splitlines()
     assert "has no wheel of grpcio, protobuf" in cause

@@ -72,6 +72,7 @@ def edit(path: Path, old: str, new: str) -> None:
     path.write_text(text.replace(old, new, 1), encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_a_dropped_option_fails_the_check_and_is_restored(checkout: Path) -> None:
     path = "raftkv/client/blocking/client.py"
     edit(checkout / path, "                ignore_lease=ignore_lease,\n", "")
@@ -82,6 +83,7 @@ def test_a_dropped_option_fails_the_check_and_is_restored(checkout: Path) -> Non
     assert (checkout / path).read_bytes() == (ROOT / path).read_bytes()
 
 
+@pytest.mark.slow
 def test_a_new_asyncio_option_fails_the_check(checkout: Path) -> None:
     option = "        ignore_lease: bool = False,\n"
     edit(checkout / "raftkv/client/kv.py", option, f"{option}        urgent: bool = False,\n")
@@ -90,6 +92,7 @@ def test_a_new_asyncio_option_fails_the_check(checkout: Path) -> None:
     assert "+                urgent=urgent," in output
 
 
+@pytest.mark.slow
 def test_a_docstring_that_holds_only_for_asyncio_is_not_copied(checkout: Path) -> None:
     edit(checkout / "raftkv/client/auth.py", '"""Disable authentication.', '"""An `AsyncClient` needs a loop.')
     code, output = run_blocking(checkout)
@@ -97,6 +100,7 @@ def test_a_docstring_that_holds_only_for_asyncio_is_not_copied(checkout: Path) -
     assert "the docstring of `disable` would say 'AsyncClient'" in output
 
 
+@pytest.mark.slow
 def test_what_is_not_generated_must_match_its_twin_too(checkout: Path) -> None:
     method = "    async def holders("
     edit(checkout / "raftkv/recipes/coordination/semaphore.py", method, f"    async def drain(self): ...\n\n{method}")
@@ -117,6 +121,7 @@ def test_every_message_lives_in_our_package() -> None:
         assert module.DESCRIPTOR.name.startswith("raftkv/v1/")
 
 
+@pytest.mark.slow
 def test_an_etcd_client_library_fits_in_the_same_process_in_either_order() -> None:
     ours = "from raftkv._pb import kv_pb2, auth_pb2, election_pb2, lock_pb2, watch_pb2"
     # aetcd's own generated code warns about the old protobuf that made it.
@@ -131,6 +136,7 @@ def test_an_etcd_client_library_fits_in_the_same_process_in_either_order() -> No
         assert run.returncode == 0, run.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("library", ["kv", "rpc"])
 def test_fields_are_those_of_an_independent_etcd_client(library: str) -> None:
     """aetcd carries its own copy of etcd's messages: names, numbers and types must agree wherever both have one."""

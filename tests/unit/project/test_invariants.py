@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import re
 
+import pytest
+
 from tests.support import ROOT
 
 PAGE = (ROOT / "docs" / "internals" / "invariants.md").read_text()
@@ -32,6 +34,7 @@ def test_every_rule_and_known_bug_names_a_test() -> None:
     assert not [title for title, tests in ENTRIES if not NAMED.search(tests)]
 
 
+@pytest.mark.slow
 def test_every_named_test_is_there_and_mutants_are_where_it_says_so() -> None:
     named = NAMED.findall(PAGE)
     assert len(named) == PAGE.count(".py::")

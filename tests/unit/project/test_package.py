@@ -47,6 +47,7 @@ def test_a_client_command_loads_nothing_that_only_other_commands_need() -> None:
     assert loaded.isdisjoint(("raftkv.client.client", "raftkv.client.results", "raftkv.client.txn"))
 
 
+@pytest.mark.slow
 def test_a_node_loads_nothing_that_its_start_does_not_need() -> None:
     loaded = modules_loaded_by("import raftkv.cli.node.command, raftkv.server.node")
     assert loaded.isdisjoint(("prometheus_client", "http.server", "raftkv.client.client", "raftkv.dashboard"))
@@ -57,12 +58,14 @@ def test_looking_for_the_local_cluster_does_not_load_its_supervisor() -> None:
     assert "raftkv.local.supervisor" not in modules_loaded_by(code)
 
 
+@pytest.mark.slow
 def test_importing_the_sdk_does_not_load_grpc() -> None:
     assert "grpc" not in modules_loaded_by(
         "from raftkv import *; import raftkv.recipes.blocking, raftkv.local.blocking"
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "use", ["raftkv.AsyncClient('127.0.0.1:1')", "raftkv.Client('127.0.0.1:1')", "import raftkv.integrations.etcd3"]
 )
@@ -83,6 +86,7 @@ assert "GRPC_ENABLE_FORK_SUPPORT" not in os.environ
     assert "grpc" in modules_loaded_by(code)
 
 
+@pytest.mark.slow
 def test_grpc_is_loaded_while_another_thread_imports_it() -> None:
     code = """
 import sys, threading
@@ -109,6 +113,7 @@ def test_the_modules_of_the_sdk_are_attributes_of_its_package() -> None:
     assert "raftkv.client.errors" in modules_loaded_by("import raftkv.client\nraftkv.client.errors.Closed")
 
 
+@pytest.mark.slow
 def test_a_node_loads_structlog_without_rich() -> None:
     code = "from raftkv.cli.node import command\ncommand._import_structlog_without_rich()\nimport raftkv.server.node"
     assert "rich" not in modules_loaded_by(code)

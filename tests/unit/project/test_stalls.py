@@ -46,6 +46,7 @@ def has_ended(process):
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["SIGKILL", "SIGTERM", "of the parent"])
 def test_what_was_frozen_runs_again_and_what_a_test_has_stopped_does_not(end, tmp_path):
     with contextlib.ExitStack() as stack:
@@ -69,6 +70,7 @@ def test_what_was_frozen_runs_again_and_what_a_test_has_stopped_does_not(end, tm
         assert is_stopped(stopped)
 
 
+@pytest.mark.slow
 def test_the_report_of_a_failure_names_the_seed_and_the_freezes(tmp_path):
     (tmp_path / "test_stalled.py").write_text(STALLED_TEST)
     done = subprocess.run(

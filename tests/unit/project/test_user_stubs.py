@@ -41,6 +41,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parts", [(STUBS,), (STUBS, SDK), (SDK, STUBS)], ids=["alone", "before", "after"])
 def test_stubs_of_another_version_load_with_the_sdk_in_either_order(project: Path, parts: tuple[str, ...]) -> None:
     with (project / "proto/raftkv/v1/kv.proto").open("a") as source:
@@ -50,6 +51,7 @@ def test_stubs_of_another_version_load_with_the_sdk_in_either_order(project: Pat
     python(project, "-W error program.py")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("implementation", ["upb", "python"])
 def test_stubs_in_a_folder_of_their_own(project: Path, implementation: str) -> None:
     (project / "generated").mkdir()

@@ -27,8 +27,8 @@ def test_workflows_run_only_our_scripts():
         ".ci/versions 3.13:uncapped",
         "scripts/demo",
         "scripts/package",
-        "scripts/test",
-        "scripts/test --stall",
+        'scripts/test -m "smoke or not (integration or system or full)"',
+        'scripts/test --stall -m "smoke or not (integration or system or full)"',
     }
     assert all(os.access(ROOT / command.split()[0], os.X_OK) for command in commands)
 

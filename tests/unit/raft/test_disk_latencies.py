@@ -5,6 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import pytest
+
 from raftkv.raft.messages import PreVote, Vote
 from raftkv.raft.types import Role
 from tests.unit.raft.harness import FAST, Cluster, Node
@@ -30,6 +32,7 @@ def run(cluster: Cluster, ticks: int, slow: Iterable[int], write_ticks: int = SL
         cluster.settle()
 
 
+@pytest.mark.slow
 def test_a_cluster_of_slow_disks_elects_one_leader_and_keeps_it() -> None:
     """Every write takes three election timeouts, including those of votes."""
     for seed in range(20):

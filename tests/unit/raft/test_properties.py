@@ -385,6 +385,7 @@ def long_walk(seed: int, moves: int) -> Consensus:
     return walk
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(EXAMPLES))
 def test_long_walk(seed: int) -> None:
     long_walk(seed, 150)

@@ -35,6 +35,7 @@ def slow(*nodes, ticks=20, others=0):
     return lambda node: ticks if node.id in nodes else others
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [2, 50, 300])
 @pytest.mark.parametrize("ticks", [6, 20, 35])
 def test_a_slow_leader_hands_over_once_within_ten_seconds(every, ticks):
@@ -42,6 +43,7 @@ def test_a_slow_leader_hands_over_once_within_ten_seconds(every, ticks):
     assert write(cluster, 10, slow(1, 2, ticks=ticks), every) == (3, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "sync_ticks",
     [

@@ -46,6 +46,7 @@ async def run_and_end(client, name, ending, **options):
 ENDINGS = ["returns", "fails", "is stopped", *(ms / 1000 for ms in range(0, 100, 15))]  # or a block ends this late
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ENDINGS)
 async def test_the_history_expires(make, store, ending):
     client = make()
@@ -66,6 +67,7 @@ async def test_nothing_stays_under_a_quota(make, store, ending):
     assert not store.items
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [{"max_keys": 20}, {"max_bytes": 4000}])
 async def test_failures_stay_until_one_of_the_quotas_is_half_full(make, store, limit):
     client = make()

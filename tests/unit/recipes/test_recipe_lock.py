@@ -77,6 +77,7 @@ async def test_waiters_hold_in_the_order_in_which_they_came(kind: str, make: Mak
     assert order == list(range(5))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("waiters", [3, 30])
 async def test_a_free_permit_wakes_two_waiters_however_many_there_are(waiters: int, make: Make) -> None:
     holders = [await Semaphore(make(), "x", 2).permit().acquire() for _ in range(2)]
@@ -155,6 +156,7 @@ async def cancel(tasks: list[asyncio.Task[RecipeLock]]) -> None:
 # --- cancellation, lost answers ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("contended", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_cancellation_at_any_moment_leaves_nothing_behind(

@@ -12,6 +12,7 @@ from raftkv.rpc.server import Server
 from tests.unit.rpc.raw_client import connected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["respond", "refuse", "stream", "cancel"])
 async def test_memory_does_not_grow_with_the_number_of_calls(end: str) -> None:
     served = []

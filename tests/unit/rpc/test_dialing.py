@@ -110,6 +110,7 @@ async def take_steps(count):
 KINDS = ["client", "client tls", "client proxy", "client proxy tls", "peer", "peer tls"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_timer", [False, True], ids=["before io", "after io"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_dialing_is_cancelled_at_every_step(run, contexts, kind, by_timer):
@@ -167,6 +168,7 @@ def test_accepting_is_cancelled_at_every_step(run, contexts, kind):
     run(main())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_closing_is_cut_short_at_every_step(run, contexts, kind):
     async def main():

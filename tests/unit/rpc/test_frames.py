@@ -166,6 +166,7 @@ async def test_frames_of_every_kind_share_the_room_and_never_run_out_of_it() -> 
         assert ("grpc-status", "0") in trailers.headers  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("padding", [None, 10])
 async def test_the_room_of_calls_that_ended_unread_is_given_back(padding: int | None) -> None:
     """Otherwise a connection would be blocked after some of them."""

@@ -38,6 +38,7 @@ def test_what_is_encoded_decodes_to_the_same(seed: int) -> None:
     assert len(header_codec._encoded_headers) <= header_codec.CACHE_ENTRIES_MAX
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_remembered_blocks_follow_the_senders_table(seed: int) -> None:
     """The same bytes mean other headers once the table has changed, also by a new size."""

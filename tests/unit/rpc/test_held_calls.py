@@ -59,6 +59,7 @@ async def test_a_flood_of_calls(oddity: str, monkeypatch: pytest.MonkeyPatch) ->
         assert list(echoes).index(1) < len(STREAMS) // 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("connection_count", "calls_each"), [(1, 2000), (10, 200), (200, 24)])
 @pytest.mark.parametrize("has_check", [False, True])
 async def test_an_iteration_starts_few_handlers(connection_count: int, calls_each: int, has_check: bool) -> None:

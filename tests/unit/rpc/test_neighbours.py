@@ -147,6 +147,7 @@ async def test_more_calls_than_the_server_accepts_are_not_begun() -> None:
         assert connection.has_free_stream
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("headers", "code"),
     [
@@ -170,6 +171,7 @@ async def test_an_answer_without_a_status_ends_its_call(headers: Any, code: grpc
 # --- errors in one call -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("extra", "status"), [((b"who", b"\xff\xfe"), "0"), ((b"long", b"x" * 70_000), "8"), ((b"x" * 70_000, b""), "8")]
 )

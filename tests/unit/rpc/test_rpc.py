@@ -441,6 +441,7 @@ async def test_a_process_that_was_held_up_looks_into_its_socket_first(monkeypatc
         assert await call.read() == b"x"
 
 
+@pytest.mark.slow
 async def test_who_is_quiet_but_answers_pings_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     async with calling(echo, limits=Limits(keepalive_s=0.02, ping_timeout_s=0.5)) as call:
         connection = call._connection

@@ -29,6 +29,7 @@ async def depose(virtual: Cluster, how: str = "crash") -> Member:
     return successor
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["crash", "stop"])
 async def test_no_lease_is_lost_early_when_the_leader_goes(virtual: Cluster, how: str) -> None:
     _, follower = await start(virtual)
@@ -79,6 +80,7 @@ async def test_an_abandoned_lease_runs_out_and_the_event_says_so(virtual: Cluste
         assert lease.state is LeaseState.LOST
 
 
+@pytest.mark.slow
 async def test_a_session_that_is_not_used_runs_out_whoever_leads(virtual: Cluster) -> None:
     """X4: its end is an entry of the log."""
     leader, follower = await start(virtual)

@@ -28,6 +28,7 @@ async def wait_until_gone(client: AsyncClient, key: str) -> None:
         await asyncio.sleep(0.25)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "ending", "late_s"), [(3, "stop", 3), (3, "crash", 3), (1, "crash", 8)])
 async def test_a_ttl_and_a_delay_run_on(virtual: Cluster, count: int, ending: str, late_s: float) -> None:
     await virtual.start(count)
@@ -86,6 +87,7 @@ async def test_a_lease_that_is_renewed_after_all_gets_its_whole_time(virtual: Cl
         assert virtual.scheduler.now - renewed_at >= 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("down_s", [0, 100])
 async def test_a_node_that_restarts_often_compacts_but_never_early(
     virtual: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, down_s: float

@@ -10,6 +10,7 @@ from raftkv.client import RaftkvError
 from tests.support.virtual.cluster import Cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("never_renewed", "due_s"), [(True, 0.0), (False, 2.45)], ids=["checkpoint", "expiry"])
 async def test_a_new_lease_has_its_whole_time(virtual: Cluster, never_renewed: bool, due_s: float) -> None:
     await virtual.start(3)

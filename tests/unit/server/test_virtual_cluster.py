@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from raftkv.client import AsyncClient
 from tests.support.virtual.cluster import Cluster
 
@@ -43,6 +45,7 @@ async def test_a_firewall_that_refuses_connections_deposes_nobody(virtual: Clust
     assert not misled.node.api.not_serving_reasons
 
 
+@pytest.mark.slow
 async def test_a_lease_lives_while_it_is_renewed_and_no_longer(virtual: Cluster) -> None:
     [member] = await virtual.start()
     async with virtual.client() as client, client.lease(10) as lease:
@@ -73,6 +76,7 @@ async def test_a_node_joins_and_a_replaced_disk_is_filled_again(virtual: Cluster
         assert api.conf.is_voter(api.node_id)
 
 
+@pytest.mark.slow
 def test_a_seed_determines_a_run_with_the_sdk() -> None:
     async def contend(client: AsyncClient, cluster: Cluster) -> None:
         async with client:

@@ -65,6 +65,7 @@ def changed(store, puts=(), deletes=()):
     return copy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_sound_replicas_agree_however_far_they_have_swept_and_however_they_batch(seed):
     restarted, digests = Driver(), set()
@@ -81,6 +82,7 @@ def test_sound_replicas_agree_however_far_they_have_swept_and_however_they_batch
     assert len(digests) > 30
 
 
+@pytest.mark.slow
 def test_an_entry_that_comes_back_is_found_unless_it_is_compacted():
     outcomes = Counter()
     for seed in SEEDS:

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support import ROOT
 
 REPLAY = (sys.executable, "-m", "tests.unit.state.state_replay")
@@ -31,6 +33,7 @@ def replay(log: Path, environment: dict[str, str]) -> dict[str, object]:
     return result
 
 
+@pytest.mark.slow
 def test_replay_under_other_environments(tmp_path: Path) -> None:
     log = tmp_path / "log"
     subprocess.run([*REPLAY, str(log), "--write", "5"], cwd=ROOT, check=True, timeout=60)

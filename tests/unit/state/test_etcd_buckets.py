@@ -63,6 +63,7 @@ def observable(driver):
     return events, reads, attachments(driver.store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_a_random_state_comes_back_and_goes_on_as_the_original(seed):
     original, ops = Driver(), Ops(Chooser(seed))

@@ -160,6 +160,7 @@ class History:
             self.real.machine, self.load = StateMachine(self.real.store, self.bytes_max), None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(15), *(pytest.param(n, marks=pytest.mark.full) for n in range(15, 200))])
 def test_the_index_answers_as_the_store_does(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     history = History(seed)
@@ -276,6 +277,7 @@ def test_a_start_reads_few_keys_and_loads_read_the_rest(monkeypatch: pytest.Monk
     assert (machine.index.keys_in_memory, machine.index.wants_load) == (2000, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key_bytes", [10, 3000, 200_000])
 def test_the_limit_is_that_of_the_real_memory(key_bytes: int) -> None:
     kv, count = Driver(index_bytes_max=MIB), 6 * MIB // (key_bytes + 400)

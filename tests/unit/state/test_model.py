@@ -138,6 +138,7 @@ def entries_of(seeds: list[list[int]], model: Model) -> tuple[list[Any], list[li
     return entries, expected
 
 
+@pytest.mark.slow
 @given(seeds=st.lists(st.lists(SEED, max_size=12), min_size=1, max_size=8), seed=SEED)
 @settings(max_examples=100, deadline=None)
 def test_grouping_does_not_matter(seeds: list[list[int]], seed: int) -> None:

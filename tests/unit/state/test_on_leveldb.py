@@ -183,7 +183,7 @@ def test_leveldb_holds_what_memory_holds(tmp_path: Path, seed: int) -> None:
     assert not split_keys(read_manifest(tmp_path))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_the_model_finds_keys_that_leveldb_snapshots_bring_back(tmp_path: Path, monkeypatch) -> None:
     """This is the state of raftkv 0.5.0. More than half of all seeds find its fault."""

@@ -192,6 +192,7 @@ def results_of(entries: list[Any]) -> list[Any]:
     return [result for groups in entries for results in groups for result in results]
 
 
+@pytest.mark.slow
 @given(seeds=st.lists(st.lists(SEED, min_size=1, max_size=4), min_size=3, max_size=10), seed=SEED)
 @settings(max_examples=300, deadline=None)
 def test_the_same_as_the_general_path(seeds: list[list[int]], seed: int) -> None:

@@ -156,6 +156,7 @@ def usage(kv: Driver, prefix: bytes) -> tuple[int, int]:
     return len(sizes), sum(sizes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_quotas_refuse_exactly_what_would_exceed_them(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefix_quotas, "STEP_KEYS", 1)
@@ -185,6 +186,7 @@ def test_quotas_refuse_exactly_what_would_exceed_them(seed: int, monkeypatch: py
     assert refusals
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_replicas_agree_however_they_apply(kv: Driver, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """One applies entry by entry, one all in one write, and one without the fast path and restarted each time."""

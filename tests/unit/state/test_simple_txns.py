@@ -93,6 +93,7 @@ def observe(machine: StateMachine) -> list[Any]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_the_same_as_the_general_path(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "ANSWERS_MAX", 5)
@@ -150,6 +151,7 @@ def restricted_command(choose: Chooser, kv: Driver) -> CommandFields:
     return 1, kind, payload[: choose.number(0, len(payload))] if choose.chance(2) else payload
 
 
+@pytest.mark.slow
 def test_the_same_as_the_general_path_with_users_and_quotas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefix_quotas, "STEP_KEYS", 1)  # so that a new quota has uncounted keys for a while
     seen = Counter[Any]()

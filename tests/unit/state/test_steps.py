@@ -49,6 +49,7 @@ def apply_in_steps(machine: StateMachine, entries, at_pause) -> list:
         at_pause()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_pauses_spills_outlines_and_crashes_change_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     whole, stepped, bystander = Driver(), StateMachine(MemoryStore()), StateMachine(MemoryStore())
@@ -80,6 +81,7 @@ def test_pauses_spills_outlines_and_crashes_change_nothing(seed: int, monkeypatc
     assert spilled_pauses > 20
 
 
+@pytest.mark.slow
 def test_large_results_hash_as_in_the_released_versions() -> None:
     kv = filled(5000, b"v" * 400, lease=7)
     kv.call(QuotaSetRequest(prefix=b"k/", max_keys=6000))
@@ -102,6 +104,7 @@ def test_large_results_hash_as_in_the_released_versions() -> None:
     assert kv.machine.rolling_hash == 0xE0EE63B3C04F57A  # computed by raftkv 0.2.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_lease", [False, True])
 def test_a_large_delete_pauses_and_writes_in_pieces(by_lease: bool) -> None:
     kv = filled(20_000, lease=7)
@@ -114,6 +117,7 @@ def test_a_large_delete_pauses_and_writes_in_pieces(by_lease: bool) -> None:
     assert (kv.machine.revision, kv.range(**K).count) == (revision + 1, 0)
 
 
+@pytest.mark.slow
 def test_older_versions_cannot_open_a_store_with_a_part_of_a_command_and_undoing_it_can_be_interrupted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -207,6 +211,7 @@ def test_range_compares_pause() -> None:
     assert len(pauses) > 20 * 500 / 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_past", [False, True])
 def test_a_list_in_pages_reads_each_key_a_few_times(is_past: bool) -> None:
     kv = filled(5000)
@@ -221,6 +226,7 @@ def test_a_list_in_pages_reads_each_key_a_few_times(is_past: bool) -> None:
     assert kv.store.reads < 8 * 5000  # counting the rest for each page would read 25 times
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [0, 3, 200], ids=["none", "few", "more than a page"])
 def test_pages_from_several_nodes_are_counted_at_their_revision(changes: int) -> None:
     chance, kv = random.Random(changes), filled(2000)

@@ -19,6 +19,7 @@ def merges(state):
     return [int(size) for size in re.findall(r"Compacted .* => (\d+) bytes", (state.path / "LOG").read_text())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [b"r", b"c/a/long/prefix/that/all/keys/share/"], ids=["records", "keys"])
 def test_unevenly_sized_data_is_divided_by_its_size(tmp_path, prefix):
     with closing(StateStore.open(tmp_path, create=True)) as state:

@@ -74,6 +74,7 @@ def test_a_backup_with_something_behind_it_is_refused(file: Path) -> None:
             read(file)
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_is_found_wherever_it_is(file: Path) -> None:
     """The content reveals the damage, even if the checksum at the end was made for the damaged bytes."""
     whole = bytearray(file.read_bytes())
@@ -264,6 +265,7 @@ def test_the_directory_of_a_killed_command_is_no_obstacle(
     assert left.is_dir()
 
 
+@pytest.mark.slow
 def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path, file: Path) -> None:
     """A real failed write, through LevelDB and the kernel, at several places."""
     script = """

@@ -66,6 +66,7 @@ def test_sync_covers_every_log_file_that_leveldb_still_needs(tmp_path: Path, mon
     store.close()
 
 
+@pytest.mark.slow
 def test_sync_while_log_files_come_and_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_store, "STATE_OPTIONS", SMALL)
     store = StateStore.open(tmp_path / "state-1", create=True)
@@ -182,6 +183,7 @@ def test_a_log_file_that_leveldb_needs_no_more_does_not_matter(tmp_path: Path) -
     assert history(left) == 40
 
 
+@pytest.mark.slow
 def test_power_losses_at_any_moment_leave_a_beginning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Take images while memtables are switched and tables are built. In each image, unsynced log files lose their ends
     at random."""

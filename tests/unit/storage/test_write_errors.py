@@ -111,6 +111,7 @@ os._exit(70)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("space", [0, 5, 40, 300, 830, 2000])
 def test_a_disk_that_is_full_for_a_moment_costs_nothing_acknowledged(tmp_path: Path, space: int) -> None:
     lines = run(LOG_SCRIPT, tmp_path, space).splitlines()

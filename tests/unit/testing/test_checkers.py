@@ -117,6 +117,7 @@ def test_the_verdict_is_that_of_a_search_through_all_orders() -> None:
     assert 100 < sum(verdicts) < 500
 
 
+@pytest.mark.slow
 def test_one_stale_read_among_50000_operations_is_found() -> None:
     history = register_history(random.Random(1), 50_000, unknown=0.05)
     stale = next(each for each in history if each.kind == "get" and each.value)

@@ -71,6 +71,7 @@ def test_status_in_its_forms(tmp_path: Path) -> None:
     assert lines == f'"Hash" : {number}\n"Revision" : 42\n"Keys" : 3\n"Size" : {size}\n'
 
 
+@pytest.mark.slow
 def test_a_backup_may_come_from_a_pipe(tmp_path: Path) -> None:
     file = write(tmp_path / "backup")
     told = run("snapshot", "status", file).stdout
@@ -89,6 +90,7 @@ def test_a_backup_may_come_from_a_pipe(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "pipe"]
 
 
+@pytest.mark.slow
 def test_progress_is_shown_only_on_a_terminal(tmp_path: Path) -> None:
     file = write(tmp_path / "backup")
     for words in (["status", file], ["restore", file, *options(tmp_path / "data")]):
@@ -188,6 +190,7 @@ def test_a_damaged_backup_is_an_error_of_one_line_and_leaves_no_files(tmp_path: 
     assert list(tmp_path.iterdir()) == [file]
 
 
+@pytest.mark.slow
 def test_without_the_server_packages_it_says_how_to_get_them(tmp_path: Path) -> None:
     """As after `pip install raftkv`, without [server]."""
     file = write(tmp_path / "backup")
@@ -212,6 +215,7 @@ threading.Thread(target=stop, daemon=True).start()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 def test_a_signal_removes_an_unfinished_restore(tmp_path: Path, number: signal.Signals) -> None:
     file = write(tmp_path / "backup", values=120, value_bytes=1 << 20)  # takes a second or more

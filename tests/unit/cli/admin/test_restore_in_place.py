@@ -102,12 +102,14 @@ def interrupted_runs(tmp_path, command, new_files=NEW_FILES):
     assert allowed == len(old_names) + 1 + len(new_files)
 
 
+@pytest.mark.slow
 def test_after_any_interrupted_move_no_node_starts_until_the_command_is_repeated(backup, tmp_path):
     for data in interrupted_runs(tmp_path, lambda data: [*words(backup, data), "--replace"]):
         (data / "raftkv-restoring-12345678").mkdir()  # a killed process leaves this behind
         assert run(*words(backup, data), "--replace").returncode == 0
 
 
+@pytest.mark.slow
 def test_an_interrupted_recovery_of_its_own_source_can_be_finished(tmp_path):
     def command(data, source=None):
         return ["recover", source or data, "--data-dir", data, "--replace", "--initial-cluster=n3=127.0.0.1:1"]

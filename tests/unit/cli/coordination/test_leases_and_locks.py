@@ -82,6 +82,7 @@ def test_bad_usage_names_what_is_wrong(arguments: list[str], text: str) -> None:
     assert text in result.stderr.replace("\n", " ")
 
 
+@pytest.mark.slow
 def test_an_unreachable_cluster_is_an_error_of_one_line() -> None:
     for words in (
         ["lease", "list"],
@@ -187,6 +188,7 @@ def test_events_as_etcdctl_shows_them(capfdbinary: pytest.CaptureFixture[bytes])
 # --- renewals ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_renewals_wait_longer_for_a_slow_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """The node needs 0.5 s for an answer, and the first attempt waits for 0.2 s only."""
     monkeypatch.setattr(lease_renewal, "CALL_TIMEOUT_MIN_S", 0.2)

@@ -37,6 +37,7 @@ async def test_restarts_forget_no_growth(virtual):
     assert "it will be full in" in warning(member)  # before any new measurement
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("retention", "warns"), [("", False), ("20s", False), ("1h", True)])
 async def test_history_counts_only_if_compaction_cannot_free_it_in_time(virtual, retention, warns):
     [member] = await virtual.start(quota_backend_bytes=QUOTA, auto_compaction_retention=retention)

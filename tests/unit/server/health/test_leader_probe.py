@@ -44,6 +44,7 @@ async def test_a_socket_that_is_closed_last_is_waited_for(monkeypatch: pytest.Mo
     assert await probing
 
 
+@pytest.mark.slow
 async def test_one_connection_shows_that_a_process_lives(monkeypatch: pytest.MonkeyPatch) -> None:
     """A firewall that limits connections might refuse further ones, which would look as if the process were gone."""
     monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 2.0)  # enough to connect on a busy machine

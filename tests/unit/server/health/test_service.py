@@ -119,6 +119,7 @@ async def test_list_has_the_status_of_every_service(served: Served) -> None:
     assert (statuses[""], statuses["etcdserverpb.KV"]) == (SERVING, NOT_SERVING)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("request_bytes", [b"", b"\xff"], ids=["empty", "malformed"])
 async def test_no_reflected_method_has_an_internal_error(served: Served, request_bytes: bytes) -> None:
     served.node.open_backup = mock.Mock(side_effect=NoBackup("a storage in memory has no files"))

@@ -163,6 +163,7 @@ async def test_a_leader_that_hands_over_stays_ready(virtual):
     assert not changes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["disk", "link"])
 async def test_a_watch_leaves_a_follower_that_lags(virtual, fault):
     leader, *followers = await serve_three(virtual)
@@ -200,6 +201,7 @@ async def test_a_watch_leaves_a_follower_that_lags(virtual, fault):
     assert max(delays[-30:]) < 0.2
 
 
+@pytest.mark.slow
 async def test_a_cluster_that_is_slow_as_a_whole_stays_ready(virtual):
     three, changes = await serve_three(virtual), []
     for seconds in (0.1, 0.2, 0.4, 0.8):  # which add up

@@ -90,6 +90,7 @@ async def test_a_stream_ends_when_its_client_leaves(port, padding):
     assert (await port.calls[0].wait_end()).code is grpc.StatusCode.CANCELLED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "sent", "answer"),
     [

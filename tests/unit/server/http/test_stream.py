@@ -97,6 +97,7 @@ async def test_a_client_that_waits_for_100_continue_gets_it(client):
     assert (await client.response(stream))[0] == 200
 
 
+@pytest.mark.slow
 async def test_an_upload_that_goes_on_after_its_response_is_reset(client):
     stream = client.request("POST", "/none", b"{", end=False)
     assert (await client.response(stream))[0] == 404

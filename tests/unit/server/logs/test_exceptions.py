@@ -74,6 +74,7 @@ def caught(call: Callable[[], object]) -> Exception:
     return info.value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["json", "console"])
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 @pytest.mark.parametrize("debug", [(), ("debug",)], ids=["", "debug"])

@@ -68,6 +68,7 @@ async def test_a_node_that_has_caught_up_asks_again_after_a_restart(virtual, cau
     assert await votes_soon(member)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ENDS)
 async def test_a_node_is_readmitted_whenever_it_is_interrupted(virtual, end):
     _, member = await three(virtual)

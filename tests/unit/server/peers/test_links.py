@@ -175,6 +175,7 @@ async def test_a_peer_that_never_reads_has_its_stream_reset(monkeypatch: pytest.
     assert call.sent == []
 
 
+@pytest.mark.slow
 async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer has two addresses. One does not resolve, and on the other a server starts after a while."""
     monkeypatch.setattr(link_log, "UNREACHABLE_GRACE_S", 0.2)

@@ -16,6 +16,7 @@ print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], open_files.connections_max(
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("soft", "hard", "files", "connections", "event"),
     [

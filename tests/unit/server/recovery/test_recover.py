@@ -159,6 +159,7 @@ def test_a_node_that_never_had_anything_is_refused(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_directory_in_use_is_refused_and_cannot_be_used_meanwhile(tmp_path: Path, old: Path) -> None:
     script = """
 import sys
@@ -204,6 +205,7 @@ def test_too_little_space_is_said_before_anything_is_copied(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [10, 3_000, 20_000])
 def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path, old: Path, limit: int) -> None:
     """Real writes fail, of copies and of LevelDB. That must not look like damage of the old files."""

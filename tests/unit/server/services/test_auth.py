@@ -49,6 +49,7 @@ REFUSED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "request_", "text"), REFUSED, ids=[name for name, _, _ in REFUSED])
 async def test_users_and_roles_are_not_found_as_in_etcd(served: Served, name: str, request_: Any, text: str) -> None:
     error = await failure(ask(served, name, request_))

@@ -152,6 +152,7 @@ async def test_large_values_are_read_in_a_thread(served: Served, monkeypatch: py
     assert sum(on_loop) <= 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [0, -5, 1, 500, 5000])
 @pytest.mark.parametrize("mode", ["plain", "keys_only", "count_only"])
 async def test_a_streamed_range_adds_up_to_the_whole(served: Served, limit: int, mode: str) -> None:
@@ -399,6 +400,7 @@ def nested(depth: int, inner: pb.TxnRequest | None = None) -> pb.TxnRequest:
     return txn
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "make", "code", "text", "name"), BAD)
 async def test_a_bad_request_gets_etcds_error_and_changes_nothing(
     served: Served, method: str, make: Callable[[], Any], code: Code, text: str, name: str
@@ -420,6 +422,7 @@ async def test_a_bad_request_gets_etcds_error_and_changes_nothing(
     assert served.node.machine.revision == revision
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["Range", "Put", "DeleteRange", "Txn", "Compact"])
 @pytest.mark.parametrize("garbage", [b"\xff", b"\x0a\x05ab", b"\x0a\xff\xff\xff\xff\x0f", bytes(range(256))])
 async def test_bytes_that_are_no_request_are_refused(served: Served, method: str, garbage: bytes) -> None:
@@ -525,6 +528,7 @@ FAULTS: list[tuple[Exception, Code, str, str, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "code", "text", "name", "executed"), FAULTS)
 async def test_failures_of_the_node_get_etcds_errors(
     served: Served, fault: RequestError, code: Code, text: str, name: str, executed: str
@@ -578,6 +582,7 @@ async def test_without_a_leader_calls_with_hasleader_fail_and_others_wait(three:
     await waiting
 
 
+@pytest.mark.slow
 async def test_a_callers_deadline_reaches_the_node_and_drops_the_command(served: Served) -> None:
     served.hold()
     deadlines = spy(served.parts.requests, "effective_deadline")

@@ -114,6 +114,7 @@ REFUSED: list[tuple[Callable[[Any, int], Any], Code, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("call", "code", "text"), REFUSED)
 async def test_bad_input_changes_nothing(
     served: Served, n2: int, call: Callable[[Any, int], Any], code: Code, text: str

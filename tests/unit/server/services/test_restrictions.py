@@ -214,6 +214,7 @@ async def test_quotas_show_no_part_of_a_command(served: Served) -> None:
     assert (await anybody("QuotaList")).quotas[0].used_keys == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("served", [{"client_bytes_per_s": 10_000}], indirect=True)
 async def test_a_watch_beyond_its_rate_is_slowed_and_loses_nothing(root: Login, app: Login) -> None:
     stream, loop = app("Watch"), asyncio.get_running_loop()
@@ -239,6 +240,7 @@ async def test_a_user_beyond_its_bytes_is_refused_but_keeps_its_leases(root: Log
     assert await root.outcome("UserList") == OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("served", [{"client_requests_per_s": 2}], indirect=True)
 async def test_an_address_is_served_again_after_the_time_it_was_told(served: Served) -> None:
     stream = Login(served.channel)("Stream")

@@ -406,6 +406,7 @@ async def test_a_stream_has_a_bounded_number_of_unanswered_requests(
     await talk.receive(25)
 
 
+@pytest.mark.slow
 async def test_answers_that_are_not_read_hold_up_reads(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -454,6 +455,7 @@ async def leave_unread(served: Served, talk: Talk, kind: str, monkeypatch: pytes
         await asyncio.sleep(0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", BIG_ANSWERS)
 async def test_answers_that_are_not_read_hold_up_all_that_hold_keys(
     served: Served, talk: Talk, kind: str, monkeypatch: pytest.MonkeyPatch
@@ -467,6 +469,7 @@ async def test_answers_that_are_not_read_hold_up_all_that_hold_keys(
     assert (inflight.requests, reads.requests) == (0, 0)
 
 
+@pytest.mark.slow
 async def test_answers_of_writes_that_are_not_read_wait_only_within_the_limit_on_reads(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -478,6 +481,7 @@ async def test_answers_of_writes_that_are_not_read_wait_only_within_the_limit_on
     assert served.services.inflight.requests == 0
 
 
+@pytest.mark.slow
 async def test_answers_of_writes_that_are_not_read_give_up_their_views(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:

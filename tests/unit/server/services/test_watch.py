@@ -230,6 +230,7 @@ async def test_progress_is_notified() -> None:
         assert (progress.watch_id, progress.header.revision, len(progress.events)) == (1, 2, 0)
 
 
+@pytest.mark.slow
 async def test_a_client_that_does_not_read_and_the_node_that_stops(served: Served) -> None:
     async with watching(served) as stream:
         await stream.create(key=b"k")

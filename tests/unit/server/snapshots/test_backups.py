@@ -120,6 +120,7 @@ async def save(node, path, *, portable):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("portable", [True, False])
 async def test_the_whole_state_comes_back_without_later_writes(node, producer, tmp_path, portable):
     async with node.backups.open(portable=portable) as stream:
@@ -142,6 +143,7 @@ async def test_the_appendix_is_void_after_another_transaction(node, tmp_path):
         assert isinstance(backup, bolt.BoltReader)
 
 
+@pytest.mark.slow
 async def test_a_stalled_client_keeps_no_other_backup_waiting(node, producer, tmp_path):
     async with node.backups.open(portable=False) as stalled:
         await stalled.read(100)
@@ -194,6 +196,7 @@ async def check_tables(node):
         await asyncio.gather(*node.tasks[started:])
 
 
+@pytest.mark.slow
 async def test_the_space_of_a_defragmentation_during_a_backup_comes_back_after_it(node, producer, monkeypatch):
     monkeypatch.setattr(space, "DEAD_MIN_BYTES", 1 << 20)
     node.state.compact()

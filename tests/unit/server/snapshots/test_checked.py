@@ -47,6 +47,7 @@ def saved(path, write):
 stages = pytest.mark.parametrize("stage", ["uncompacted", "compacted", "swept"])
 
 
+@pytest.mark.slow
 @stages
 def test_a_worker_writes_neither_snapshot_nor_backup(tmp_path, stage):
     with closing(StateStore.open(tmp_path / "state", create=True)) as state, (tmp_path / "out").open("wb") as out:

@@ -82,6 +82,7 @@ async def test_the_file_goes_if_there_is_no_retry(leader):
     assert leader.files() == []
 
 
+@pytest.mark.slow
 async def test_a_transfer_gives_way_when_the_disk_fills_up(leader):
     async def fill_disk(file):
         leader.free_bytes = RESERVE_BYTES - 1

@@ -231,6 +231,7 @@ async def test_a_broken_transfer_goes_on(tmp_path: Path, node: Started, monkeypa
     assert receiver.received == [(1, 7, 120, content())]
 
 
+@pytest.mark.slow
 async def test_a_disk_without_room_is_told_before_anything_is_sent(tmp_path: Path, node: Started) -> None:
     file = spooled(tmp_path / "sender", content())
     receiver = await node({})
@@ -244,6 +245,7 @@ async def test_a_disk_without_room_is_told_before_anything_is_sent(tmp_path: Pat
     assert receiver.received == [(1, 7, 120, content())]
 
 
+@pytest.mark.slow
 async def test_the_ballast_goes_only_if_the_snapshot_then_fits(tmp_path: Path, node: Started) -> None:
     file = spooled(tmp_path / "sender", content())
     receiver = await node({})
@@ -268,6 +270,7 @@ async def test_a_transfer_that_a_crash_has_ended_waits_only_a_while(tmp_path: Pa
     assert not part.exists()
 
 
+@pytest.mark.slow
 async def test_a_transfer_gives_way_when_the_disk_fills_up(
     tmp_path: Path, node: Started, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -299,6 +302,7 @@ def slow_build(monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, thread
     return begun, go
 
 
+@pytest.mark.slow
 async def test_a_receiver_may_take_its_time_to_make_a_state(
     tmp_path: Path,
     node: Started,
@@ -318,6 +322,7 @@ async def test_a_receiver_may_take_its_time_to_make_a_state(
     assert len(receiver.received) == 1
 
 
+@pytest.mark.slow
 async def test_a_complete_snapshot_is_kept_when_the_next_leader_sends_one(
     tmp_path: Path, node: Started, slow_build: tuple[threading.Event, threading.Event]
 ) -> None:

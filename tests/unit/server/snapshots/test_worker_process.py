@@ -100,6 +100,7 @@ def test_an_ended_worker_does_no_more_work(tmp_path: Path, state: StateStore) ->
     assert [str(fault) for fault in faults] == ["the snapshot job was cancelled"]
 
 
+@pytest.mark.slow
 async def test_a_cancelled_wait_ends_the_process(tmp_path: Path, state: StateStore) -> None:
     """The process would never end by itself: it reads from a pipe that is never written."""
     apart = WorkerProcess()

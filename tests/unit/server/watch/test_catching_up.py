@@ -99,6 +99,7 @@ def test_watches_that_share_events_catch_up_with_a_writer(streams):
                 pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_each_watch_of_a_crowd_gets_exactly_its_events(seed, monkeypatch):
     rng = random.Random(seed)

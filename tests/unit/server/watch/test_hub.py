@@ -123,6 +123,7 @@ def matches(event: Event, watch: Watcher, options: dict[str, bool]) -> bool:
     return inside and not options["no_delete" if event.type == Event.DELETE else "no_put"]
 
 
+@pytest.mark.slow
 @given(st.lists(moves, max_size=60), st.sampled_from([1, 60, 300]), st.sampled_from([0, 0, 1, 5, 12]))
 @settings(max_examples=500, deadline=None)
 def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: int, cost_max: int) -> None:

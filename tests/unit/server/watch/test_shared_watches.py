@@ -108,6 +108,7 @@ def goes_on_from_now(patch: pytest.MonkeyPatch) -> None:
 MUTANTS: list[Patch] = [tells_what_was_before, moves_too_early, leaves_out_what_has_no_room, goes_on_from_now]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 async def test_sound(seed: int, served: Served) -> None:
     await each_has_all_from_its_start_on(served, seed)

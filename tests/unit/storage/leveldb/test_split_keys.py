@@ -132,6 +132,7 @@ def test_a_split_key_that_exists_is_left_alone(tmp_path, history):
         assert merge_first_table(state) == history[-1] * 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_logged_write", [False, True])
 def test_a_crash_during_the_cure_loses_nothing(path, tmp_path, has_logged_write):
     with as_old_release(path) as state:

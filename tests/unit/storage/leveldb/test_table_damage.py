@@ -71,10 +71,12 @@ def damage_everywhere(directory: Path, *, while_open: bool) -> None:
     assert noticed or not while_open
 
 
+@pytest.mark.slow
 def test_damage_before_a_table_is_opened(tmp_path: Path) -> None:
     damage_everywhere(tmp_path, while_open=False)
 
 
+@pytest.mark.slow
 def test_damage_to_an_open_table(tmp_path: Path) -> None:
     """In a process of its own, which has opened its storage as a node does."""
     subprocess.run([sys.executable, __file__, tmp_path], check=True, timeout=100)

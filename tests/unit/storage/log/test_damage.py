@@ -293,6 +293,7 @@ def unacknowledged(data_dir: Path, written: list[Entry], *, in_new_file: bool) -
     return newest_log_file(data_dir / "left" / "log"), start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_new_file", [False, True])
 def test_a_large_write_may_be_torn_anywhere(tmp_path: Path, in_new_file: bool) -> None:
     """A file system may write the pages of a file in any order. Those that are missing are zero, or after its end."""

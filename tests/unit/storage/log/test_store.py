@@ -100,6 +100,7 @@ def test_each_start_has_a_new_number(tmp_path: Path) -> None:
     assert numbers == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_the_space_of_compacted_entries_is_freed(tmp_path: Path) -> None:
     log = new_log(tmp_path)
     data = os.urandom(250_000)
@@ -121,6 +122,7 @@ def test_the_space_of_compacted_entries_is_freed(tmp_path: Path) -> None:
     log.close()
 
 
+@pytest.mark.slow
 def test_space_is_freed_while_entries_are_written(tmp_path: Path) -> None:
     log = new_log(tmp_path)
     ended = threading.Event()
@@ -241,6 +243,7 @@ def test_entries_that_are_replaced_take_their_tails_with_them(tmp_path: Path) ->
     log.close()
 
 
+@pytest.mark.slow
 def test_the_tables_of_a_growing_log_do_not_overlap(tmp_path: Path) -> None:
     """LevelDB must have nothing to merge; otherwise, it writes each entry twice more."""
     log = new_log(tmp_path)
@@ -254,6 +257,7 @@ def test_the_tables_of_a_growing_log_do_not_overlap(tmp_path: Path) -> None:
     log.close()
 
 
+@pytest.mark.slow
 def test_a_reader_of_compacted_entries_gets_compacted_and_no_gap(tmp_path: Path) -> None:
     log = new_log(tmp_path)
     data = bytes(20_000)

@@ -137,6 +137,7 @@ def changed(content: Content, share: float, seed: int = 3) -> Content:
     return other
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("share", "most"), [(0.0001, 0.01), (0.01, 0.10)])
 def test_an_older_state_costs_about_what_has_changed(
     tmp_path: Path, file: SnapshotFile, content: Content, share: float, most: float
@@ -151,6 +152,7 @@ def test_an_older_state_costs_about_what_has_changed(
 records = st.dictionaries(st.binary(max_size=6), st.binary(max_size=300), max_size=80)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(records, records, st.booleans())
 def test_any_state_leads_to_that_of_the_snapshot(
@@ -166,6 +168,7 @@ def test_any_state_leads_to_that_of_the_snapshot(
     shutil.rmtree(directory)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0.0, 0.1, 0.3, 0.4, 0.5, 0.55, 0.7, 0.9])
 def test_damaged_blocks_are_requested(tmp_path: Path, file: SnapshotFile, content: Content, at: float) -> None:
     with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:

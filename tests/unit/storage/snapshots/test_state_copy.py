@@ -37,6 +37,7 @@ def read(copy: StateCopy, mark: bytes) -> dict[bytes, bytes]:
         return dict(state.iterate(b"", None))
 
 
+@pytest.mark.slow
 def test_a_copy_has_the_records_of_its_beginning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Meanwhile, LevelDB turns logs into tables, merges tables, and is told to merge all of them."""
     monkeypatch.setattr(state_store, "STATE_OPTIONS", SMALL)
