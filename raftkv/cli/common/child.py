@@ -1,7 +1,7 @@
 """Runs the user's command as a child process, for `raftkv lock`, `raftkv cron` and `raftkv watch`.
 
 If raftkv runs in the foreground of a terminal, the child stays in raftkv's process group so that it can use the
-terminal. Ctrl-C then reaches the child directly, and raftkv forwards only SIGTERM.
+terminal. Ctrl-C then reaches the child directly. raftkv forwards only SIGTERM, to the child and its `Descendants`.
 
 If raftkv is not in the foreground, the child gets its own process group. raftkv then forwards signals to the whole
 group, so that they also reach the child's subprocesses. The same goes for a child that is started without a terminal.
@@ -26,10 +26,13 @@ from pathlib import Path
 from typing import Self
 
 import click
+import psutil
 
+from raftkv.cli.common.descendants import MARK, Descendants
 from raftkv.common import time_limits
 
-POLL_S = 0.02  # how often `Child.terminate` checks whether the process group still exists
+POLL_S = 0.05  # how often `Child.kill_after` looks for the command's processes
+KILL_WAIT_S = 1.0  # a process that outlasts SIGKILL belongs to another user, or is stuck in the kernel
 # Conventional exit codes, as used by shells and timeout(1).
 NOT_FOUND = 127
 NOT_EXECUTABLE = 126
@@ -85,9 +88,13 @@ def lock_variables(lock_key: bytes, fence: int) -> dict[str, str]:
 class Child:
     """The command's process."""
 
-    def __init__(self, process: asyncio.subprocess.Process, has_own_group: bool) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, has_own_group: bool, mark: str | None) -> None:
         self._process = process
         self._has_own_group = has_own_group
+        self._descendants = None
+        if sys.platform != "win32":
+            self._descendants = Descendants(process.pid, has_own_group=has_own_group, mark=mark)
+        self._was_signalled = self._was_interrupted = False  # by us, and by the terminal
 
     @classmethod
     async def start(
@@ -106,11 +113,12 @@ class Child:
             inherit_terminal: if false, the child gets its own session, which has no controlling terminal.
             stderr: a file descriptor to use instead of raftkv's stderr.
         """
+        mark = environment.get(MARK)
         stdin, environment = None if inherit_stdin else asyncio.subprocess.DEVNULL, {**os.environ, **environment}
         if sys.platform == "win32":
             program = shutil.which(command[0]) or command[0]  # Windows itself would find only an .exe
             start = asyncio.create_subprocess_exec(program, *command[1:], stdin=stdin, stderr=stderr, env=environment)
-            return cls(await start, has_own_group=False)
+            return cls(await start, has_own_group=False, mark=mark)
         has_own_group = not (inherit_terminal and _is_in_foreground())
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -122,20 +130,33 @@ class Child:
             start_new_session=not inherit_terminal,  # and with it a new group
             process_group=0 if has_own_group and inherit_terminal else None,  # 0 creates a new group
         )
-        return cls(process, has_own_group)
+        return cls(process, has_own_group, mark)
+
+    @property
+    def was_stopped(self) -> bool:
+        """Whether the child has not ended by itself. One that succeeds after Ctrl-C, as an interpreter does, has."""
+        return self._was_signalled or (self._was_interrupted and self._process.returncode != 0)
 
     def forward_signal(self, signal_number: int) -> None:
         """Forward a signal to the child, unless the child already received it directly from the terminal."""
         if self._has_own_group or signal_number == signal.SIGTERM:
             self.send(signal_number)
+        else:
+            self._was_interrupted = True
 
     def send(self, signal_number: int) -> None:
-        """Send a signal to the child. If the child leads its own process group, signal the whole group."""
+        """Send a signal to the child and to its descendants in its process group, once each."""
+        self._was_signalled = True
+        others = [] if self._has_own_group else self._alive()  # before the signal makes orphans of them
         with contextlib.suppress(ProcessLookupError, PermissionError):
             if self._has_own_group:
                 os.killpg(self._process.pid, signal_number)
             elif self._process.returncode is None:
                 self._process.send_signal(signal_number)
+        for each in others:
+            if each.pid != self._process.pid:
+                with contextlib.suppress(psutil.Error):
+                    each.send_signal(signal_number)
 
     async def wait(self) -> int:
         """Wait for the child to exit. Return its exit code, or 128+N if it was killed by signal N."""
@@ -143,19 +164,23 @@ class Child:
         return 128 - code if code < 0 else code
 
     async def terminate(self, grace_s: float) -> None:
-        """Send SIGTERM to the child or its group. Send SIGKILL to any process still running after `grace_s`."""
+        """Send SIGTERM to the child and its descendants. Send SIGKILL to any process still running after `grace_s`."""
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)  # a stopped process handles SIGTERM only when it continues
         await self.kill_after(grace_s)
 
     async def kill_after(self, grace_s: float) -> None:
-        """Wait for the child and its group to exit. Send SIGKILL to any process still running after `grace_s`."""
+        """Wait for the child and its descendants to exit. Send SIGKILL to those still running after `grace_s`."""
         with contextlib.suppress(TimeoutError):
             async with time_limits.timeout(grace_s):
-                await self._process.wait()
-                while self._group_exists():  # noqa: ASYNC110 - a process group can only be polled
+                while self._process.returncode is None or self._alive():  # noqa: ASYNC110 - others can only be polled
                     await asyncio.sleep(POLL_S)
-        self.send(signal.SIGKILL)
+                return
+        with contextlib.suppress(TimeoutError):
+            async with time_limits.timeout(KILL_WAIT_S):
+                while self._process.returncode is None or self._alive():
+                    self.send(signal.SIGKILL)  # again, in case one has forked meanwhile
+                    await asyncio.sleep(POLL_S)
         await self._process.wait()
 
     def kill(self) -> None:
@@ -163,17 +188,8 @@ class Child:
         if self._process.returncode is None:
             self.send(signal.SIGTERM if sys.platform == "win32" else signal.SIGKILL)  # there, SIGTERM kills
 
-    def _group_exists(self) -> bool:
-        """Return whether the child has its own process group and any process in that group is still alive."""
-        if not self._has_own_group:
-            return False
-        try:
-            os.killpg(self._process.pid, 0)
-        except ProcessLookupError:
-            return False
-        except PermissionError:
-            pass  # a process of the group runs as another user
-        return True
+    def _alive(self) -> list[psutil.Process]:
+        return [] if self._descendants is None else self._descendants.find()
 
 
 def _is_in_foreground() -> bool:

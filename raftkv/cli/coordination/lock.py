@@ -71,7 +71,8 @@ def _check_name(ctx: click.Context, param: click.Parameter, value: str) -> bytes
     type=Duration(),
     default="5s",
     show_default=True,
-    help="If the lock is lost, COMMAND gets SIGTERM, and SIGKILL after this time.",
+    help="If the lock is lost, COMMAND gets SIGTERM, and SIGKILL after this time. After a signal, subprocesses may "
+    "outlive COMMAND by this time.",
 )
 @client_command
 def lock(
@@ -90,8 +91,9 @@ def lock(
     the lock was lost or could not be acquired for another reason, and 126 or 127 if COMMAND cannot be run, in which
     case the lock is not requested. If signal N arrives during the wait, the request is withdrawn and the code is 128+N.
 
-    COMMAND has its own process group, and signals go to the whole group. On a terminal, it shares the group of this
-    process instead, so that it can use the terminal. On Linux, COMMAND gets SIGTERM if this process is killed.
+    Signals go to COMMAND and to its subprocesses that stay in its process group. After a signal, the lock is released
+    only when they have all ended; those that outlive COMMAND by --grace are killed. On Linux, COMMAND gets SIGTERM if
+    this process is killed, but its subprocesses do not.
     """
     if not command:
         from raftkv.cli.coordination.lock_runner import hold_until_signal

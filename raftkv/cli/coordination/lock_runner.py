@@ -3,9 +3,9 @@
 Without a child command, raftkv holds the lock until a signal arrives, and then exits with 0. It exits with 1 if the
 lock is lost or is not acquired in time.
 
-With a child command, the lock is held until the child exits, and signals are forwarded to the child. raftkv exits with
-the child's exit code, or with 124 if the lock is not acquired in time. If the lock is lost, the child gets SIGTERM and
-then SIGKILL, and the exit code is 125. Other failures of raftkv itself also exit with 125.
+With a child command, the lock is held until the child exits, and after a signal until its descendants have too.
+raftkv exits with the child's exit code, or with 124 if the lock is not acquired in time. If the lock is lost, they all
+get SIGTERM and then SIGKILL, and the exit code is 125. Other failures of raftkv itself also exit with 125.
 
 In both modes, if signal N arrives before the lock is acquired, raftkv stops waiting and exits with 128 + N.
 
@@ -146,7 +146,7 @@ def run_while_held(
     """Run `lock NAME -- COMMAND`: run COMMAND while holding the lock, and return the exit code.
 
     Args:
-        grace_s: if the lock is lost, the child gets SIGTERM, and then SIGKILL after this many seconds.
+        grace_s: the time from a loss, or from the end of a child that was stopped, to SIGKILL.
     """
     note_after_s = _note_delay_s(settings, wait_s)
 
@@ -202,6 +202,8 @@ async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Sig
         if not child_exited.done():
             click.echo("Error: the lock was lost; sending SIGTERM to the command", err=True)
             await child.terminate(grace_s)
+        elif child.was_stopped:  # a shell dies before the step that it runs
+            await child.kill_after(grace_s)
         return await child_exited
     finally:
         lock_lost.cancel()
