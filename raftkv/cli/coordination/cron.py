@@ -115,8 +115,8 @@ def cron(
     signal N that this process did not send, the run has failed with the code 128+N. If this process is killed, COMMAND
     gets SIGTERM on Linux, but its subprocesses do not. Ctrl-Z is refused during a run.
 
-    The exit code is 1 if the cluster rejects the user, and 126 or 127 if COMMAND cannot be run at the start. Outages
-    and alarms are waited out, and --timeout limits only the calls to the cluster.
+    The exit code is 1 if the cluster rejects the user, and 126 or 127 if COMMAND cannot be run at the start. Outages,
+    alarms and later gaps in the user's permissions are waited out, and --timeout limits only the calls to the cluster.
     """
     from raftkv.cli.common.child import check_command
     from raftkv.cli.coordination.cron_runner import Limits, run_on_schedule

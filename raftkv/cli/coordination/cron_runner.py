@@ -20,9 +20,9 @@ from raftkv.cli.common.options import Settings
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.stderr_relay import StderrRelay, write_in_background
 from raftkv.cli.signals import Signals
-from raftkv.client import AsyncClient, AuthError, Closed, ConfigError, RaftkvError
+from raftkv.client import AsyncClient, AuthError, Closed, ConfigError, Get, Key, PermissionDenied, Put, RaftkvError
 from raftkv.common import time_limits
-from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed
+from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed, JobKeys
 from raftkv.recipes.coordination.leader_task import BACKOFF
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
 
@@ -143,7 +143,7 @@ class _Runner:
         limit_s = self._limits.runtime_s and self._limits.runtime_s + self._limits.grace_s + KILL_WAIT_S
         scheduled = ScheduledTask(client, name, self._work, max_runtime=limit_s, **task_options)
         scheduled._after_run = self._after_run
-        schedule, has_announced = scheduled._schedule, False
+        schedule, has_announced, was_permitted = scheduled._schedule, False, False
         while not self._is_stopping:
             try:
                 next_time = await schedule.next_time(client)  # the task would not mention a wrong endpoint
@@ -152,10 +152,12 @@ class _Runner:
                     say(f"{os.fsdecode(name)}: {schedule.settings}; the next time is {next_time:%Y-%m-%d %H:%M:%S} UTC")
                     if self._warning:
                         say(self._warning)
+                was_permitted = was_permitted or await _is_permitted(client, schedule.keys)
                 await scheduled.run()
-            except (AuthError, Closed, ConfigError):
-                raise
             except RaftkvError as error:
+                is_role_edited = was_permitted and isinstance(error, PermissionDenied)
+                if isinstance(error, AuthError | Closed | ConfigError) and not is_role_edited:
+                    raise
                 # An error such as NOSPACE hits all of the job's processes. If they exited, the job would never resume.
                 say(f"Warning: {error}; trying again")
                 if not self._is_stopping:
@@ -217,6 +219,16 @@ class _Runner:
                 self._cancel()
                 await asyncio.sleep(0)  # delivers the cancellation
         return exit_code
+
+
+async def _is_permitted(client: AsyncClient, keys: JobKeys) -> bool:
+    """Return whether the user may run the job. The cluster also checks the branch that it does not take."""
+    never, candidates = Key(keys.done).version < 0, keys.election + b"/"
+    try:
+        await client.txn().when(never).then(Get(candidates, prefix=True), Put(candidates), Put(keys.done)).commit()
+    except PermissionDenied:
+        return False
+    return True
 
 
 def _describe(exit_code: int, stderr: StderrRelay) -> JobFailed:

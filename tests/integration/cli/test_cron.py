@@ -18,6 +18,7 @@ from raftkv.local import LocalCluster
 from raftkv.recipes.blocking import Job, JobRun, Jobs
 from tests.support.commands import RAFTKV, Terminal, runs, wait_gone
 from tests.support.ports import own_port
+from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
@@ -252,3 +253,28 @@ def test_it_reports_and_waits_out_trouble_with_the_cluster(cron: Cron) -> None:
     assert any("not a timestamp" in line for line in process.stderr)
     cron.make_due()
     assert cron.runs(1)[0].outcome == "succeeded"
+
+
+def test_it_outlives_an_edit_of_its_role_but_needs_the_permission_at_its_start(tmp_path: Path) -> None:
+    with (
+        cluster_with_auth("raftkv", tmp_path / "node", 1) as cluster,
+        Client(cluster.endpoints, timeout=30, **ROOT) as root,
+    ):
+        add_user(cluster, "app", "jobs/")
+        root.auth.grant_permission("app", "read", "others/", prefix=True)
+        variables = {"RAFTKV_ENDPOINTS": cluster.endpoints[0], "RAFTKV_USER": f"app:{PASSWORD}"}
+        with Terminal(tmp_path, cwd=tmp_path, **variables) as terminal:
+            for name in ("others/job", "unreadable"):
+                assert "permission denied" in terminal.call("cron", name, RARELY, "--", "true", code=1)
+
+            cron = Cron(terminal, root, "jobs/job")
+            processes = [cron.start("@every 1s", "true") for _ in range(2)]
+            until(lambda: len(root.range("jobs/job/.schedule/leader/", prefix=True)) == 2)
+            root.auth.revoke_permission("app", "jobs/", prefix=True)
+            for process in processes:
+                assert any("permission denied" in line and "trying again" in line for line in process.stderr)
+            root.auth.grant_permission("app", "readwrite", "jobs/", prefix=True)
+            granted_at = datetime.now(UTC)
+            cron.job(lambda job: any(run.started and run.started > granted_at for run in job.history))
+            for process in processes:
+                stop(process)
