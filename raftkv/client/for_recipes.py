@@ -32,7 +32,7 @@ from raftkv.client.deadline_scope import (
 )
 from raftkv.client.keys import to_bytes
 from raftkv.client.options import Default, check_seconds, repeatable_timeout
-from raftkv.client.slips import mark_used, must_use
+from raftkv.client.slips import must_use
 from raftkv.client.txn import GuardArg, guards_of
 
 __all__ = [  # noqa: RUF022 - by subject
@@ -43,7 +43,6 @@ __all__ = [  # noqa: RUF022 - by subject
     "check_seconds",
     "check_ttl",
     "guards_of",
-    "mark_used",
     "must_use",
     "to_bytes",
     "to_plain",

@@ -10,10 +10,7 @@ from types import FrameType
 from typing import Final, TypeVar
 
 T = TypeVar("T")
-# The instructions that follow a call in `call().name` and `with call():`, in the supported versions of Python.
-_USES: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD", "BEFORE_WITH", "BEFORE_ASYNC_WITH", "COPY"})
 _UNUSED: Final = "raftkv: this `{}()` did nothing, because its result was dropped; use it as a context manager"
-_unused: Final = weakref.WeakKeyDictionary[object, "weakref.finalize[..., object]"]()
 
 
 class UngrantedId(int):
@@ -43,20 +40,15 @@ class IdBeforeGrant:
         return UngrantedId()
 
 
-def must_use(result: T, *, may_stay_idle: bool = True) -> T:
-    """Return the `result` of a public method. Warn if the application calls that method as a bare statement.
-
-    Args:
-        may_stay_idle: if False, also warn when `result` is garbage collected before `mark_used`.
-    """
+def must_use(result: T) -> T:
+    """Return the `result` of a public method. Warn if the application calls that method as a bare statement."""
     frame = sys._getframe(1)
     method = frame.f_code.co_name
     while (module := frame.f_globals.get("__name__", "<string>")).startswith("raftkv."):
         if frame.f_code.co_name != method or frame.f_back is None:  # neither the method nor its blocking twin
             return result
         frame = frame.f_back
-    following = _next_instruction(frame)
-    if following in _USES or (may_stay_idle and following != "POP_TOP"):
+    if _next_instruction(frame) != "POP_TOP":
         return result
     place = (frame.f_code.co_filename, frame.f_lineno)
     registry = frame.f_globals.setdefault("__warningregistry__", {})
@@ -64,18 +56,11 @@ def must_use(result: T, *, may_stay_idle: bool = True) -> T:
     def warn() -> None:
         # A statement such as `locks.extend(map(client.lock, names))` discards another result, and keeps this one.
         dropper = sys._getframe(1).f_back
-        if not may_stay_idle or (dropper and (dropper.f_code.co_filename, dropper.f_lineno) == place):
+        if dropper and (dropper.f_code.co_filename, dropper.f_lineno) == place:
             warnings.warn_explicit(_UNUSED.format(method), RuntimeWarning, *place, module, registry)
 
-    _unused[result] = weakref.finalize(result, warn)
-    _unused[result].atexit = False
+    weakref.finalize(result, warn).atexit = False
     return result
-
-
-def mark_used(result: object) -> None:
-    """Withdraw the warning of `must_use`."""
-    if finalizer := _unused.pop(result, None):
-        finalizer.detach()
 
 
 def _next_instruction(frame: FrameType) -> str:

@@ -6,12 +6,28 @@ import re
 from typing import Final
 
 from raftkv._pb.kv_pb2 import Compare, RangeRequest, RequestOp, TxnRequest
+from raftkv.common.randomness import RANDOM
 
 IN_GRANT_BYTES_MAX: Final = 4096
 """A lease grant joins a lock only if the name and the value together are at most this long. The node's transaction for
 that holds the name eleven times."""
 
+# The ID of a lease that the SDK draws for a lock begins with 7cac, 7cad, 7cae or 7caf. No timestamp does, and only
+# one hash in 16,384.
+_MARK: Final = 0x7CAC >> 2
+_RANDOM_BITS: Final = 50
+
 _LIKE_A_LEASE_ID = re.compile(rb"-?[0-9a-f]{14,16}")
+
+
+def new_lock_lease_id() -> int:
+    """Return a random ID with the mark of a lock's lease."""
+    return _MARK << _RANDOM_BITS | RANDOM.getrandbits(_RANDOM_BITS)
+
+
+def has_lock_mark(lease: int) -> bool:
+    """Return whether this ID is like those of `new_lock_lease_id`."""
+    return lease >> _RANDOM_BITS == _MARK
 
 
 def contender_key(name: bytes, lease: int) -> bytes:

@@ -17,7 +17,7 @@ from typing import Any
 
 from raftkv.client import AsyncClient, KeyValue, LeaseNotFound, PermissionDenied, RaftkvError, RangeResult
 from raftkv.client.coordination.queue_keys import contenders_among
-from raftkv.common.lock_keys import contender_key, named_lease
+from raftkv.common.lock_keys import contender_key, has_lock_mark, named_lease
 from raftkv.dashboard.keys import as_text, contender_row
 from raftkv.dashboard.node_feed import dashboard_time
 
@@ -161,7 +161,7 @@ async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, 
         if not lease:
             continue
         items.setdefault(name, []).append(item)
-        if item.key == contender_key(name, item.lease):
+        if item.key == contender_key(name, item.lease) or (item.version > 1 and has_lock_mark(lease)):
             names.add(name)
         elif item.version > 1:
             overwritten.add((name, lease))
@@ -173,7 +173,9 @@ async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, 
     whole = (name for name in names if _is_lock(name) and (name.partition(b"/.")[0] + b"/").startswith(prefix))
     queues = {
         # A recipe counts every key in its own folder.
-        name: items[name] if b"/." in name else await contenders_among(client._context, name + b"/", items[name])
+        name: items[name]
+        if b"/." in name
+        else await contenders_among(client._context, name + b"/", items[name], namespace=client.namespace)
         for name in sorted(whole)
     }
     return {name: [item.key for item in queue] for name, queue in queues.items() if queue}, revision
@@ -220,7 +222,10 @@ async def _with_nested(client: AsyncClient, read: Read, name: bytes) -> Row:
     """As in etcd, the lock `a` also waits for older contenders of `a/b`."""
     prefix = name + b"/"
     result = await read(prefix, prefix=True, sort="create", keys_only=True, limit=1000)
-    first = next(iter(await contenders_among(client._context, prefix, result.items, READ_TIMEOUT_S)), None)
+    first = next(
+        iter(await contenders_among(client._context, prefix, result.items, READ_TIMEOUT_S, namespace=client.namespace)),
+        None,
+    )
     if first is None:
         return {"holding": None}
     first_name = first.key.rpartition(b"/")[0]

@@ -15,9 +15,7 @@ import signal
 import sys
 import threading
 import time
-import warnings
 from collections.abc import Callable, Iterator
-from types import FrameType
 from typing import Final
 
 from raftkv import host_process
@@ -26,7 +24,6 @@ from raftkv.host_process.wakeup import WakeupPipe
 
 LOG: Final = logging.getLogger("raftkv")
 GRACE_S: Final = 20.0  # for work that checks nothing; below the 30 s after which Kubernetes kills
-IGNORED_AFTER_S: Final = 8.0  # below the 10 s after which Docker kills
 POLL_S: Final = 0.05
 
 
@@ -118,23 +115,6 @@ class _Watch:
                     stop()
         self.die_if_due()
 
-    def warn_if_ignored(self, handler: FrameType) -> None:
-        """Warn at the line of the application's handler, unless the work ends soon. It may only have set a flag."""
-        users = set(self._users)
-        place = (handler.f_code.co_filename, handler.f_lineno, handler.f_globals.get("__name__", "<string>"))
-        text = (
-            f"raftkv: work is still running {IGNORED_AFTER_S:g} s after SIGTERM; calling raftkv's handler from yours "
-            "has no effect, so stop the task and exit, or restore that handler and raise the signal again"
-        )
-
-        def warn_later() -> None:
-            time.sleep(IGNORED_AFTER_S)
-            if self.deadline is None and users & self._users:
-                warnings.warn_explicit(text, RuntimeWarning, *place)
-
-        with contextlib.suppress(RuntimeError):  # the interpreter is exiting
-            _thread.start_new_thread(warn_later, ())
-
     def die_if_due(self) -> None:
         if self.deadline is not None and (not self.work or real_time.monotonic() >= self.deadline):
             _die()
@@ -168,7 +148,6 @@ _watch: Final = _Watch()
 
 def _handle(*_: object) -> None:
     if not _has_handler():
-        _watch.warn_if_ignored(sys._getframe().f_back or sys._getframe())
         return  # the application's handler has called its predecessor, and stays in charge
     if _watch.was_handled or not _watch.is_armed:  # somebody may put this handler back after the work has ended
         _die()

@@ -160,7 +160,7 @@ class Acquisition(abc.ABC):
     def mark_held(self) -> None:
         """Mark the lock as held and start monitoring it. Raise LockLost if it is already lost."""
         self.raise_if_lost()
-        self._acquired = True
+        self._acquired, self.lease._lock_key = True, self._namespace + self.key
         self._remove_lease_callback = self.lease.on_lost(lambda: self.mark_lost(self.lease.why_lost))
         self._hold = self.lease._context.pool.shared(Holds).add(self._namespace + self.key, self.lease.id)
         loop, third_s = asyncio.get_running_loop(), self.lease.ttl_s / 3
@@ -388,7 +388,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         """Wait for the lock and hold it until `release`."""
 
     def _is_nested(self, runner: object, timeout: object) -> bool:
-        """Return whether `runner`, the caller's thread or task, is about to wait for itself forever."""
+        """Return whether `runner`, the caller's thread, is about to wait for itself forever."""
         if self.held or current_scope.get() is not None:  # a ConfigError follows, or a deadline ends the wait
             return False
         return (place := self._place()) is not None and waits_for_itself(runner, place) and self._waits_forever(timeout)
@@ -484,7 +484,6 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     async def __aenter__(self) -> Self:
         await self.acquire()
         self._body_task = asyncio.current_task()
-        self._note_block(self._body_task)
         self._cancelled_body = False
         acquisition = self._current_acquisition()
 

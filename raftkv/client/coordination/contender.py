@@ -33,7 +33,7 @@ from raftkv.client.calls.turns import Turns
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, LockState
 from raftkv.client.coordination.lease import Lease, LockToJoin
-from raftkv.client.coordination.queue_keys import read_contenders, wait_for_change
+from raftkv.client.coordination.queue_keys import orphan_advice, read_contenders, wait_for_change
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.watch import WATCH_ID, Watch
 from raftkv.client.coordination.watch_stream import WatchStream
@@ -99,7 +99,9 @@ class Contender(Acquisition):
         self.adoptions = 0  # how often the lock has been taken over
         self._has_seen_data = False
         self.prefix: Final = context.namespace.prefix + to_bytes(name, "name") + b"/"
-        lease = Lease(context, ttl_s, keep_alive=True, timeout=DEFAULT, linger_s=lock_delay_s, id=lease_id)
+        lease = Lease(
+            context, ttl_s, keep_alive=True, timeout=DEFAULT, linger_s=lock_delay_s, id=lease_id, for_lock=True
+        )
         # `lease.chosen` is the lease id, which the client picks before the grant. `lease.id` is 0 until the grant.
         super().__init__(
             lease, value, key=contender_key(self.prefix[:-1], lease.chosen), lost_error_class=lost_error_class
@@ -142,6 +144,8 @@ class Contender(Acquisition):
     def _holder_text(self) -> str:
         if self._holder is None:
             return ""
+        if advice := orphan_advice(self._context, self._holder):
+            return f": {advice}"
         holder = (self._holder.value or self._holder.key)[:200].decode("utf-8", "backslashreplace")
         return f": it is held by {holder!r}"
 

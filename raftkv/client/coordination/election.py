@@ -14,7 +14,7 @@ import contextlib
 import weakref
 from collections.abc import AsyncIterator
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from raftkv._pb import kv_pb2
 from raftkv.client.connections.routing import RoutingPurpose
@@ -29,7 +29,7 @@ from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or byt
 from raftkv.client.methods import TXN
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
-from raftkv.client.slips import mark_used, must_use
+from raftkv.client.slips import must_use
 from raftkv.client.txn import Guard, Key
 
 if TYPE_CHECKING:
@@ -75,7 +75,7 @@ class Election:
         """
         leadership = Leadership(self._context, self._name, self._ttl_s, value, timeout)
         leadership._leaders = self._leaders
-        return must_use(leadership, may_stay_idle=False)
+        return must_use(leadership)
 
     def guard(self) -> Guard:
         """Return the guard of the campaign that was started from this object and leads.
@@ -120,14 +120,6 @@ class Leadership(Lock):
     _lost_error_class = NotLeading
     _noun_in_errors = "leadership"
     _leaders: weakref.WeakSet[Leadership] | None = None  # see `Election.guard`
-
-    def _new_acquisition(self) -> Contender:
-        mark_used(self)
-        return super()._new_acquisition()
-
-    def _unacquired_copy(self) -> Self:
-        mark_used(self)  # as a decorator
-        return super()._unacquired_copy()
 
     async def _enter(self, acquisition: Contender, timeout_s: float | None) -> None:
         self._forget()

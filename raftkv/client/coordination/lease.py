@@ -60,6 +60,7 @@ from raftkv.client.methods import LEASE_GRANT, LEASE_LEASES, LEASE_REVOKE, LEASE
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, check_seconds, timeout_from
 from raftkv.client.slips import IdBeforeGrant
 from raftkv.common import time_limits
+from raftkv.common.lock_keys import has_lock_mark, new_lock_lease_id
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -231,12 +232,14 @@ class Lease:
         linger_s: float = 0.0,
         *,
         id: int = 0,
+        for_lock: bool = False,
     ) -> None:
         """
         Args:
             linger_s: extra seconds that are added to the TTL on the server, but not to the client's `deadline`. The
                 lease's keys therefore outlive `deadline` by at least this long.
             id: the id of an existing lease for `grant` to take over, or 0 to request a new lease.
+            for_lock: give a new lease's id the mark by which `queue_keys` knows a former holder's key.
         """
         self._is_adopted = id != 0  # an *adopted* lease is an existing one that this object takes over
         self._context = context
@@ -256,7 +259,8 @@ class Lease:
         self._first_renewal: asyncio.Future[None] | None = None  # not None while `grant` waits for the first renewal
         # The id that the lease will have. The client chooses it in advance, so that it can revoke a lease whose grant
         # is in doubt. On etcd, a repeated grant gets another id.
-        self.chosen = id or _random_id()
+        self.chosen = id or _random_id(for_lock=for_lock)
+        self._lock_key = b""  # of the lock that is held under this lease, for messages
         self._pid = os.getpid()  # the process that holds the lease
         self.ttl_s = 0.0  # as granted, without `linger_s`; 0.0 before the grant
         self.confirmed = 0.0  # the `clock.now()` time at which the latest confirmed renewal (or the grant) was sent
@@ -279,7 +283,7 @@ class Lease:
             await self._take_over(budget, renewer)
             return lease_pb2.LeaseGrantResponse()
         if self._revoking:  # an earlier grant has failed, and its revocation must not hit this one
-            self.chosen, self._revoking = _random_id(), False
+            self.chosen, self._revoking = _random_id(for_lock=has_lock_mark(self.chosen)), False
         self._needs_revoke, self._grants = True, 1
         sent_at = clock.now()
         unknown_outcomes: list[OutcomeUnknown] = []
@@ -516,8 +520,14 @@ class Lease:
             if self._is_adopted and not self._context.pool.closed:  # it may be the lease of one of our locks
                 self._context.pool.shared(Holds).note(lease_pb2.LeaseRevokeRequest(ID=self.chosen))
             ttl_s = (self.ttl_s or self._requested_ttl_s) + self._linger_s
+            name = self._lock_key.decode("utf-8", "backslashreplace") or (f"lease {self.id:x}" if self.id else "")
             revoke_in_background(
-                self._context, self.chosen, ttl_s, grants=self._grants, is_grant_in_doubt=self._is_grant_in_doubt
+                self._context,
+                self.chosen,
+                ttl_s,
+                grants=self._grants,
+                is_grant_in_doubt=self._is_grant_in_doubt,
+                name=name,
             )
 
     def __await__(self) -> Generator[Any, None, Self]:
@@ -555,12 +565,12 @@ def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
 
 
 def revoke_in_background(
-    context: ClientContext, id: int, ttl_s: float, *, grants: int = 1, is_grant_in_doubt: bool = False
+    context: ClientContext, id: int, ttl_s: float, *, grants: int = 1, is_grant_in_doubt: bool = False, name: str = ""
 ) -> None:
     """Have the client revoke a lease, unless it is closed. See `Revoker.revoke`."""
     if not context.pool.closed:
         send = partial(_try_to_revoke, context, id)
-        context.pool.shared(Revoker).revoke(send, ttl_s, grants=grants, is_grant_in_doubt=is_grant_in_doubt)
+        context.pool.shared(Revoker).revoke(send, ttl_s, grants=grants, is_grant_in_doubt=is_grant_in_doubt, name=name)
 
 
 async def _try_to_revoke(context: ClientContext, id: int) -> None:
@@ -579,8 +589,8 @@ def check_ttl(ttl: Duration, field: str = "ttl") -> float:
     return ttl
 
 
-def _random_id() -> int:
-    return secrets.randbits(62) + 1
+def _random_id(*, for_lock: bool = False) -> int:
+    return new_lock_lease_id() if for_lock else secrets.randbits(62) + 1
 
 
 def _ttl_s_of(response: lease_pb2.LeaseGrantResponse) -> float:
@@ -639,7 +649,7 @@ async def _request_grant(
             if not budget.allows_retry(context):
                 break
             if context.pool.view.is_etcd and not is_id_fixed:
-                request.ID = lease_id = _random_id()
+                request.ID = lease_id = _random_id(for_lock=has_lock_mark(lease_id))
         except ConditionFailed as error:
             if error.code != "LEASE_EXISTS" or not unknown_outcomes:
                 raise

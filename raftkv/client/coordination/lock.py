@@ -15,7 +15,6 @@ external system can reject writes from earlier holders.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import socket
 from collections.abc import Callable, Iterable
@@ -105,7 +104,7 @@ class LockCalls:
 
 async def lock_queue(client: LockCalls, prefix: bytes, items: Iterable[KeyValue]) -> list[KeyValue]:
     """Return the holder and the waiters among `items`, which `client` has read below `prefix`, oldest first."""
-    return await contenders_among(client._context, prefix, items)
+    return await contenders_among(client._context, prefix, items, namespace=client._context.namespace.prefix)
 
 
 class Lock(BaseLock[Contender]):
@@ -142,7 +141,6 @@ class Lock(BaseLock[Contender]):
             LockLost: the lease expired while waiting.
             Unavailable: the cluster did not respond within `timeout`, or within the client's own timeout.
         """
-        self._warn_if_nested(asyncio.current_task(), timeout)
         await self._acquire(self._timeout_s(self._timeout if timeout is DEFAULT else timeout))
         return self
 

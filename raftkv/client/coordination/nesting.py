@@ -1,4 +1,7 @@
-"""Finds a thread or task that is about to wait for a lock inside its own block of that lock."""
+"""Finds a thread that is about to wait for a lock inside its own block of that lock.
+
+A task is not judged, because `asyncio.timeout` or a cancellation may end its wait.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +34,13 @@ class _Block(NamedTuple):
         return acquisition is not None and acquisition.is_held
 
 
-# Both the context and the runner must match. A child task inherits the context, and a server's pooled thread may enter
-# a block for one request and then serve another.
+# Both the context and the runner must match. A new thread may inherit the context, and a server's pooled thread may
+# enter a block for one request and then serve another.
 _blocks: Final = ContextVar[tuple[_Block, ...]]("raftkv lock blocks", default=())
 
 
 def enter_block(runner: object, acquisition: Acquisition, place: Place) -> None:
-    """Record that `runner`, the current thread or task, is inside a block for as long as `acquisition` is held."""
+    """Record that `runner`, the current thread, is inside a block for as long as `acquisition` is held."""
     outer = (each for each in _blocks.get()[-BLOCKS_MAX:] if each.is_held)
     _blocks.set((*outer, _Block(weakref.ref(runner), weakref.ref(acquisition), place)))
 

@@ -1,19 +1,24 @@
 """Tells the contenders of a lock or an election from the data below its name.
 
-A *detached* key ends in what looks like a lease id, but does not have that lease. It is either data, such as
-`backups/20300131020000`, or the key of a holder that has overwritten it. It counts as a contender until the leader
-confirms that the lease does not exist. Whoever then passes a former holder's key deletes it, or its guards would
-still be accepted.
+A *detached* key ends in what looks like a lease id, but does not have that lease. If it was written only once, it is
+data, such as `backups/20300131020000`. Otherwise a holder may have overwritten its key, so it counts as a contender
+until the leader confirms that the lease does not exist. Whoever then passes a former holder's key deletes it, or its
+guards would still be accepted.
+
+Only its creation shows whether it was a holder's. Once that is compacted, a key whose id has the SDK's mark is an
+*orphan*: it keeps counting, until somebody deletes it. Any other key passes for data.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import shlex
 from collections.abc import AsyncGenerator, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from raftkv._pb import common_pb2, kv_pb2, lease_pb2
+from raftkv.client.callbacks import LOG
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.watch import WatchCalls
@@ -23,7 +28,7 @@ from raftkv.client.methods import LEASE_TIME_TO_LIVE, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
 from raftkv.client.results import KeyValue
 from raftkv.client.txn import Guard
-from raftkv.common.lock_keys import is_contender, named_lease, oldest_key_request
+from raftkv.common.lock_keys import has_lock_mark, is_contender, named_lease, oldest_key_request
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -37,68 +42,99 @@ REMEMBERED_MAX: Final = 100_000
 
 class _Detached(NamedTuple):
     lease: int  # the one that it names
+    key: bytes  # with the namespace
     create_revision: int
     mod_revision: int
-    to_evict: bytes  # the key, if it has been overwritten and the caller is about to pass it
 
 
-def _known_data(_: Pool) -> set[_Detached]:
-    """The keys that have turned out to be data."""
+def _known_data(_: Pool) -> set[tuple[_Detached, bool]]:
+    """The keys that have turned out to be data, and whether their creation was checked."""
     return set()
 
 
-async def _delete_if_former_contender(context: ClientContext, key: _Detached, budget: TimeoutBudget) -> None:
-    """Delete a key if it was created with the lease that it names, which data is not."""
-    read = kv_pb2.RangeRequest(key=key.to_evict, revision=key.create_revision)
+def _known_orphans(_: Pool) -> set[tuple[bytes, int]]:
+    """Their keys and create revisions."""
+    return set()
+
+
+def orphan_advice(context: ClientContext, kv: common_pb2.KeyValue | _Detached) -> str:
+    """Return what to do about this key if it is known to be an orphan, or ""."""
+    if (kv.key, kv.create_revision) not in context.pool.shared(_known_orphans):
+        return ""
+    key = kv.key.decode("utf-8", "backslashreplace")
+    return (
+        f"the key {key!r} blocks its lock: a former holder has overwritten it without its lease, and that holder's "
+        f"guards pass for as long as it exists; remove it with `raftkv del {shlex.quote(key)}`"
+    )
+
+
+async def _still_counts(context: ClientContext, key: _Detached, budget: TimeoutBudget, *, evict: bool) -> bool:
+    """Ask the cluster about a key. With `evict`, delete it if it was created with its lease, which data is not."""
+    request = lease_pb2.LeaseTimeToLiveRequest(ID=key.lease)
+    info = await context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, budget.remaining())
+    # On etcd, a deposed leader may answer, which has seen neither the lease nor the key.
+    is_current = context.pool.view.is_raftkv or info.header.revision >= key.mod_revision
+    if info.TTL >= 0 or info.grantedTTL or not is_current:
+        return True
+    if not (evict or has_lock_mark(key.lease)):
+        return False
+    read = kv_pb2.RangeRequest(key=key.key, revision=key.create_revision)
     try:
         created = await context.call(RANGE, read, RoutingPurpose.READ, budget.remaining())
     except Compacted:
-        return
-    if any(kv.lease == key.lease for kv in created.kvs):
-        delete = kv_pb2.RequestOp(request_delete_range=kv_pb2.DeleteRangeRequest(key=key.to_evict))
-        request = kv_pb2.TxnRequest(compare=[Guard(key.to_evict, key.create_revision).compare()], success=[delete])
-        await call_repeatable(context, TXN, request, RoutingPurpose.WRITE, budget)
+        if has_lock_mark(key.lease) and not orphan_advice(context, key):
+            context.pool.shared(_known_orphans).add((key.key, key.create_revision))
+            LOG.error("raftkv client: %s", orphan_advice(context, key))
+        return has_lock_mark(key.lease)
+    if evict and any(kv.lease == key.lease for kv in created.kvs):
+        delete = kv_pb2.RequestOp(request_delete_range=kv_pb2.DeleteRangeRequest(key=key.key))
+        txn = kv_pb2.TxnRequest(compare=[Guard(key.key, key.create_revision).compare()], success=[delete])
+        await call_repeatable(context, TXN, txn, RoutingPurpose.WRITE, budget)
+    return False
 
 
 async def contenders_among(
-    context: ClientContext, prefix: bytes, items: Iterable[ItemT], timeout: TimeoutArg = DEFAULT, *, evict: bool = False
+    context: ClientContext,
+    prefix: bytes,
+    items: Iterable[ItemT],
+    timeout: TimeoutArg = DEFAULT,
+    *,
+    namespace: bytes = b"",
+    evict: bool = False,
 ) -> list[ItemT]:
     """Return those of `items` that stand in the queue at `prefix`, oldest first. In doubt, a key counts.
 
-    With `evict`, delete the keys that former contenders have left. `items` must then include the namespace.
+    Args:
+        namespace: what the keys of `items` lack at their start.
+        evict: delete the keys that former contenders have left.
     """
 
     def describe(lease: int, item: ItemT) -> _Detached:
-        return _Detached(
-            lease, item.create_revision, item.mod_revision, item.key if evict and item.version > 1 else b""
-        )
+        return _Detached(lease, namespace + item.key, item.create_revision, item.mod_revision)
 
     known = context.pool.shared(_known_data)
     named = [(lease, item) for item in items if (lease := named_lease(prefix, item.key, item.lease))]
+    named = [(lease, item) for lease, item in named if lease == item.lease or item.version > 1]
     detached = {describe(lease, item) for lease, item in named if lease != item.lease}
-    data, unasked = detached & known, sorted(detached - known)
+    data = {key for key in detached if (key, evict) in known}
+    unasked = sorted(detached - data)
     budget = TimeoutBudget(timeout_from(timeout, context.timeout))
 
     async def ask() -> None:
         while unasked:
             key = unasked.pop()
-            request = lease_pb2.LeaseTimeToLiveRequest(ID=key.lease)
             try:
-                info = await context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, budget.remaining())
-                # On etcd, a deposed leader may answer, which has seen neither the lease nor the key.
-                is_current = context.pool.view.is_raftkv or info.header.revision >= key.mod_revision
-                is_gone = info.TTL < 0 and not info.grantedTTL and is_current
-                if is_gone and key.to_evict:
-                    await _delete_if_former_contender(context, key, budget)
+                if await _still_counts(context, key, budget, evict=evict):
+                    continue
             except Closed:
                 raise
             except RaftkvError:
                 return
-            if is_gone:
-                data.add(key)
+            data.add(key)
+            if not has_lock_mark(key.lease):  # otherwise, the next compaction changes the answer
                 if len(known) >= REMEMBERED_MAX:
                     known.pop()
-                known.add(key)
+                known.add((key, evict))
 
     await asyncio.gather(*(ask() for _ in unasked[:QUERIES_AT_ONCE]))
     contenders = [item for lease, item in named if describe(lease, item) not in data]

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftkv.client import clock
+from raftkv.client.callbacks import LOG
 from raftkv.client.errors import LeaseNotFound, OutcomeUnknown, RaftkvError, Unavailable
 from raftkv.common.backoff import Backoff
 from raftkv.host_process import real_time
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 PENDING_MAX: Final = 10_000  # beyond this, the lease that is next to expire is left to do so
 BATCH_MAX: Final = 32  # retries in flight; only one while the cluster does not answer
+NAMES_MAX: Final = 10  # in one message
 PAUSE_S: Final = 0.5
 RECHECK: Final = Backoff(0.5, 30.0)  # after a refusal, or while a grant may still be executed
 
@@ -39,6 +41,7 @@ class _Pending:
     grants: int
     is_grant_in_doubt: bool
     expires_at: float
+    name: str
     due_at: float = math.inf  # of the next attempt; infinite during an attempt
     answers: int = 0
 
@@ -51,6 +54,8 @@ class Revoker:
         self._pending: dict[_Pending, None] = {}
         self._is_retrying = False
         pool.close_start_callbacks.append(self._try_before_close)
+        if pool.loop is not None and not pool.closed:
+            pool.spawn(self._report_at_the_end(), "unfinished revocations")
 
     @property
     def is_busy(self) -> bool:
@@ -59,7 +64,13 @@ class Revoker:
         return any(now < each.expires_at for each in self._pending)
 
     def revoke(
-        self, send: Callable[[], Awaitable[object]], ttl_s: float, *, grants: int = 1, is_grant_in_doubt: bool = False
+        self,
+        send: Callable[[], Awaitable[object]],
+        ttl_s: float,
+        *,
+        grants: int = 1,
+        is_grant_in_doubt: bool = False,
+        name: str = "",
     ) -> None:
         """Revoke a lease. A closing client briefly waits for that.
 
@@ -68,13 +79,24 @@ class Revoker:
             ttl_s: the lease's TTL in the cluster.
             grants: how often the lease may come to exist. With 0, there is only one attempt.
             is_grant_in_doubt: a grant may still be executed, so it proves nothing that the lease does not exist now.
+            name: what to report if the client ends first; empty if the program has never had the lease.
         """
-        pending = _Pending(send, ttl_s, grants, is_grant_in_doubt, clock.now() + ttl_s)
+        pending = _Pending(send, ttl_s, grants, is_grant_in_doubt, clock.now() + ttl_s, name)
         if grants:
             self._pending[pending] = None
             if len(self._pending) > PENDING_MAX:
                 del self._pending[min(self._pending, key=lambda each: each.expires_at)]
         self._pool.spawn_awaited_by_close(self._try_first(pending), "revoke")
+
+    async def _report_at_the_end(self) -> None:
+        """Wait until the client is closed or its event loop ends. Only then is it certain that nobody tries again."""
+        try:
+            await asyncio.Event().wait()
+        finally:
+            if left := [each for each in self._pending if each.name]:
+                names = ", ".join(each.name for each in left[:NAMES_MAX]) + ", ..." * (len(left) > NAMES_MAX)
+                text = "raftkv client: the release of %s was not confirmed, so others may have to wait for up to %g s"
+                LOG.error(text, names, max(each.ttl_s for each in left))
 
     async def _try_first(self, pending: _Pending) -> None:
         await self._try(pending)

@@ -15,7 +15,6 @@ therefore compete in it, and `election.observe()` shows the leader.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import os
@@ -197,8 +196,13 @@ def lease_of(candidate: Leadership | None) -> int:
 async def leave_before_death(client: AsyncClient, lease: int) -> None:
     """After SIGTERM, wait until the candidate with this lease has left, which it otherwise does in the background."""
     if lease and sigterm.received():
-        with contextlib.suppress(RaftkvError):
+        try:
             await client.revoke_lease(lease, timeout=LEAVE_TIMEOUT_S)
+        except RaftkvError as error:
+            if is_outage(error):  # the process dies without closing its client
+                LOG.error(
+                    "raftkv: the release of lease %x was not confirmed, so it stays until its TTL: %s", lease, error
+                )
 
 
 class LeaderTask(Named, Generic[T]):

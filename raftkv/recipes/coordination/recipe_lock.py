@@ -219,7 +219,6 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
             Unavailable: the cluster did not respond in time.
         """
         timeout_s = self._timeout_s if isinstance(timeout, Default) else _check_timeout(timeout)
-        self._warn_if_nested(asyncio.current_task(), timeout)
         await self._acquire(timeout_s)  # the base class calls `_new_acquisition`, and then `_enter`
         return self
 

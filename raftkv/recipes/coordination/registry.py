@@ -51,7 +51,6 @@ from raftkv.client.for_recipes import (
     KEY_GONE_REASON,
     cancel_on_caller_deadline,
     check_ttl,
-    mark_used,
     must_use,
     to_bytes,
 )
@@ -120,7 +119,7 @@ class Registry(Named):
         instance = Instance(
             _check_key_part("service", service), _check_key_part("id", instance_id), address, dict(metadata or {})
         )
-        return must_use(Registration(self._client, self._key(instance), instance, ttl), may_stay_idle=False)
+        return must_use(Registration(self._client, self._key(instance), instance, ttl))
 
     async def instances(self, service: str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Instance, ...]:
         """Return the current instances of a service, sorted by id."""
@@ -250,7 +249,6 @@ class Registration:
 
     @cancel_on_caller_deadline
     async def __aenter__(self) -> Self:
-        mark_used(self)
         if self._task is not None:
             raise ConfigError("registration", "this object is already registered")
         await self._register()

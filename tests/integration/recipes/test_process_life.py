@@ -447,24 +447,18 @@ def test_a_later_handler_of_the_application_keeps_its_signal(start: Start, then:
     assert (worker.communicate(timeout=100), worker.returncode) == (("own handler\nFalse\n", ""), 0)
 
 
-@pytest.mark.parametrize("stops", [False, True])
-def test_a_handler_that_only_calls_ours_is_named(start: Start, stops: bool) -> None:
-    worker = start(f"""
-        from unittest import mock
-        from raftkv.host_process import sigterm
+def test_a_handler_that_calls_ours_may_drain_in_silence(start: Start) -> None:
+    worker = start("""
+        import warnings
 
-        sigterm.IGNORED_AFTER_S = 0
-        with LeaderTask(client, "t", lambda leadership: leadership.lost.wait(), ttl=600):
+        warnings.simplefilter("error")
+        with LeaderTask(client, "t", lambda leadership: leadership.lost.wait(), ttl=600) as task:
             previous = signal.signal(signal.SIGTERM, lambda *args: previous(*args))
-            with mock.patch.object(sigterm, "_thread") as threads:
-                signal.raise_signal(signal.SIGTERM)
-            time_is_up = threads.start_new_thread.call_args.args[0]
-            if not {stops}:
-                time_is_up()
-        time_is_up()
+            signal.raise_signal(signal.SIGTERM)
+            time.sleep(8.5)  # 0.7.0 warned after 8 s
+            print(task.stopped)
         """)
-    _, complaints = worker.communicate(timeout=100)
-    assert (complaints.count("RuntimeWarning: raftkv: work is still running"), worker.returncode) == (not stops, 0)
+    assert (worker.communicate(timeout=100), worker.returncode) == (("False\n", ""), 0)
 
 
 def test_the_wakeup_descriptor_is_used_only_while_it_is_free(start: Start) -> None:

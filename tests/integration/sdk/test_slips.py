@@ -44,8 +44,6 @@ async def test_a_dropped_result_warns_at_its_line(client: AsyncClient, sync: Cli
         module.ReadWriteLock(client, "rw").read()
         module.ReadWriteLock(client, "rw").write()
         module.Queue(client, "q").take()
-        _leadership = client.election("e").campaign("me")
-        _registration = module.Registry(client, "r").register("billing", "here")
 
     with pytest.warns(RuntimeWarning, match="its result was dropped") as caught:
         slip(sync if module is blocking else client)
@@ -55,6 +53,8 @@ async def test_a_dropped_result_warns_at_its_line(client: AsyncClient, sync: Cli
 async def test_results_that_are_used_and_idle_locks_are_silent(client: AsyncClient, sync: Client, recwarn) -> None:
     async def use() -> None:
         idle = [client.lock("l"), sync.lock("l")]
+        for each, module in ((client, recipes), (sync, blocking)):
+            idle += [each.election("e").campaign(), module.Registry(each, "r").register("billing", "here")]
         idle.extend(map(sync.lock, "ab"))
         sync.election("e").campaign().holder()
         sync.election("e").campaign()(lambda: None)

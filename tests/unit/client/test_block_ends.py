@@ -216,16 +216,13 @@ async def test_a_lock_costs_two_calls_and_at_most_one_watch(client, monkeypatch,
     assert not client._context.pool.shared(Holds)._by_lease
 
 
-@pytest.mark.parametrize(
-    ("outer", "inner"), [*((kind, kind) for kind in LOCKS if kind != "read"), ("read", "write"), ("write", "read")]
-)
-async def test_waiting_for_oneself_warns_and_goes_on(client, other, outer, inner):
-    async with LOCKS[outer](client) as held:
-        asyncio.get_running_loop().call_later(1, held.abandon)
-        with pytest.warns(RuntimeWarning, match="waits for itself") as caught:
-            async with LOCKS[inner](other):
-                assert not held.held
-    assert [each.filename for each in caught] == [__file__]
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("kind", [kind for kind in LOCKS if kind != "read"])
+async def test_a_task_may_wait_for_its_own_lock_under_a_timeout(client, kind):
+    async with LOCKS[kind](client):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(1), LOCKS[kind](client):
+                pytest.fail("it has the lock twice")
 
 
 @pytest.mark.filterwarnings("error")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 
@@ -11,7 +12,9 @@ from raftkv._pb.lock_pb2 import LockRequest
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import LEASE_TIME_TO_LIVE, LOCK
+from raftkv.common.lock_keys import has_lock_mark, new_lock_lease_id
 from raftkv.dashboard.lock_holders import list_locks
+from tests.unit.client.application import count_traffic
 
 DATA = "a/20300131020000"
 
@@ -95,6 +98,7 @@ async def test_a_key_counts_until_the_leader_answers_and_is_then_remembered(virt
             return call(self, method, *args, **kwargs)
 
         monkeypatch.setattr(ClientContext, "call", failing)
+        await client.put(DATA, "running")
         await client.put(DATA, "done")
         with pytest.raises(LockTimeout):
             await client.lock("a").acquire(timeout=0)
@@ -102,7 +106,7 @@ async def test_a_key_counts_until_the_leader_answers_and_is_then_remembered(virt
         fails = False
         await (await waiter).release()
         fails = True
-        assert await client.lock("a").holder() is None
+        await (await client.lock("a").acquire(timeout=0)).release()
 
 
 async def test_an_observer_sees_the_successor_of_an_overwritten_leader(virtual):
@@ -158,3 +162,54 @@ async def test_data_that_was_written_twice_stays_and_holds_nothing(virtual, is_c
             await client.compact(written.revision)
         async with client.lock("a", timeout=0):
             assert (await client.get(DATA)).text == "done"
+
+
+async def test_keys_that_were_written_once_cost_no_query(virtual, monkeypatch):
+    await virtual.start(1)
+    async with virtual.client() as client:
+        for key in (DATA, f"a/{new_lock_lease_id():x}"):
+            written = await client.put(key, "done")
+        await client.compact((await client.put("later", "")).revision)
+        sent = count_traffic(monkeypatch)
+        async with client.lock("a", timeout=0):
+            assert not sent["LeaseTimeToLive"]
+        assert (await client.get(key)).mod_revision == written.revision
+
+
+def test_the_ids_of_locks_have_sixteen_digits_a_mark_and_fifty_random_bits():
+    ids = [new_lock_lease_id() for _ in range(200)]
+    assert all(re.fullmatch(r"7ca[c-f][0-9a-f]{12}", f"{each:x}") and has_lock_mark(each) for each in ids)
+    assert sum(len({each >> bit & 1 for each in ids}) == 2 for bit in range(64)) == 50
+
+
+@pytest.mark.parametrize("ttl", [None, 600])
+@pytest.mark.parametrize("kind", ["lock", "election"])
+async def test_an_overwritten_key_whose_creation_is_compacted_blocks_and_is_named(virtual, caplog, kind, ttl):
+    await virtual.start(1)
+    async with virtual.client(namespace="app/") as client, virtual.client() as root:
+        make = client.lock if kind == "lock" else lambda name: client.election(name).campaign()
+        async with make("a") as first:
+            key = first.key.decode()
+            await root.put(key, "step 2 of 5", ttl=ttl)
+        assert await client.lock("a").holder() is None
+        await root.compact((await root.put("later", "")).revision)
+        assert (await client.lock("a").holder()).text == "step 2 of 5"
+        assert await listed(client) == [(b"step 2 of 5", True)]
+        with pytest.raises(LockTimeout, match=f"`raftkv del {key}`"):
+            await make("a").acquire(timeout=0)
+        waiter = await still_waiting(make("a").acquire(timeout=20))
+        assert [each.levelname for each in caplog.records if f"`raftkv del {key}`" in each.message] == ["ERROR"]
+        await root.delete(key)
+        assert (await waiter).held
+
+
+async def test_a_waiter_names_the_key_of_a_holder_that_has_outlasted_the_history(virtual, caplog):
+    await virtual.start(1)
+    async with virtual.client() as client:
+        async with client.lock("a") as first:
+            waiter = await still_waiting(client.lock("a").acquire())
+            await client.compact((await client.put(key := first.key, "mine")).revision)
+        await still_waiting(waiter)
+        assert f"`raftkv del {key.decode()}`" in caplog.text
+        await client.delete(key)
+        assert (await waiter).held
