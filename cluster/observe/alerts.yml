@@ -288,6 +288,13 @@ groups:
           summary: "{{ $labels.instance }}: No backup has been taken from the node within --backup-max-age."
           runbook: docs/operate/troubleshooting.md#backups-have-stopped
 
+      - alert: RaftkvRejoinedAfterDamage
+        expr: raftkv_condition{job=~"raftkv.*", condition="rejoined_after_damage"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: The node's files were damaged, so it has set them aside and rejoined."
+          runbook: docs/operate/troubleshooting.md#a-node-cannot-run-because-of-damage
+
       - alert: RaftkvReplicaDamaged
         expr: raftkv_condition{job=~"raftkv.*", condition="replica_damaged"} == 1
         labels: {severity: critical}

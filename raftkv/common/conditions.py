@@ -154,6 +154,12 @@ _ROWS: Final = (
         "stored-data-is-damaged",
     ),
     Condition(
+        "rejoined_after_damage", "warning", "The node's files were damaged, so it has set them aside and rejoined.",
+        "Check the disk. Then move the preserved-… directories that replica_set_aside names in the node's log out of "
+        "its data directory.",
+        "a-node-cannot-run-because-of-damage",
+    ),
+    Condition(
         "scrub_overdue", "warning", "The node has not finished a check of its stored data for three hours.",
         "Look for scrub_postponed in its log, and free space on its disk. Otherwise restart the node "
         "whose pass `raftkv doctor -o json` shows as running.",

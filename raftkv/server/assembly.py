@@ -333,7 +333,7 @@ class Node:
         server.before_read = self.runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
         server.tls = tls.client_port
         self._conditions: NodeConditions = NodeConditions(
-            api, self.raft, self.gate, self._corruption_check, server, tls
+            api, self.raft, self.gate, self._corruption_check, server, tls, self.storage
         )
         self.services = Services(
             server,

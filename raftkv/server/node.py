@@ -5,7 +5,8 @@ Shutdown (SIGTERM or SIGINT): report NOT_SERVING, transfer leadership, close ope
 Reload (SIGHUP): reopen the log file, reload the certificates.
 
 If the node's *state* (the state machine's data) turns out to be corrupt, the node moves it aside and joins its cluster
-again. `JoinInfo` holds what a joining node needs: the cluster id, its own id and the member list.
+again. With --rejoin, so does a node that damage keeps from running.
+`JoinInfo` holds what a joining node needs: the cluster id, its own id and the member list.
 
 In log messages, "replica" means this node's copy of the state.
 """
@@ -26,6 +27,7 @@ import uvloop
 import raftkv.storage.leveldb.binding  # noqa: F401
 from raftkv.common import journal
 from raftkv.server.assembly import OUTDATED, Node
+from raftkv.server.disk.damage import damage_in
 from raftkv.server.disk.node_storage import (
     EXIT_FATAL,
     JoinInfo,
@@ -33,6 +35,7 @@ from raftkv.server.disk.node_storage import (
     exit_fatal,
     fill_in_node_name,
     interrupted_join,
+    last_words,
     must_join,
 )
 from raftkv.server.environment import Environment
@@ -44,19 +47,25 @@ from raftkv.server.process import tuning as process_tuning
 from raftkv.server.process.certificate_policy import split_names_warning
 from raftkv.server.process.systemd import Systemd
 from raftkv.server.process.tls import NodeTls
+from raftkv.server.recovery.damaged_node import DataKept, give_up_data
 from raftkv.server.recovery.lost_writes import report_lost_writes
 from raftkv.server.settings.config import NodeConfig
 from raftkv.state.store import StateDamaged
 from raftkv.storage.ballast import make_room_to_start
-from raftkv.storage.data_dir import check_usable, remove_node, umask_for
+from raftkv.storage.data_dir import check_usable, remove_node, take_damage_note, umask_for
 from raftkv.storage.errors import NodeFatal, StoreUnusable
 from raftkv.storage.etcd.etcd_dir import import_advice, refuse_etcd_dir
-from raftkv.storage.set_aside import set_aside
+from raftkv.storage.leveldb.engine import is_locked
+from raftkv.storage.set_aside import DAMAGE, read_facts, set_aside
 
 RESTART = -1
 """Returned by `_serve` when this node's state is corrupt. `run` then moves the state aside and restarts the node."""
 JOIN_ANEW = -2
 """Returned by `_serve` when this node has no data, and the cluster no longer has its id. `run` then lets it join."""
+
+
+class _StaysDamaged(Exception):
+    """The node cannot start, and --rejoin does not help."""
 
 
 def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] = ()) -> int:
@@ -101,17 +110,13 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
                 detail="the disk is full, so the node has given up the space that it keeps for starting",
                 way_out="free space on this disk now; if it fills up again first, the node cannot start",
             )
-        # The previous process may have marked its state as corrupt, but exited before moving it.
-        join_info = _set_aside_corrupt_state(config)
-        while (exit_code := uvloop.run(_serve(config, tls, systemd, join_info))) in (RESTART, JOIN_ANEW):
+        while (exit_code := uvloop.run(_serve(config, tls, systemd))) in (RESTART, JOIN_ANEW):
             if exit_code == JOIN_ANEW:
                 remove_node(config.data_dir)
                 config = replace(config, initial_cluster_state="existing")
-            join_info = _set_aside_corrupt_state(config)
         return exit_code
-    except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused) as error:
-        # If the message suggests the command `member replace NAME`, put this node's name in place of NAME.
-        text = f"raftkv: {config.name}: {fill_in_node_name(str(error), config.name)}"
+    except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused, _StaysDamaged) as error:
+        text = f"raftkv: {config.name}: {last_words(error, str(error), config)}"
         log_writer.flush()  # or its thread could write a record into the middle of this line, or not at all
         print(journal.as_error(text), file=sys.stderr)
         return 1
@@ -122,7 +127,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
         # The failure is unexpected, so it is not safe to continue.
         structlog.get_logger().error("node_failed", node=config.name, exc_info=error)
         log_writer.flush()
-        exit_fatal(_first_leaf_exception(error), config.name)  # the process exits here
+        exit_fatal(_first_leaf_exception(error), config)  # the process exits here
         return EXIT_FATAL  # not reached
 
 
@@ -147,14 +152,13 @@ def _set_aside_corrupt_state(config: NodeConfig) -> JoinInfo | None:
     if set_aside_result is None:
         return interrupted_join(config.data_dir)
     path, facts = set_aside_result
-    structlog.get_logger().error(
-        "replica_set_aside",
-        node=config.name,
-        path=str(path),
-        detail="it may hold writes that the cluster lacks; raftkv never deletes it"
-        if "cause" in facts
-        else "kept so that you can investigate why it differed; delete it if you do not need it",
-    )
+    if facts.get("cause") == DAMAGE:
+        detail = f"{facts.get('fault')}; the node rejoins without this data, which raftkv never deletes"
+    elif "cause" in facts:
+        detail = "it may hold writes that the cluster lacks; raftkv never deletes it"
+    else:
+        detail = "kept so that you can investigate why it differed; delete it if you do not need it"
+    structlog.get_logger().error("replica_set_aside", node=config.name, path=str(path), detail=detail)
     return JoinInfo.from_facts(facts)
 
 
@@ -164,7 +168,7 @@ def _first_leaf_exception(error: BaseException) -> BaseException:
     return error
 
 
-async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: JoinInfo | None) -> int:
+async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd) -> int:
     """Run the node until it stops. Return 0, `RESTART` or `JOIN_ANEW`."""
     log_writer.log_loop_errors(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
     log = structlog.get_logger().bind(node=config.name)
@@ -172,17 +176,14 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
     # External reasons to stop, such as signals. A node that stops without such a reason has corrupt state and restarts.
     stop_requests: list[str] = []
     stop = _stop_on_signals(config, systemd, stop_requests)
-    if join_info is None and must_join(config):  # configured to join a running cluster, and not a member yet
-        listeners.check(config.listen_peer, "listen_peer")
-        listeners.check(config.listen_client, "listen_client")  # fail before the cluster adds this node as a member
-        if config.listen_client_http_urls:
-            listeners.check(config.listen_client_http_urls, "listen_client_http_urls")
-        join_info = await _join_unless_stopped(stop, config, environment)
-        if join_info is None:
-            log.info("node_stopped", reason=stop.result())
-            log_writer.flush()
-            return 0
-    storage = NodeStorage(config, join_info)
+    opening = asyncio.ensure_future(_open_or_replace_storage(config, environment))
+    await asyncio.wait((stop, opening), return_when=asyncio.FIRST_COMPLETED)
+    if not opening.done():
+        opening.cancel()
+        log.info("node_stopped", reason=stop.result())
+        log_writer.flush()
+        return 0
+    storage = opening.result()
     log_writer.member_names.use(storage.name_of)
     for text in storage.repaired:
         log.warning("store_repaired", detail=text)
@@ -232,16 +233,39 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
     return JOIN_ANEW if reason == OUTDATED and node.raft.log.last == 0 else RESTART
 
 
-async def _join_unless_stopped(
-    stop: asyncio.Future[str], config: NodeConfig, environment: Environment
-) -> JoinInfo | None:
-    """Join the cluster, however long it takes. Return None if the node has to stop before it has joined."""
-    join_task = asyncio.ensure_future(join(config, environment))
-    await asyncio.wait((stop, join_task), return_when=asyncio.FIRST_COMPLETED)
-    if join_task.done():
-        return join_task.result()
-    join_task.cancel()
-    return None
+async def _open_or_replace_storage(config: NodeConfig, environment: Environment) -> NodeStorage:
+    """Open the data directory. With --rejoin, give up damaged data first if the cluster can do without it."""
+    log_path = config.data_dir / "log"
+    damage = take_damage_note(config.data_dir)
+    if damage and config.rejoin and not is_locked(log_path) and read_facts(config.data_dir) is None:
+        try:
+            await give_up_data(config, environment, damage)
+        except DataKept as kept:  # the node may still run for a while, and the others may need it
+            detail = fill_in_node_name(str(kept), config.name)
+            structlog.get_logger().error("damaged_data_kept", node=config.name, reason=damage, detail=detail)
+    try:
+        return await _open_storage(config, environment)
+    except (StoreUnusable, StateDamaged, NodeFatal) as error:
+        # A database that has failed to write stays open. The next process then asks.
+        if not (damage := damage_in(error)) or not config.rejoin or is_locked(log_path):
+            raise
+    try:
+        await give_up_data(config, environment, damage)
+    except DataKept as kept:
+        raise _StaysDamaged(f"{damage}; {kept}") from kept
+    return await _open_storage(config, environment)
+
+
+async def _open_storage(config: NodeConfig, environment: Environment) -> NodeStorage:
+    """Open the data directory. If the node must join its cluster, do that first, however long it takes."""
+    join_info = _set_aside_corrupt_state(config)
+    if join_info is None and must_join(config):  # configured to join a running cluster, and not a member yet
+        listeners.check(config.listen_peer, "listen_peer")
+        listeners.check(config.listen_client, "listen_client")  # fail before the cluster adds this node as a member
+        if config.listen_client_http_urls:
+            listeners.check(config.listen_client_http_urls, "listen_client_http_urls")
+        join_info = await join(config, environment)
+    return NodeStorage(config, join_info)
 
 
 def _stop_on_signals(config: NodeConfig, systemd: Systemd, stop_requests: list[str]) -> asyncio.Future[str]:

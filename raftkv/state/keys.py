@@ -57,7 +57,7 @@ from __future__ import annotations
 import struct
 from typing import NamedTuple
 
-from raftkv.state.store import StateDamaged
+from raftkv.state.store import StateFormatUnknown
 
 # Keys and key prefixes of the table above. Each `..._END` is the exclusive end of the keys with the matching prefix.
 LIVE_KEY_PREFIX = b"c"
@@ -178,7 +178,9 @@ class StateHeader(NamedTuple):
         formats = (STATE_FORMAT, RESTRICTED_FORMAT, ROLLBACK_FORMAT)
         if len(stored) != STATE.size or stored[0] & ~UNFINISHED not in formats:
             supported = f"{STATE_FORMAT}, {RESTRICTED_FORMAT} or {ROLLBACK_FORMAT}"
-            raise StateDamaged(f"the state record {STATE_KEY!r} is not in format {supported}: {stored[:16].hex()}")
+            raise StateFormatUnknown(
+                f"the state record {STATE_KEY!r} is not in format {supported}: {stored[:16].hex()}"
+            )
         state_format, *other_fields = STATE.unpack(stored)
         return cls._make((*other_fields, state_format & ~UNFINISHED))
 

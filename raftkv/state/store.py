@@ -23,6 +23,10 @@ class StateDamaged(Exception):
     """
 
 
+class StateFormatUnknown(StateDamaged):
+    """The database is intact as far as is known, but a later version has written it."""
+
+
 class ReadableStore(Protocol):
     """What a reader reads: a database, a view of it, or an overlay."""
 

@@ -17,6 +17,9 @@ The *state* is the state machine's data. A node's data directory contains:
     last-backup     LastBackup       When the last backup was taken from this node, in seconds since 1970. Optional.
     revision-ages   revision_ages    How old some revisions are at least, for automatic compaction. Optional.
     growth-samples  GrowthMeter      The size of the keys in each hour of the last weeks. Optional.
+    peer-addresses  data_dir         Whom to ask if the databases are damaged. Optional.
+    damaged         data_dir         The damage that has ended the last process, until the next start.
+    uncut-state/    uncut_state      The state before writes were discarded, unless the log has them all.
     state-0.tmp/    StateCopy        A temporary copy of the state, for writing a snapshot.
     snapshots/      SnapshotSpool    The snapshot that is being sent to other nodes.
     incoming/       ReceivedFile     The snapshot that is being received. The transfer can be resumed.

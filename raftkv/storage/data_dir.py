@@ -11,11 +11,13 @@ import contextlib
 import os
 import re
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
 from raftkv.common.private_files import GROUP_MAY_READ_UMASK, OWNER_ONLY_UMASK, restrict_permissions
 from raftkv.storage import log_marker
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import READ_ONLY_ADVICE, StoreMissing, StoreUnusable
 from raftkv.storage.watermark import Watermark
 
@@ -23,6 +25,9 @@ GROWTH_NAME = "growth-samples"
 LAST_BACKUP_NAME = "last-backup"
 UNFINISHED_RESTORE_NAME = "restore-unfinished"
 RECOVERED_FROM_NAME = "recovered-from"
+DAMAGE_NOTE_NAME = "damaged"
+PEERS_NAME = "peer-addresses"
+UNCUT_NAME = "uncut-state"
 
 _STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
 """A state directory. A name that ends with .tmp means that the directory is unfinished."""
@@ -38,7 +43,7 @@ SCRATCH_PATTERNS = ("state-[0-9]*.tmp", "comparing", "snapshots/*.snap", "snapsh
 
 _NODE_FILE_PATTERN = re.compile(
     rf"log|log\.watermark|{log_marker.NAME_PATTERN.pattern}|store(\.spare)?|snapshots|incoming|state-\d+(\.tmp)?"
-    rf"|{BALLAST_NAME}|{RECOVERED_FROM_NAME}|rejoining-[0-9a-f]+"
+    rf"|{BALLAST_NAME}|{RECOVERED_FROM_NAME}|rejoining-[0-9a-f]+|{DAMAGE_NOTE_NAME}|{UNCUT_NAME}"
 )
 """The name of a file or directory that a node writes. The docstring of `raftkv.storage` says what each one is."""
 
@@ -135,6 +140,39 @@ def remove_node(data_dir: Path) -> None:
     sync_directory(data_dir)
     watermark.unlink(missing_ok=True)
     shutil.rmtree(trash)
+
+
+def write_peers(data_dir: Path, addresses: Sequence[str]) -> None:
+    """Note whom the node can ask if its databases are ever damaged. The node runs without this note, too."""
+    unfinished, line = data_dir / f"{PEERS_NAME}.tmp", " ".join(addresses).encode()
+    with contextlib.suppress(OSError):
+        unfinished.write_bytes(b"%b\n%08x" % (line, crc32c(line)))
+        unfinished.replace(data_dir / PEERS_NAME)
+
+
+def read_peers(data_dir: Path) -> list[str]:
+    """Return what `write_peers` has noted, or nothing if that is lost or damaged."""
+    try:
+        line, _, checksum = (data_dir / PEERS_NAME).read_bytes().partition(b"\n")
+    except OSError:
+        return []
+    return line.decode().split() if checksum == b"%08x" % crc32c(line) else []
+
+
+def note_damage_for_next_start(data_dir: Path, fault: str) -> None:
+    """Note that the process ends because of damage. If the note is lost, the next process meets the damage again."""
+    with contextlib.suppress(OSError):
+        (data_dir / DAMAGE_NOTE_NAME).write_text(fault, "utf-8", "replace")
+
+
+def take_damage_note(data_dir: Path) -> str:
+    """Return the fault that has ended the previous process, or "". Only one start gets it."""
+    try:
+        fault = (data_dir / DAMAGE_NOTE_NAME).read_text("utf-8", "replace")
+        (data_dir / DAMAGE_NOTE_NAME).unlink()
+    except OSError:
+        return ""
+    return fault or "damage has ended the previous process"  # a full disk may leave the note empty
 
 
 def next_state_name(data_dir: Path) -> str:

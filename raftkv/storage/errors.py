@@ -10,6 +10,8 @@ There are three base classes, with different consequences:
 
 from __future__ import annotations
 
+import errno
+import os
 from pathlib import Path
 
 from raftkv.common.unreadable import Unreadable
@@ -20,16 +22,28 @@ REPLACE_NODE_ADVICE = (
 )
 """Advice for replacing one node in a running cluster. The code that prints it fills in the node's name for NAME."""
 
-DAMAGED_STORE_ADVICE = (
-    f"nothing was changed; {REPLACE_NODE_ADVICE}; "
-    "if a majority of the nodes are lost, rebuild the cluster with `raftkv recover`"
-)
+MAJORITY_LOST_ADVICE = "if a majority of the nodes are lost, rebuild the cluster with `raftkv recover` or from a backup"
+
+DAMAGE_ADVICE = f"{REPLACE_NODE_ADVICE}; {MAJORITY_LOST_ADVICE}"
+
+DAMAGED_STORE_ADVICE = f"nothing was changed; {DAMAGE_ADVICE}"
 """The advice shown to the operator for a damaged data directory."""
 
 READ_ONLY_ADVICE = (
     "under systemd, add the data directory to ReadWritePaths= with `systemctl edit raftkv`; "
     "in a container, put it on a volume; otherwise check how its disk is mounted"
 )
+
+OTHER_CAUSE_ADVICE = "this is no sign of damage; remove the cause, and start the node again"
+
+# What reading a missing, truncated or unreadable file fails with.
+_DAMAGE_ERRORS = ("ENOENT", "EINVAL", "EIO", "EBADMSG", "EUCLEAN")
+_OTHER_CAUSES = [os.strerror(code) for code, name in errno.errorcode.items() if name not in _DAMAGE_ERRORS]
+
+
+def has_other_cause(fault: str) -> bool:
+    """Return whether `fault` quotes an error of the system, such as a shortage, that says nothing about the files."""
+    return any(text in fault for text in _OTHER_CAUSES)
 
 
 class StoreUnusable(Exception):
@@ -88,10 +102,8 @@ class CorruptRecord(NodeFatal):
 
     def __init__(self, path: Path, key: bytes, fault: str, *, index: int | None = None) -> None:
         where = f"record {key!r}" if index is None else f"log entry {index}"
-        super().__init__(
-            f"{path}: {where}: {fault}; the data read from this node's disk differs from what was written; "
-            f"{REPLACE_NODE_ADVICE}"
-        )
+        damage = f"the data read from this node's disk differs from what was written; {DAMAGE_ADVICE}"
+        super().__init__(f"{path}: {where}: {fault}; {OTHER_CAUSE_ADVICE if has_other_cause(fault) else damage}")
         self.path = path
         self.key = key
         self.index = index
@@ -104,6 +116,9 @@ class CorruptState(CorruptRecord, Unreadable):
 
 class WriteFailed(NodeFatal):
     """A write to disk failed, or was rejected because an earlier write had failed."""
+
+    is_damage = False
+    """Whether LevelDB refuses writes because a merge has met a damaged table."""
 
 
 class SyncFailed(WriteFailed):

@@ -1,4 +1,4 @@
-"""Moves a node's data out of the way when it does not agree with the cluster's, and keeps it.
+"""Moves a node's data out of the way when it is damaged or does not agree with the cluster's, and keeps it.
 
 Such a node calls `mark` and stops. On its next start, it calls `set_aside` before opening any database, and then
 starts with no data. The data directory DIR gets these entries:
@@ -39,6 +39,7 @@ from raftkv.storage.state_store import StateStore
 EVIDENCE_MAX = 2  # each evidence directory is as large as the node's data
 LOST_WRITES = "lost-writes"  # a cause: the node had committed entries that its cluster lacks
 OTHER_HISTORY = "history"  # a cause: the data stems from another bootstrap, restore or recovery than the cluster's
+DAMAGE = "damage"  # a cause: the node could not run, and a majority has confirmed that it is not needed
 _MARKER_FILE = "differs"  # the file that `mark` writes
 _REPORTED_FILE = "reported"
 REJOINING_FILE = "rejoining"
@@ -89,8 +90,8 @@ def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
     Args:
         data_dir: the node's data directory.
         facts: the `term` and `index` at which the divergence was found, plus any details to keep with the evidence.
-            With a `cause` (`LOST_WRITES` or `OTHER_HISTORY`) the data is preserved for good. `committed` then says
-            whether it ever took writes of clients.
+            With a `cause` (`LOST_WRITES`, `OTHER_HISTORY` or `DAMAGE`) the data is preserved for good. `committed`
+            then says whether the cluster may lack writes that it took from clients.
     """
     if "cause" in facts:
         # The name is chosen here, so that an interrupted move goes on into the same directory.
@@ -205,6 +206,16 @@ def _took_writes(preserved: Path) -> bool:
         return bool((read_facts(preserved) or {}).get("committed"))
     except ValueError:  # a damaged marker must neither hide a loss nor stop the node
         return True
+
+
+def damaged_copies(data_dir: Path) -> dict[Path, Mapping[str, Any]]:
+    """Return the directories that were preserved because of damage, the oldest first, with their facts."""
+    copies = {}
+    for path in sorted(data_dir.glob("preserved-*")):
+        with contextlib.suppress(OSError, ValueError):
+            if (facts := read_facts(path) or {}).get("cause") == DAMAGE:
+                copies[path] = facts
+    return copies
 
 
 def mark_reported(preserved: Path) -> None:

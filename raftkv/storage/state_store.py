@@ -125,6 +125,7 @@ class StateStore:
         create: bool,
         options: EngineOptions | None = None,
         extra_tables: int = 0,
+        before_loss: Callable[[], None] = lambda: None,
     ) -> StateStore:
         """Open the state in the directory `path`. After a power loss, discard any writes that follow a lost write.
 
@@ -135,6 +136,7 @@ class StateStore:
             create: create a new state if there is none.
             options: LevelDB's settings; `STATE_OPTIONS` by default.
             extra_tables: how many more tables may be open than `options` allows.
+            before_loss: called before any write is discarded.
         Raises:
             StoreMissing: there is no database, and `create` is false.
             StoreLocked: the database is already open.
@@ -146,7 +148,7 @@ class StateStore:
         try:
             if has_database(path) and not is_locked(path):
                 repair_manifest(path)
-                repaired = repair_unsynced_tail(path)
+                repaired = repair_unsynced_tail(path, before_loss)
                 protect_split_keys(path)
         except OSError as error:
             raise explain_open_failure(path, error) from error

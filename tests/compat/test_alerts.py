@@ -31,7 +31,7 @@ from raftkv.replica import scrub
 from raftkv.replica.admission.gate import Gate
 from raftkv.server.disk import growth
 from tests.support.alerts import ALERT_OF, RULES_FILE
-from tests.support.nodes import Nodes, http, metric
+from tests.support.nodes import Nodes, http, metric, wait_voters
 from tests.support.remedies import Operator
 from tests.support.waiting import until
 
@@ -316,6 +316,24 @@ def test_only_heartbeats_reach_one_follower(virtual, fires, name, operator):
     operator.is_told("check its disk and network")
     del operator.member().node.raft.step
     assert "k19" in operator.sees_it_clear()
+
+
+@tries("rejoined_after_damage")
+def test_a_node_has_rejoined_after_damage(tmp_path, name):
+    with Nodes(tmp_path, 3) as nodes:
+        for each in nodes.names:
+            nodes.start(each, "--rejoin")
+        with raftkv.Client(nodes.client["n3"], timeout=60) as client:
+            wait_voters(client, 3)
+            nodes.kill("n3")
+            (tmp_path / "n3" / "log" / "CURRENT").unlink()
+            nodes.start("n3", "--rejoin")
+            operator = Operator(nodes.endpoints)
+            operator.find(name)
+        assert_fires(tmp_path, name, {"n3": http(nodes.client["n3"], "/metrics")[1]})
+        operator.is_told("move the preserved-")
+        next((tmp_path / "n3").glob("preserved-*")).rename(tmp_path / "old")
+        operator.sees_it_clear()
 
 
 @tries("restoring")

@@ -1,11 +1,24 @@
-"""Marks a replica as damaged, which raises the alert and lets `raftkv.replica.corruption_check` repair it."""
+"""Recognizes damage. Marking a replica as damaged raises the alert, and lets the corruption check repair it."""
 
 from __future__ import annotations
 
 import structlog
 
 from raftkv.state.machine import StateMachine
+from raftkv.state.store import StateDamaged, StateFormatUnknown
+from raftkv.storage.errors import CorruptRecord, StoreDamaged, WriteFailed, has_other_cause
 from raftkv.storage.state_store import StateStore
+
+
+def damage_in(error: BaseException) -> str:
+    """Return the damage to the node's files that `error` shows, or "" if it may have another cause."""
+    if isinstance(error, StoreDamaged | CorruptRecord):
+        return "" if has_other_cause(error.fault) else f"{error.path}: {error.fault}"
+    if isinstance(error, WriteFailed) and error.is_damage:
+        return "a merge has met a damaged table"
+    if isinstance(error, StateDamaged) and not isinstance(error, StateFormatUnknown):
+        return f"the state is inconsistent: {error}"
+    return ""
 
 
 def note_damage(machine: StateMachine, problem: str) -> None:

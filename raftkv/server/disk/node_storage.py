@@ -16,6 +16,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -28,19 +29,29 @@ from raftkv.common import journal
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
 from raftkv.server.disk.budget import DiskBudget
-from raftkv.server.disk.damage import report_failed_reads
+from raftkv.server.disk.damage import damage_in, report_failed_reads
 from raftkv.server.logs.exceptions import location_of, safe_message_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.server.process.open_files import extra_tables_max, pinned_files_max
 from raftkv.server.settings.config import NodeConfig, address_of, founding_conf, has_port, member_id
 from raftkv.state import unfinished
 from raftkv.state.machine import Results, StateMachine
-from raftkv.storage import ballast, set_aside, store_identity
-from raftkv.storage.data_dir import GROWTH_NAME, check_reachable, make_private, remove_leftovers, remove_node
-from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
+from raftkv.storage import ballast, set_aside, store_identity, uncut_state
+from raftkv.storage.data_dir import (
+    GROWTH_NAME,
+    UNCUT_NAME,
+    check_reachable,
+    make_private,
+    note_damage_for_next_start,
+    remove_leftovers,
+    remove_node,
+    write_peers,
+)
+from raftkv.storage.errors import DAMAGE_ADVICE, DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
+from raftkv.storage.leveldb.engine import is_locked
 from raftkv.storage.leveldb.table_mapping import use_up_mappings
 from raftkv.storage.log.keys import Identity
-from raftkv.storage.log.opening import log_has_members, watermark_path
+from raftkv.storage.log.opening import log_has_members, readable_owner, watermark_path
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.set_aside import REJOINING_FILE, newest_facts
 from raftkv.storage.state_store import StateStore
@@ -134,7 +145,19 @@ class NodeStorage:
             detail = "until the next start, damage to the index of an open table can go unnoticed"
             structlog.get_logger().warning("tables_mapped", reason=mapping_failure, detail=detail)
         self.identity = self.log.identity
-        if join_info is None and self.log.last_index() == 0 and not self.log.snapshot().conf.voters:
+        self._replaced_states: list[StateStore] = []  # replaced states that are still open
+        self._noted_peers: list[str] = []
+        self._damaged_copies = set_aside.damaged_copies(self.directory)
+        try:
+            self._claim_directory(is_founder=join_info is None)
+            self._load_state()
+        except BaseException:
+            self.log.close()  # so that damaged data can be set aside
+            raise
+
+    def _claim_directory(self, *, is_founder: bool) -> None:
+        config = self._config
+        if is_founder and self.log.last_index() == 0 and not self.log.snapshot().conf.voters:
             # This is a new cluster, so record its initial membership.
             self.log.bootstrap(founding_conf(config.initial_cluster, config.initial_cluster_token))
         # The watermark is a file next to the log. It names the log's owner, and shows whether the log was truncated.
@@ -152,11 +175,31 @@ class NodeStorage:
         self.is_copy = claim.copied
         """True if the directory turned out to be a copy of another one and was therefore given a new id."""
         remove_leftovers(self.directory, self.log.state_name)  # deletes all state directories but the current one
-        self.state = self._open_state(create=True)
-        self._replaced_states: list[StateStore] = []  # replaced states that are still open
-        self.machine = StateMachine(self.state, self._config.index_bytes_max)
-        report_failed_reads(self.state, self.machine)
-        self._check_state()
+
+    def _load_state(self) -> None:
+        """Open the state, and check that the log continues it."""
+        path, uncut, was_cut = self.directory / self.log.state_name, self.directory / UNCUT_NAME, False
+
+        def save() -> None:
+            nonlocal was_cut
+            was_cut = True
+            uncut_state.save(path)
+
+        try:
+            with ExitStack() as on_failure:
+                self.state = StateStore.open(path, create=True, extra_tables=extra_tables_max(), before_loss=save)
+                on_failure.callback(self.state.close)
+                self.machine = StateMachine(self.state, self._config.index_bytes_max)
+                report_failed_reads(self.state, self.machine)
+                self._check_state()
+                on_failure.pop_all()
+        except StoreDamaged as error:
+            if not damage_in(error) or not (was_cut or uncut.exists()):
+                raise
+            copy = f"{uncut} has the files as they were" if uncut.exists() else "no copy could be saved"
+            fault = f"{error.fault}; the writes after a gap in the state's files were discarded, and {copy}"
+            raise StoreDamaged(error.path, fault, DAMAGE_ADVICE) from error
+        uncut_state.drop(self.directory)
 
     def _expect(self, join_info: JoinInfo | None) -> Identity:
         """Note the members with which this node was started, and return the ids that it has among them."""
@@ -181,7 +224,7 @@ class NodeStorage:
             has_just_joined: whether the node has just joined a running cluster.
         """
         path = self.directory / "log"
-        owner = Watermark.owner(watermark_path(path))  # the log's cluster and node; None on the first start
+        owner = readable_owner(path)  # the log's cluster and node; None on the first start
         if owner is None:
             return LogStore.open(path, expected_identity, create=True)
         cluster_id, node_id = owner
@@ -225,9 +268,8 @@ class NodeStorage:
         self._awaiting_store = 0
         set_aside.forget_successor(self.directory, self.store.id)
 
-    def _open_state(self, *, create: bool) -> StateStore:
-        path = self.directory / self.log.state_name
-        return StateStore.open(path, create=create, extra_tables=extra_tables_max())
+    def _open_installed_state(self) -> StateStore:
+        return StateStore.open(self.directory / self.log.state_name, create=False, extra_tables=extra_tables_max())
 
     def _check_state(self) -> None:
         """Raise if the applied index is outside the log. That happens if the state or log was lost or rolled back."""
@@ -326,7 +368,7 @@ class NodeStorage:
     def switch_state(self) -> StateMachine:
         """Open the state of a snapshot that was just installed. `close_replaced_states` closes the old state."""
         self._replaced_states.append(self.state)
-        self.state = self._open_state(create=False)
+        self.state = self._open_installed_state()
         self.machine = StateMachine(self.state, self._config.index_bytes_max)
         report_failed_reads(self.state, self.machine)
         return self.machine
@@ -344,6 +386,17 @@ class NodeStorage:
     def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
         """Make the next start move the data to another directory, and rejoin the cluster that `facts` describe."""
         set_aside.mark(self.directory, facts)
+
+    def damaged_copies(self) -> dict[Path, Mapping[str, Any]]:
+        """Return the directories with this node's earlier, damaged data that no operator has removed yet."""
+        return {path: facts for path, facts in self._damaged_copies.items() if os.path.lexists(path)}
+
+    def note_peers(self, addresses_by_node: Mapping[NodeId, Sequence[str]]) -> None:
+        """Keep the other members' addresses outside the databases."""
+        others = [each for node, known in addresses_by_node.items() if node != self.identity.node_id for each in known]
+        if others and others != self._noted_peers:
+            self._noted_peers = others
+            write_peers(self.directory, others)
 
     def read_growth(self) -> str:
         """Return what `write_growth` has written last, or "" if that is lost."""
@@ -396,7 +449,7 @@ class NodeStorage:
 
         A node must answer nobody after a failed write (invariant Z1 in docs/internals/invariants.md).
         """
-        exit_fatal(error, self._config.name)
+        exit_fatal(error, self._config)
 
 
 def _restored_settings_advice(config: NodeConfig, conf: ConfState) -> str:
@@ -415,13 +468,23 @@ def fill_in_node_name(text: str, name: str) -> str:
     return text.replace("member replace NAME", f"member replace {name}")
 
 
-def exit_fatal(error: BaseException, name: str) -> None:
-    """Like `NodeStorage.exit_fatal`, but usable before the data directory is open. `name` is the node's name."""
+def last_words(error: BaseException, text: str, config: NodeConfig) -> str:
+    """Complete the message `text` about the error that ends the process. If that is damage, tell the next start."""
+    if damage := damage_in(error):
+        if is_locked(config.data_dir / "log"):  # the log has opened, so the next start may get as far
+            note_damage_for_next_start(config.data_dir, damage)
+        start = "start the node again" if config.rejoin else "start the node with --rejoin"
+        text += f"; or {start}, and it replaces its data by itself if a majority runs without it"
+    return fill_in_node_name(text, config.name)
+
+
+def exit_fatal(error: BaseException, config: NodeConfig) -> None:
+    """Like `NodeStorage.exit_fatal`, but usable before the data directory is open."""
     # `NodeFatal` means that the node cannot trust its disk. For any other error, also report where it was raised.
     kind = "storage failed" if isinstance(error, NodeFatal) else "unexpected error"
     location = "" if isinstance(error, NodeFatal) else f" at {location_of(error)}"
-    text = fill_in_node_name(safe_message_of(error), name)  # the message is withheld unless it is safe to log
     try:
+        text = last_words(error, safe_message_of(error), config)  # the message is withheld unless it is safe to log
         line = f"raftkv: fatal: {kind}: {type(error).__name__}{location}: {text}\n"
         os.write(sys.stderr.fileno(), journal.as_error(line).encode())
     finally:  # the write may fail too, if stderr is a file on the failing disk

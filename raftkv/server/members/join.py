@@ -50,9 +50,10 @@ MEMBERS_PATH: Final = "/raftkv.v1.Peer/Members"
 """A node that does not know its cluster id yet calls this peer-port method to list the members."""
 ADD_PATH: Final = "/raftkv.v1.Peer/AddMember"
 """A node that is not a member calls this peer-port method to be added."""
+CLIENT_MEMBERS_PATH: Final = "/raftkv.v1.Cluster/MemberList"
 # The methods that list and add members on each port.
 _PEER_PATHS = (MEMBERS_PATH, ADD_PATH)
-_CLIENT_PATHS = ("/raftkv.v1.Cluster/MemberList", "/raftkv.v1.Cluster/MemberAdd")
+_CLIENT_PATHS = (CLIENT_MEMBERS_PATH, "/raftkv.v1.Cluster/MemberAdd")
 CALL_TIMEOUT_S = 15.0
 """The timeout for one call to another node."""
 READ_BARRIER_TIMEOUT_S = 2.0
@@ -165,7 +166,8 @@ def _tls_problem(error: Exception) -> str:
     return describe_connection_error(error) if isinstance(error, OSError) and is_tls_error else ""
 
 
-async def _list_members(dial: Dial, address: str, path: str) -> MemberListResponse:
+async def list_members(dial: Dial, address: str, path: str) -> MemberListResponse:
+    """Ask the node at `address` for the members. The errors are those of `call_node`."""
     # The read must be linearizable. A lagging member might not list this node yet, or might still list a former member
     # that had the same address.
     request = MemberListRequest(linearizable=True)
@@ -175,7 +177,7 @@ async def _list_members(dial: Dial, address: str, path: str) -> MemberListRespon
 async def _join_at(config: NodeConfig, dial: Dial, address: str, paths: tuple[str, str]) -> JoinInfo:
     list_path, add_path = paths
     try:
-        member_list = await _list_members(dial, address, list_path)
+        member_list = await list_members(dial, address, list_path)
     except CallStatus as status:
         if not _needs_login(status):
             raise
@@ -184,7 +186,7 @@ async def _join_at(config: NodeConfig, dial: Dial, address: str, paths: tuple[st
             "give --join a member's peer address"
         ) from status
     if (own_entry := _own_entry(config, member_list.members)) is not None:
-        return _join_result(config, member_list.header.cluster_id, own_entry.ID, member_list.members)
+        return join_result(config, member_list.header.cluster_id, own_entry.ID, member_list.members)
     if not config.join and not config.rejoin:
         raise JoinRefused(
             f"the cluster has no member {config.name} at {config.advertise_peer}: run `{_add_command(config)}` first, "
@@ -200,7 +202,7 @@ async def _join_at(config: NodeConfig, dial: Dial, address: str, paths: tuple[st
             f"the node at {address} runs an older version, which adds no members at its peer port: "
             f"run `{_add_command(config)}`, then start the node again"
         ) from status
-    return _join_result(config, added.header.cluster_id, added.member.ID, added.members)
+    return join_result(config, added.header.cluster_id, added.member.ID, added.members)
 
 
 async def is_outdated(node: NodeApi, dial: Dial) -> bool:
@@ -212,7 +214,7 @@ async def is_outdated(node: NodeApi, dial: Dial) -> bool:
     config = node.config
     for address in config.peers.values():
         with contextlib.suppress(CallStatus, OSError, DecodeError):
-            member_list = await _list_members(dial, address, MEMBERS_PATH)
+            member_list = await list_members(dial, address, MEMBERS_PATH)
             members = member_list.members
             if member_list.header.cluster_id == node.cluster_id:
                 return all(node.node_id != member.ID for member in members) and (
@@ -245,7 +247,8 @@ def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
     return None
 
 
-def _join_result(config: NodeConfig, cluster_id: int, node_id: int, members: Sequence[Member]) -> JoinInfo:
+def join_result(config: NodeConfig, cluster_id: int, node_id: int, members: Sequence[Member]) -> JoinInfo:
+    """Return what the member `node_id` needs to start without data."""
     members_by_id = {  # member id -> (name, first peer address)
         member.ID: (member.name or (config.name if node_id == member.ID else ""), address_of(url))
         for member in members
@@ -278,9 +281,10 @@ class MemberListService:
             raise CallStatus(status.code, status.text, status.trailers) from None
         response = MemberListResponse(
             members=[
-                Member(ID=member.member_id, name=member.name, peerURLs=member.peer_urls)
+                Member(ID=member.member_id, name=member.name, peerURLs=member.peer_urls, isLearner=member.is_learner)
                 for member in node.members.all()
-            ]
+            ],
+            history=node.history_id,
         )
         response.header.cluster_id = node.cluster_id
         call.send_response_headers()

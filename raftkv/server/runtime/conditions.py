@@ -14,12 +14,14 @@ from raftkv.replica.admission.gate import Gate
 from raftkv.replica.corruption_check import CorruptionCheck
 from raftkv.replica.levels import FEATURE_LEVEL
 from raftkv.rpc.server import Server
+from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.health.verdict import DISK_FULL
 from raftkv.server.node_api import ActiveCondition, NodeApi
 from raftkv.server.process.tls import EXPIRY_WARNING_PERIOD, NodeTls
 
 DATABASE_FULL: Final = 0.95
 """A fraction of the quota. It lies above `space.NEAR_QUOTA`, at which a healthy node drops old history."""
+_HISTORY_UNCHECKED: Final = "; it is unchecked whether that data has the cluster's history, so keep it if in doubt"
 
 
 class NodeConditions:
@@ -33,9 +35,10 @@ class NodeConditions:
         corruption_check: CorruptionCheck,
         client_server: Server,
         tls: NodeTls,
+        storage: NodeStorage,
     ) -> None:
         self._node, self._raft, self._gate, self._server, self._tls = node, raft, gate, client_server, tls
-        self._corruption_check = corruption_check
+        self._corruption_check, self._storage = corruption_check, storage
 
     def active(self) -> list[ActiveCondition]:
         """Return the conditions that hold now. A name recurs if it holds for several members or certificates."""
@@ -63,6 +66,9 @@ class NodeConditions:
             yield ActiveCondition("replicas_disagree")
         if damage := self._node.machine.damage:
             yield ActiveCondition("replica_damaged", damage)
+        for path, facts in self._storage.damaged_copies().items():
+            unchecked = "" if facts.get("history_checked") else _HISTORY_UNCHECKED
+            yield ActiveCondition("rejoined_after_damage", f"the old data is in {path.name}{unchecked}")
         if self._node.scrub.is_overdue:
             yield ActiveCondition("scrub_overdue")
 

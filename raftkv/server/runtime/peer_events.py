@@ -95,3 +95,4 @@ class PeerEvents:
         }
         members = {node: addresses for node, addresses in self._storage.peer_addresses(conf).items() if addresses}
         self._peers.update(self._tasks.spawn, callers | members)
+        self._storage.note_peers(members)

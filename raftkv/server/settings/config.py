@@ -139,8 +139,8 @@ class NodeConfig:
     )
     rejoin: bool = _option(
         False,
-        "After a disk replacement, rejoin the cluster automatically, without `raftkv member replace`. A node without "
-        "data that is not a member asks to be added.",
+        "After a disk replacement, rejoin the cluster automatically, without `raftkv member replace`. The same holds "
+        "after damage, if a majority runs without the node. A node without data that is not a member asks to be added.",
     )
     listen_metrics: str = _option(
         "",

@@ -22,7 +22,9 @@ from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
 from raftkv.storage.errors import (
+    DAMAGE_ADVICE,
     DAMAGED_STORE_ADVICE,
+    OTHER_CAUSE_ADVICE,
     READ_ONLY_ADVICE,
     NodeFatal,
     StoreDamaged,
@@ -31,6 +33,7 @@ from raftkv.storage.errors import (
     StoreMissing,
     SyncFailed,
     WriteFailed,
+    has_other_cause,
 )
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.files import LEVELS, Version, current_manifest
@@ -172,10 +175,13 @@ class Engine:
         if self._failure is None:
             error_type = SyncFailed if sync else WriteFailed
             operation = "synced write" if sync else "write"
-            self._failure = error_type(
+            is_damage = isinstance(error, leveldb.CorruptionError)
+            advice = DAMAGE_ADVICE if is_damage else "check whether the disk is full or failing, then restart the node"
+            self._failure = failure = error_type(
                 f"{self.path}: {operation} failed: {error_text(error)}; the node stops because "
-                "further writes could be lost; check whether the disk is full or failing, then restart the node"
+                f"further writes could be lost; {advice}"
             )
+            failure.is_damage = is_damage
             # Leak the handle on purpose. Freeing it, even at exit, would close the database and flush its buffers.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.handle))
         return self._failure
@@ -394,6 +400,8 @@ def explain_open_failure(path: Path, error: Exception) -> Exception:
         return StoreDamaged(path, text, READ_ONLY_ADVICE)
     if "Permission denied" in text:
         return StoreDamaged(path, text, "give the node's user read and write access to this directory")
+    if has_other_cause(text):
+        return StoreDamaged(path, text, OTHER_CAUSE_ADVICE)
     return StoreDamaged(_file_named_in(path, text), text, DAMAGED_STORE_ADVICE)
 
 

@@ -30,7 +30,7 @@ import os
 import re
 import shutil
 import struct
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -447,12 +447,28 @@ def repair_manifest(path: Path) -> None:
         _truncate(manifest, records[-1].end, fault)
 
 
-def repair_unsynced_tail(path: Path) -> str | None:
+def lacks_edits(path: Path) -> bool:
+    """Return whether the manifest has lost edits that were durable. Opening it would delete the tables that they added.
+
+    LevelDB deletes a log only after an edit has added the table with its content, and has named a newer log.
+    """
+    if (manifest := read_manifest(path)) is None or not manifest.log_number:
+        return False
+    logs = [int(file.stem) for file in log_files(path)]
+    tables = {int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst)", file.name)}
+    unlisted = tables - {table.number for level in manifest.levels for table in level}
+    return manifest.log_number not in logs and min(max(logs, default=0), max(unlisted, default=0)) > manifest.log_number
+
+
+def repair_unsynced_tail(path: Path, before_loss: Callable[[], None] = lambda: None) -> str | None:
     """Discard all writes after the first gap in LevelDB's log files.
 
     This is only safe for the state machine's database (`StateStore`), which syncs its log files from oldest to newest.
-    There, syncing a write makes all earlier writes durable too. So a write that follows a gap was never synced.
+    There, syncing a write makes all earlier writes durable too. So a write that follows a gap was never synced, unless
+    the gap is damage.
 
+    Args:
+        before_loss: called while the files are unchanged, if this function or LevelDB is about to discard anything.
     Returns:
         A description of what was discarded, or None.
     """
@@ -460,23 +476,30 @@ def repair_unsynced_tail(path: Path) -> str | None:
     if oldest_log_number is None:
         return None
     files = [file for file in log_files(path) if int(file.stem) >= oldest_log_number]
+
+    def cut(index: int, offset: int, reason: str) -> str | None:
+        before_loss()
+        return _truncate_logs(files, index, offset, reason)
+
     if oldest_log_number and (not files or int(files[0].stem) != oldest_log_number):
-        return _truncate_logs(files, index=0, offset=0, reason="the log before it is missing")
+        return cut(0, 0, "the log before it is missing")
     expected_seq: int | None = None
+    has_partial_record = False
     for index, file in enumerate(files):
         content = read_log(file)
         for record in content.records:
             first_seq, next_seq = record.sequences
             if expected_seq is not None and first_seq != expected_seq:
-                return _truncate_logs(
-                    files, index, record.start, f"writes {expected_seq} to {first_seq - 1} are missing before it"
-                )
+                return cut(index, record.start, f"writes {expected_seq} to {first_seq - 1} are missing before it")
             expected_seq = next_seq
         if content.fault is not None:
-            return _truncate_logs(files, index, content.end, content.fault)
+            return cut(index, content.end, content.fault)
         # LevelDB starts a new log only when the old one is full. So an empty older log has lost its content.
         if not content.records and index + 1 < len(files):
-            return _truncate_logs(files, index + 1, offset=0, reason=f"{file.name} before it is empty")
+            return cut(index + 1, 0, f"{file.name} before it is empty")
+        has_partial_record |= content.end < file.stat().st_size
+    if has_partial_record:  # a damaged length looks the same, and hides the records after it
+        before_loss()
     return None
 
 

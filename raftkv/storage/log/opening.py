@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -30,7 +30,14 @@ from raftkv.storage.errors import (
 )
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import Engine, EngineOptions, explain_open_failure, has_database, is_locked
-from raftkv.storage.leveldb.files import TornWrite, find_torn_write, link_or_copy, repair_manifest
+from raftkv.storage.leveldb.files import (
+    TornWrite,
+    current_manifest,
+    find_torn_write,
+    lacks_edits,
+    link_or_copy,
+    repair_manifest,
+)
 from raftkv.storage.log import keys
 from raftkv.storage.log.index import LogIndex
 from raftkv.storage.log.keys import BadRecord, Identity, Tail
@@ -73,23 +80,52 @@ def log_has_members(path: Path) -> bool:
     Raises:
         StoreUnusable: see `LogStore.open`.
     """
-    if not has_database(path):
-        return False
     try:
-        torn_write = None
-        if not is_locked(path):  # no process has the database open
-            repair_manifest(path)  # cuts off a torn last record of LevelDB's MANIFEST file
-            torn_write = find_torn_write(path)
-        # Only `LogStore.open` may discard a torn write, so read from a copy that omits the write.
-        with (
-            _copy_without(torn_write, path)
-            if torn_write
-            else closing(Engine.open(path, EngineOptions(), create=False)) as engine
-        ):
-            value = engine.get(keys.KEY_SNAPSHOT_META)  # the compacted prefix and its conf state
+        value = _read_record(path, keys.KEY_SNAPSHOT_META)  # the compacted prefix and its conf state
         return value is not None and bool(keys.decode_meta(value).conf.members())
     except (leveldb.Error, BadRecord, OSError) as error:
         raise explain_open_failure(path, error) from error
+
+
+def readable_owner(path: Path) -> tuple[int, int] | None:
+    """Return the cluster id and the node id of a log that may be damaged, or None if nothing readable has them."""
+    if owner := Watermark.owner(watermark_path(path)):
+        return owner
+    with suppress(StoreUnusable, leveldb.Error, BadRecord, OSError):
+        if value := _read_record(path, keys.KEY_IDENTITY):
+            identity = keys.decode_identity(value)
+            return identity.cluster_id, identity.node_id
+    return None
+
+
+def readable_history(path: Path) -> bytes:
+    """Return the encoded history of a log that may be damaged, or nothing."""
+    with suppress(StoreUnusable, leveldb.Error, BadRecord, OSError):
+        if value := _read_record(path, keys.KEY_HISTORY):
+            return keys.verify_checksum(keys.KEY_HISTORY, value)
+    return b""
+
+
+def _read_record(path: Path, key: bytes) -> bytes | None:
+    """Read one record of a log that is not open."""
+    if not has_database(path):
+        return None
+    torn_write = None if is_locked(path) else _inspect_files(path)
+    # Only `LogStore.open` may discard a torn write, so read from a copy that omits the write.
+    with (
+        _copy_without(torn_write, path)
+        if torn_write
+        else closing(Engine.open(path, EngineOptions(), create=False)) as engine
+    ):
+        return engine.get(key)
+
+
+def _inspect_files(path: Path) -> TornWrite | None:
+    """Make LevelDB's files safe to open, except for a torn write, which is returned."""
+    repair_manifest(path)
+    if lacks_edits(path):
+        raise StoreDamaged(current_manifest(path), "is truncated, and omits tables that exist", DAMAGED_STORE_ADVICE)
+    return find_torn_write(path)
 
 
 def append_verified_entry(result: list[Entry], path: Path, key: bytes, value: bytes, index: int, prev_term: int) -> int:
@@ -134,8 +170,7 @@ def discard_torn_write(path: Path, identity: Identity) -> str | None:
     try:
         if not has_database(path) or is_locked(path):
             return None
-        repair_manifest(path)
-        torn_write = find_torn_write(path)
+        torn_write = _inspect_files(path)
         # `cut` truncates the file, and returns the description.
         return torn_write.cut() if torn_write is not None and _is_complete_without(torn_write, path, identity) else None
     except OSError as error:
@@ -194,6 +229,8 @@ def check_identity(engine: Engine, identity: Identity, *, create: bool) -> Ident
     value = engine.get(keys.KEY_IDENTITY)
     if value is None:
         if next(engine.iterate(b"", None), None) is not None:
+            if Watermark.owner(watermark_path(path)):
+                raise StoreDamaged(path, "the record with the identity is missing", DAMAGED_STORE_ADVICE)
             raise StoreForeign(path, "a LevelDB, but not a raftkv log", "point --data-dir at the node's own directory")
         if not create:
             fault = "the store was never fully initialized (it has no identity)"

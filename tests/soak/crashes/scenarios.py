@@ -192,9 +192,10 @@ def installing_a_snapshot(node: Node, scratch: Path) -> Action:
 
 
 def setting_aside(node: Node, _: Path) -> Action:
-    """The node's data differs from the cluster's, and is kept as evidence or for its lost writes."""
+    """The node's data is kept: as evidence that it differs, for its lost writes, or because it is damaged."""
     _with_data(node)
-    cause = {"cause": aside.LOST_WRITES, "committed": True} if node.rng.random() < 0.75 else {}
+    lost_writes, chance = {"cause": aside.LOST_WRITES, "committed": True}, node.rng.random()
+    cause = {} if chance >= 0.75 else {"cause": aside.DAMAGE} if chance >= 0.6 else lost_writes
 
     def act(node: Node) -> None:
         node.start()

@@ -74,6 +74,7 @@ NEEDED = {
 }
 _ONE_TORN_WRITE = "a start repairs only a torn last write, so no two writes of the log may be unsynced together"
 _RESUMING = "without it, an interrupted transfer starts again from an earlier offset"
+_BEFORE_THE_CUT = "the copy must be durable before the cut is; only damage, which the model lacks, makes it matter"
 REASONS = {
     "common/file_sync.py sync_descriptor F_FULLFSYNC": "on macOS, fsync leaves the data in the drive's cache",
     "local/layout.py save sync_descriptor": "a local cluster's description must never be empty",
@@ -99,6 +100,9 @@ REASONS = {
     "storage/set_aside.py set_aside sync_directory 2": "a file system may need both directories of a rename synced",
     "storage/snapshots/files.py write _sync": _RESUMING,
     "storage/snapshots/files.py close _sync": _RESUMING,
+    "storage/uncut_state.py save sync_descriptor": _BEFORE_THE_CUT,
+    "storage/uncut_state.py save sync_directory": _BEFORE_THE_CUT,
+    "storage/uncut_state.py save sync_directory 2": _BEFORE_THE_CUT,
 }
 PAIRS = [(name, scenario) for scenario, names in NEEDED.items() for name in names]
 

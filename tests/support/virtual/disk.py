@@ -131,7 +131,7 @@ class Storage(NodeStorage):
         self.states[name] = State(pairs, self.state.random)
         return name
 
-    def _open_state(self, *, create: bool) -> Any:
+    def _open_installed_state(self) -> Any:
         return self.states[self.log.state_name]
 
     def remove_unused_state(self, name: str) -> None:
@@ -146,6 +146,12 @@ class Storage(NodeStorage):
 
     def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
         self._disk.set_aside_facts = facts
+
+    def damaged_copies(self) -> dict[Path, Mapping[str, Any]]:
+        return {}
+
+    def note_peers(self, addresses_by_node: Mapping[NodeId, Sequence[str]]) -> None:
+        pass
 
     def read_growth(self) -> str:
         return self._disk.growth

@@ -447,7 +447,7 @@ def test_a_gap_takes_all_later_log_files_along(tmp_path: Path) -> None:
 
 
 def test_a_state_that_cannot_be_repaired_is_not_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(path: Path) -> None:
+    def fail(*_: object) -> None:
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     two_logs(tmp_path / "state-1", numbers(0, 5), numbers(10, 10))

@@ -1,0 +1,46 @@
+"""When a node that cannot run because of damage may give up its data, and return as after a lost disk.
+
+While it is down, it asks the others for the member list with a linearizable read. A member that has answered has
+applied every committed write. Once a majority of the voters has, no acknowledged write depends on the damaged node.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftkv._pb.cluster_pb2 import Member, MemberListResponse
+from raftkv.raft.types import NodeId
+from raftkv.replica.admission.history import LEGACY_ID
+
+
+class DamagedMember(NamedTuple):
+    """What a damaged node still knows about itself."""
+
+    cluster_id: int
+    node_id: NodeId
+    name: str
+    """From its settings. The ids are from its data directory, which may be another node's."""
+    history_id: int
+    """0 if it cannot be read."""
+
+    def objection_to(self, answer: MemberListResponse) -> str:
+        """Return why `answer` does not count, or "" if it does."""
+        if answer.header.cluster_id != self.cluster_id:
+            return f"it is in cluster {answer.header.cluster_id:x}, and the data is of cluster {self.cluster_id:x}"
+        if self.can_compare_history(answer) and answer.history != self.history_id:
+            return "its data stems from another bootstrap, restore or recovery"
+        names = {member.ID: member.name for member in answer.members}
+        if self.node_id not in names:
+            return f"its cluster has no member {self.node_id:x}"
+        if names[self.node_id] != self.name:
+            return f"in its cluster, the data belongs to {names[self.node_id] or 'a member without a name'}"
+        return ""
+
+    def can_compare_history(self, answer: MemberListResponse) -> bool:
+        """Return whether both histories are known."""
+        return min(self.history_id, answer.history) > LEGACY_ID
+
+    def witnesses(self, answer: MemberListResponse) -> tuple[list[Member], int]:
+        """Return the members to ask, and how many of their answers must count."""
+        voters = [member for member in answer.members if not member.isLearner]
+        return [member for member in voters if self.node_id != member.ID], len(voters) // 2 + 1
