@@ -124,7 +124,7 @@ def test_one_damaged_file_needs_no_person(site, pattern, harm):
 
 # The node ends as if killed, at the given one of its renames, removals, new directories and syncs.
 CRASHING = """
-import os, sys
+import os, shutil, sys  # shutil must see the real functions
 steps_left = int(sys.argv.pop(1))
 def crashing(function):
     def call(*args, **options):

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.integration
 IMITATION = """
 import asyncio, concurrent.futures, logging, multiprocessing.util, os, random, signal, subprocess, sys, tempfile, time
 import shutil, threading, types, unittest.mock, uuid, zoneinfo
-import click.core, grpc.aio  # they work on Windows
+import click.core, grpc.aio, psutil  # they work on Windows
 
 MISSING = {
     os: "register_at_fork fork geteuid getuid killpg setsid fchmod uname sysconf O_NOFOLLOW O_NONBLOCK O_CLOEXEC "

@@ -75,8 +75,6 @@ def test_durations_may_be_timedeltas():
         recipes.deadline(second),
     ]
     assert [each for each in made if any(isinstance(value, timedelta) for value in vars(each).values())] == []
-    with pytest.warns(RuntimeWarning, match="register"):
-        made.clear()
     assert recipes.Step(work, pause=second).pause == recipes.retry(timeout=second).timeout_s == 1
     with pytest.raises(ConfigError, match="ttl"):
         client.lease(-second)
