@@ -94,7 +94,7 @@ class Child:
         self._descendants = None
         if sys.platform != "win32":
             self._descendants = Descendants(process.pid, has_own_group=has_own_group, mark=mark)
-        self._was_signalled = self._was_interrupted = False  # by us, and by the terminal
+        self._was_told_to_stop = self._was_interrupted = False
 
     @classmethod
     async def start(
@@ -134,20 +134,31 @@ class Child:
 
     @property
     def was_stopped(self) -> bool:
-        """Whether the child has not ended by itself. One that succeeds after Ctrl-C, as an interpreter does, has."""
-        return self._was_signalled or (self._was_interrupted and self._process.returncode != 0)
+        """Whether the child has not ended by itself.
+
+        An interpreter goes on after Ctrl-C, and a service after SIGHUP, so those count only if the child has failed.
+        """
+        return self._was_told_to_stop or (self._was_interrupted and self._process.returncode != 0)
 
     def forward_signal(self, signal_number: int) -> None:
         """Forward a signal to the child, unless the child already received it directly from the terminal."""
-        if self._has_own_group or signal_number == signal.SIGTERM:
-            self.send(signal_number)
-        else:
+        is_from_terminal = not self._has_own_group and signal_number != signal.SIGTERM
+        if is_from_terminal or signal_number not in (signal.SIGTERM, signal.SIGINT):
             self._was_interrupted = True
+        else:
+            self._was_told_to_stop = True
+        if is_from_terminal:
+            self._alive()  # to know the descendants before they are orphans
+            return
+        self._send(signal_number)
+        if sys.platform != "win32":
+            self._send(signal.SIGCONT)  # a stopped process handles a signal only when it continues
 
-    def send(self, signal_number: int) -> None:
+    def _send(self, signal_number: int) -> None:
         """Send a signal to the child and to its descendants in its process group, once each."""
-        self._was_signalled = True
         others = [] if self._has_own_group else self._alive()  # before the signal makes orphans of them
+        if self._descendants is not None and signal_number == signal.SIGTERM:
+            others = [each for each in others if not self._descendants.is_nested(each)]
         with contextlib.suppress(ProcessLookupError, PermissionError):
             if self._has_own_group:
                 os.killpg(self._process.pid, signal_number)
@@ -165,8 +176,7 @@ class Child:
 
     async def terminate(self, grace_s: float) -> None:
         """Send SIGTERM to the child and its descendants. Send SIGKILL to any process still running after `grace_s`."""
-        self.send(signal.SIGTERM)
-        self.send(signal.SIGCONT)  # a stopped process handles SIGTERM only when it continues
+        self.forward_signal(signal.SIGTERM)
         await self.kill_after(grace_s)
 
     async def kill_after(self, grace_s: float) -> None:
@@ -179,14 +189,14 @@ class Child:
         with contextlib.suppress(TimeoutError):
             async with time_limits.timeout(KILL_WAIT_S):
                 while self._process.returncode is None or self._alive():
-                    self.send(signal.SIGKILL)  # again, in case one has forked meanwhile
+                    self._send(signal.SIGKILL)  # again, in case one has forked meanwhile
                     await asyncio.sleep(POLL_S)
         await self._process.wait()
 
     def kill(self) -> None:
         """Send SIGKILL, unless the child has already exited."""
         if self._process.returncode is None:
-            self.send(signal.SIGTERM if sys.platform == "win32" else signal.SIGKILL)  # there, SIGTERM kills
+            self._send(signal.SIGTERM if sys.platform == "win32" else signal.SIGKILL)  # there, SIGTERM kills
 
     def _alive(self) -> list[psutil.Process]:
         return [] if self._descendants is None else self._descendants.find()

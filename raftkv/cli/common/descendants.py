@@ -29,11 +29,20 @@ class Descendants:
         members = list(filter(self._is_member, psutil.process_iter()))
         if self._has_own_group:
             return members
-        self._known.update(filter(self._has_mark, members))
-        for each in tuple(self._known):
-            with contextlib.suppress(psutil.Error):
-                self._known.update(each.children(recursive=True))
+        self._known.update([each for each in members if each not in self._known and self._belongs(each)])
         return [each for each in members if each in self._known]
+
+    def is_nested(self, process: psutil.Process) -> bool:
+        """Return whether `process` runs under another lock of this command, whose raftkv forwards signals to it."""
+        return self._mark is not None and _mark_of(process) not in (None, self._mark)
+
+    def _belongs(self, process: psutil.Process) -> bool:
+        if self._mark is not None and _mark_of(process) == self._mark:
+            return True
+        try:
+            return not self._known.isdisjoint(process.parents())  # looking for children reads the whole process table
+        except psutil.Error:
+            return False
 
     def _is_member(self, process: psutil.Process) -> bool:
         try:
@@ -41,8 +50,9 @@ class Descendants:
         except (OSError, psutil.Error):
             return False
 
-    def _has_mark(self, process: psutil.Process) -> bool:
-        try:
-            return self._mark is not None and process.environ().get(MARK) == self._mark
-        except (OSError, psutil.Error):
-            return False
+
+def _mark_of(process: psutil.Process) -> str | None:
+    try:
+        return process.environ().get(MARK)
+    except (OSError, psutil.Error):
+        return None

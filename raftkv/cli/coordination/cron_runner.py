@@ -127,7 +127,6 @@ class _Runner:
         if self._child is not None:
             self._was_signalled = True
             self._child.forward_signal(signal_number)
-            self._child.send(signal.SIGCONT)  # a stopped process handles a signal only when it continues
 
     def _after_run(self) -> None:
         self._is_in_run = False

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -98,6 +99,10 @@ async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock], no
 async def _acquire(lock: Lock, signals: Signals, note_after_s: float | None) -> None:
     """Acquire the lock. If a signal arrives first, cancel the attempt and raise Interrupted."""
     acquire_task = asyncio.ensure_future(lock.acquire())
+    logger, errors = logging.getLogger("raftkv"), logging.StreamHandler()
+    errors.setLevel(logging.ERROR)
+    logger.addHandler(errors)  # the SDK names a key that will never leave the queue by itself
+    acquire_task.add_done_callback(lambda _: logger.removeHandler(errors))
     if not await _wait_for_first(acquire_task, signals.first_signal, timeout_s=note_after_s):
         click.echo("Note: still waiting for the lock; --timeout limits each request, and --wait the wait", err=True)
         await _wait_for_first(acquire_task, signals.first_signal)

@@ -301,6 +301,7 @@ class Contender(Acquisition):
         if not self.fence and self._may_be_data(oldest.kvs):
             # The comparison cannot tell data from contenders, so join the queue to see whether the lock is free.
             return await self._put_key(budget, if_free=False)
+        self.lease._is_unused = not self.fence
         return await self._is_first(oldest, budget.remaining())
 
     def _may_be_data(self, kvs: Sequence[common_pb2.KeyValue]) -> bool:

@@ -261,6 +261,7 @@ class Lease:
         # is in doubt. On etcd, a repeated grant gets another id.
         self.chosen = id or _random_id(for_lock=for_lock)
         self._lock_key = b""  # of the lock that is held under this lease, for messages
+        self._is_unused = False  # whether a lock has requested it in vain, so that nobody waits for its end
         self._pid = os.getpid()  # the process that holds the lease
         self.ttl_s = 0.0  # as granted, without `linger_s`; 0.0 before the grant
         self.confirmed = 0.0  # the `clock.now()` time at which the latest confirmed renewal (or the grant) was sent
@@ -527,7 +528,7 @@ class Lease:
                 ttl_s,
                 grants=self._grants,
                 is_grant_in_doubt=self._is_grant_in_doubt,
-                name=name,
+                name="" if self._is_unused else name,
             )
 
     def __await__(self) -> Generator[Any, None, Self]:

@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raftkv import Client
+from raftkv import Client, LockLost
 from tests.support.commands import RAFTKV, environment, runs
 from tests.support.waiting import until
 
@@ -137,6 +137,42 @@ def test_a_forwarded_signal_sets_the_command_no_deadline(shell, in_terminal):
     shell.end("step")
     assert shell.read("code") == "0\n"
     shell.check_that_only_the_step_got("SIGTERM")
+
+
+@ANYWHERE
+def test_a_step_under_two_locks_gets_one_signal_even_if_it_is_stopped(shell, in_terminal):
+    shell.start(f"exec {shlex.join([*RAFTKV, 'lock', shell.name + '2'])} -- {STEP_COMMAND} step", in_terminal)
+    os.kill(shell.pid("step"), signal.SIGSTOP)
+    shell.runner().terminate()
+    shell.read("step.signals")
+    with pytest.raises(TimeoutError, match="not free"):
+        shell.client.lock(shell.name).acquire(timeout=0.5)
+    shell.end("step")
+    assert shell.read("code") == "0\n"
+    shell.check_that_only_the_step_got("SIGTERM")
+
+
+def test_a_service_that_has_handled_sighup_may_leave_a_daemon(shell):
+    wait = "until test -e reloaded; do sleep 0.02; done; true"
+    shell.start(f"trap 'touch reloaded' HUP; nohup {STEP_COMMAND} daemon & {wait}", in_terminal=False, grace="10ms")
+    shell.pid("daemon")
+    shell.runner().send_signal(signal.SIGHUP)
+    assert shell.read("code") == "0\n"
+    assert runs(shell.pid("daemon"))
+
+
+def test_the_command_names_a_key_that_blocks_the_lock_for_good(shell):
+    client = shell.client
+    with contextlib.suppress(LockLost), client.lock(shell.name) as lock:
+        key = lock.key
+        client.put(key, "without the lease")
+    client.compact(client.put(shell.name + "-other", "").revision)
+    command = [*RAFTKV, "lock", shell.name, "--endpoints", ",".join(client.endpoints)]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, env=environment()) as waiter:
+        try:
+            assert key in waiter.stderr.readline()
+        finally:
+            waiter.terminate()
 
 
 @ANYWHERE

@@ -33,6 +33,15 @@ async def main():
         freeze()
 asyncio.run(main())
 """,
+    "not-taken": """
+held = raftkv.Client(sys.argv[1]).lock("not-taken").acquire()
+async def main():
+    try:
+        await raftkv.AsyncClient(sys.argv[1]).lock("not-taken", ttl=600).acquire(timeout=0)
+    except raftkv.LockTimeout:
+        pass
+asyncio.run(main())
+""",
     "in-time": """
 with raftkv.Client(sys.argv[1], timeout=1) as client:
     with client.lock("in-time", ttl=600):
@@ -57,7 +66,7 @@ def test_only_a_lock_that_stays_is_reported(node, name):
     finally:
         node.resume("n1")
     assert done.returncode == 0, done.stderr
-    if name == "in-time":
+    if name in ("not-taken", "in-time"):
         assert done.stderr == ""
     else:
         [line] = done.stderr.splitlines()

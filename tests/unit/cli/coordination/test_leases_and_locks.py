@@ -254,7 +254,7 @@ async def test_a_child_that_handles_sigterm_ends_with_its_own_code(tmp_path: Pat
     await appears(tmp_path / "on")
     await child.terminate(20)
     assert await child.wait() == 3
-    child.send(signal.SIGTERM)  # the process has ended; this does nothing
+    child.forward_signal(signal.SIGTERM)  # the process has ended; this does nothing
     child.kill()
 
 
