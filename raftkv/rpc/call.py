@@ -92,6 +92,7 @@ class CallTransport(Protocol):
     def send_status(self, call: Call, status: CallStatus) -> None: ...
     def acknowledge(self, call: Call) -> None: ...
     def reset(self, call: Call) -> None: ...
+    def go_away(self) -> None: ...
     def evict(self, call: Call) -> None: ...  # drops the call's unsent bytes, and ends it
 
 
@@ -321,6 +322,10 @@ class Call:
     def common_name(self) -> str:
         """The common name in the peer's verified certificate, or "" if there is no such certificate."""
         return self._connection.common_name
+
+    def go_away(self) -> None:
+        """Take no new calls on this call's connection, and close it once those in flight have finished."""
+        self._connection.go_away()
 
     def send_response_headers(self) -> None:
         """Send the response headers if they have not been sent yet. A server must call this before `send`."""

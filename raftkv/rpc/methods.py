@@ -65,6 +65,10 @@ class Context:
         """The common name in the client's verified certificate, or "" if there is no such certificate."""
         return self._call.common_name
 
+    def go_away(self) -> None:
+        """Make the client use a new connection for its further calls."""
+        self._call.go_away()
+
     def time_remaining(self) -> float | None:
         """Return the seconds until the client's deadline, or None if there is no deadline."""
         return None if self._deadline is None else self._deadline - asyncio.get_running_loop().time()

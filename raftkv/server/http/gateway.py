@@ -308,6 +308,9 @@ class _HttpCallTransport:
     def send_headers(self, call: Call) -> None:
         """Do nothing, because the HTTP status depends on whether a message or an error comes first."""
 
+    def go_away(self) -> None:
+        """Do nothing, because only gRPC clients are sent away."""
+
     def flush(self) -> None:
         """Do nothing, because writes are not batched."""
 

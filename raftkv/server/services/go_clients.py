@@ -3,6 +3,8 @@
 That client uses its endpoints in turn, and ignores their health. After UNAVAILABLE it repeats most reads and reopens
 its streams. It repeats any other call only if the message is one of two that mean that nothing was sent. So a node that
 is out of service gives it such a message, and a stuck one refuses the calls that would only time out.
+
+Behind a balancer, the client has one connection, which it replaces only after a GOAWAY.
 """
 
 from __future__ import annotations
@@ -23,6 +25,10 @@ from raftkv.server.node_api import NodeApi
 NOT_SENT: Final = "there is no connection available"
 ATTEMPTS: Final = 100
 """The client gives up after this many."""
+GOAWAY_DELAY_S: Final = 1.0
+GOAWAYS_PER_S: Final = 50
+"""A client that lists this node's own address comes straight back, with another TLS handshake."""
+GOAWAYS_PENDING_MAX: Final = 1000
 
 _LOCAL: Final = frozenset(("Status", "Defragment", "Hash", "HashKV", "MoveLeader", "Downgrade"))
 """These are meant for one node."""
@@ -71,3 +77,25 @@ async def refuse_if_still_stuck(node: NodeApi) -> None:
     await asyncio.sleep(node.config.request_timeout_s / ATTEMPTS)
     if reason := node.verdict.stuck or node.verdict.out_of_service:
         raise OutOfService(reason)
+
+
+class GoAways:
+    """Sends GOAWAY to clients that were refused, at a bounded rate. Their calls in flight may finish."""
+
+    def __init__(self, node: NodeApi) -> None:
+        self._node = node
+        self._pending: set[str] = set()  # the addresses of connections
+        self._last_at = 0.0
+
+    def schedule(self, context: Context) -> None:
+        """Send the call's connection away, unless the node recovers first."""
+        if context.peer_address not in self._pending and len(self._pending) < GOAWAYS_PENDING_MAX:
+            self._pending.add(context.peer_address)
+            loop = asyncio.get_running_loop()
+            self._last_at = max(loop.time() + GOAWAY_DELAY_S, self._last_at + 1 / GOAWAYS_PER_S)
+            loop.call_at(self._last_at, self._send, context)
+
+    def _send(self, context: Context) -> None:
+        self._pending.remove(context.peer_address)
+        if self._node.verdict.out_of_service or self._node.verdict.stuck:
+            context.go_away()

@@ -159,6 +159,7 @@ class MethodRegistry:
         self._node = node
         self._access = access
         self._admission = admission
+        self._go_aways = go_clients.GoAways(node)
         self.streams = Streams(node)  # interrupts open streams at shutdown or when the leader is lost
         self.counts: dict[str, MethodCounts] = {}  # by "raftkv.v1.Service/Method"
 
@@ -385,10 +386,12 @@ class MethodRegistry:
         if isinstance(error, NodeFatal | StateDamaged) and not isinstance(error, Unreadable):
             self._node.exit_fatal(error)  # exits the process, except in tests
         error_status = status_for_error(error, method=method.name, mutates=method.mutates, request_bytes=size)
-        if isinstance(error, OutOfService) and method.call and go_clients.is_go_client(context):
-            error_status = go_clients.repeatable(
-                error_status, method.name, has_begun_write=has_begun and method.mutates
-            )
+        if isinstance(error, OutOfService) and go_clients.is_go_client(context):
+            self._go_aways.schedule(context)
+            if method.call:
+                error_status = go_clients.repeatable(
+                    error_status, method.name, has_begun_write=has_begun and method.mutates
+                )
         error.__traceback__ = None  # avoids a cycle if a frame in the traceback holds the future that raised `error`
         counts.add_error(error_status)
         if (trace := current_trace.get()) is not None:

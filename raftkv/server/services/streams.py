@@ -21,7 +21,7 @@ from raftkv.common import time_limits
 from raftkv.rpc.buffers import Payload
 from raftkv.rpc.methods import Context  # like `grpc.aio.ServicerContext`
 from raftkv.server.errors import NoLeader, OutOfService, RequestError, Stopping
-from raftkv.server.health.verdict import Needs, Verdict
+from raftkv.server.health.verdict import BEHIND, Needs, Verdict
 from raftkv.server.node_api import NodeApi
 
 CHECKS_WITHOUT_LEADER_MAX = 3
@@ -146,7 +146,7 @@ class Streams:
             requires_leader: the client would rather fail than wait for a leader.
             endless: the stream never finishes by itself, so it must be interrupted at shutdown.
             needs: the stream must not be open while the node offers less.
-            ends_if_stuck: the client would not leave a stuck node by itself.
+            ends_if_stuck: the client would not by itself leave a node that cannot reach its leader.
         Raises:
             NoLeader: the client requires a leader, and there has been none for a whole check interval.
             Stopping: the node is shutting down, or out of service.
@@ -171,10 +171,13 @@ class Streams:
             del self._open[interrupt]
 
     def enforce(self, verdict: Verdict) -> None:
-        """Interrupt the streams that a new verdict rules out."""
+        """Interrupt the streams that a new verdict rules out.
+
+        They wait out a stall of this node. Reopening would cost a quiet watch its compacted revision.
+        """
         if reason := verdict.out_of_service or verdict.stuck:
             for interrupt, (needs, ends_if_stuck) in self._open.items():
-                if needs > verdict.offers or ends_if_stuck:
+                if needs > verdict.offers or (ends_if_stuck and reason != BEHIND):
                     interrupt.set(OutOfService(reason))
 
     def begin_shutdown(self) -> None:

@@ -12,7 +12,9 @@ from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, maintenance_pb2, watch_pb2
 from raftkv.common.unreadable import Unreadable
 from raftkv.raft.messages import Append
 from raftkv.raft.room import Room
-from raftkv.server.services.go_clients import NOT_SENT
+from raftkv.rpc.call import CallStatus
+from raftkv.rpc.dialing import dial
+from raftkv.server.services.go_clients import GOAWAY_DELAY_S, GOAWAYS_PER_S, NOT_SENT
 from tests.support.waiting import eventually
 from tests.unit.server.served import failure, serve_three, stub, trailers
 
@@ -131,7 +133,7 @@ async def test_a_stuck_follower_sends_only_go_clients_on(virtual):
     go_watch, other_watch = await open_watch(sick, GO), await open_watch(sick)
     lose_entries(sick)
     await leader.kv.Put(PUT)
-    assert "not catching up" in (await failure(asyncio.wait_for(go_watch.read(), 4))).details()
+    await eventually(lambda: sick.node.verdict.stuck)
     await failure(open_watch(sick, GO))
     assert (await failure(sick.kv.Put(PUT, metadata=GO, timeout=0.2))).details() == NOT_SENT
     assert len(leader.proposed) == 1
@@ -142,8 +144,58 @@ async def test_a_stuck_follower_sends_only_go_clients_on(virtual):
     del sick.parts.raft.step
     await sick.kv.Put(PUT)
     assert await other_watch.read()
+    assert await go_watch.read()
     await eventually(lambda: not sick.node.not_serving_reasons)
     await sick.kv.Put(PUT, metadata=GO)
+
+
+async def test_a_follower_that_is_not_heard_ends_the_streams_of_go_clients(virtual):
+    leader, sick, _ = await serve_three(virtual)
+    go_watch = await open_watch(sick, GO)
+    step = leader.parts.raft.step
+    leader.parts.raft.step = lambda sender, *rest: sender == sick.node.node_id or step(sender, *rest)
+    assert "leader unreachable" in (await failure(asyncio.wait_for(go_watch.read(), 5))).details()
+
+
+async def refused_connection(served, metadata):
+    connection = await dial(served.address, 1)
+    for _ in range(2):
+        call = connection.open("/raftkv.v1.KV/Put", metadata)
+        call.send_last(PUT.SerializeToString())
+        with pytest.raises(CallStatus):
+            await call.read()
+    return connection
+
+
+async def test_refused_go_clients_are_sent_away_at_a_bounded_rate_while_the_node_is_sick(virtual):
+    _, sick, _ = await serve_three(virtual)
+    await diverge(sick)
+    other = await refused_connection(sick, ())
+    crowd = await asyncio.gather(*(refused_connection(sick, GO) for _ in range(GOAWAYS_PER_S)))
+
+    def gone():
+        return sum(each.closed_to_new_calls.is_set() for each in crowd)
+
+    assert gone() == 0
+    await asyncio.sleep(GOAWAY_DELAY_S + 0.5)
+    assert gone() == pytest.approx(GOAWAYS_PER_S / 2, abs=5)
+    sick.node.machine.is_diverged = sick.node.machine.is_suspect = False
+    await asyncio.sleep(5)
+    assert gone() < len(crowd)
+    assert not other.closed_to_new_calls.is_set()
+    for each in (other, *crowd):
+        each.abort("")
+
+
+async def test_a_defragmentation_outlasts_the_goaway(virtual):
+    _, sick, _ = await serve_three(virtual)
+    await diverge(sick)
+    connection = await refused_connection(sick, GO)
+    call = connection.open("/raftkv.v1.Maintenance/Defragment", GO)
+    await asyncio.wait_for(connection.closed_to_new_calls.wait(), 5)
+    call.send_last(b"")
+    assert await call.read() is not None
+    connection.abort("")
 
 
 async def test_a_deposed_leader_that_only_receives_is_soon_unready(virtual):
