@@ -217,10 +217,10 @@ def test_the_manuals_celery_application_with_beat_inside_a_worker(raftkv_cluster
         until(lambda: is_listening(port))
         worker = site.run(sys.executable, "-m", "celery", "-A", "shop", *WORKER, "-B", "--scheduler=raftkv")
         until(lambda: "the report is done" in site.log())
-        until(lambda: site.jobs.get("celery/shop/report").history)
+        until(lambda: site.jobs.get("shop/beat/report").history)
         worker.terminate()
         assert worker.wait(60) == 0
-        until(lambda: site.jobs.get("celery/shop/report").runner is None)
+        until(lambda: site.jobs.get("shop/beat/report").runner is None)
         assert "Traceback" not in site.log()
 
 

@@ -140,7 +140,7 @@ def test_one_receipt_per_key_although_a_worker_and_the_leader_are_killed(kind, t
 
         assert {status for each in replies.values() for status, _ in each} == {201}
         told = {(key, json.loads(body)["receipt"]) for key, each in replies.items() for _, body in each}
-        receipts = client.scan("receipts/")
+        receipts = client.scan("shop/receipts/")
         assert sorted(told) == sorted((json.loads(item.value)["order"], item.key_text[9:]) for item in receipts)
         assert len(told) == len(replies)
         print(len(told), "receipts for", sum(map(len, replies.values())), "answered calls")
@@ -161,7 +161,7 @@ def test_tls_and_login_come_from_the_variables(tmp_path):
             root = Client(timeout=60, user="root", password=PASSWORD)
         with root:
             root.auth.add_role("shop")
-            for prefix in ("once/shop/", "shop/", "threaded"):
+            for prefix in ("shop/once/", "shop/settings", "threaded"):
                 root.auth.grant_permission("shop", "readwrite", prefix, prefix=True)
             for name in ("root", "shop"):
                 root.auth.add_user(name, PASSWORD)
@@ -214,7 +214,7 @@ import os, time
 
 def serve(greeting):
     with raftkv.Client(timeout=60) as client:
-        client.put_json("site/settings", Settings(greeting))
+        client.put_json("shop/site", Settings(greeting))
     while app.test_client().get("/").text != greeting:
         time.sleep(0.01)
 
