@@ -254,7 +254,7 @@ groups:
         expr: raftkv_condition{job=~"raftkv.*", condition="certificate_expiring"} == 1
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: A certificate expires within 30 days."
+          summary: "{{ $labels.instance }}: A certificate expires soon."
           runbook: docs/operate/troubleshooting.md#a-certificate-needs-replacing
 
       - alert: RaftkvCertificateExpired
@@ -262,6 +262,20 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }}: A certificate has expired, so new connections fail."
+          runbook: docs/operate/troubleshooting.md#a-certificate-needs-replacing
+
+      - alert: RaftkvClientCertificateExpiring
+        expr: raftkv_condition{job=~"raftkv.*", condition="client_certificate_expiring"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: A client uses a certificate that expires soon."
+          runbook: docs/operate/troubleshooting.md#a-certificate-needs-replacing
+
+      - alert: RaftkvClientCertificateExpired
+        expr: raftkv_condition{job=~"raftkv.*", condition="client_certificate_expired"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: A client's certificate has expired, so it cannot connect again."
           runbook: docs/operate/troubleshooting.md#a-certificate-needs-replacing
 
       - alert: RaftkvCertificateUnusable

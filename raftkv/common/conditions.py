@@ -209,13 +209,23 @@ _ROWS: Final = (
         "an-upgrade-is-unfinished", 3600,
     ),
     Condition(
-        "certificate_expiring", "warning", "A certificate expires within 30 days.",
+        "certificate_expiring", "warning", "A certificate expires soon.",
         "Replace the file with a renewed certificate; the node reloads it.",
         "a-certificate-needs-replacing",
     ),
     Condition(
         "certificate_expired", "critical", "A certificate has expired, so new connections fail.",
         "Replace the file with a renewed certificate; the node reloads it.",
+        "a-certificate-needs-replacing",
+    ),
+    Condition(
+        "client_certificate_expiring", "warning", "A client uses a certificate that expires soon.",
+        "Renew it, and restart the client, since open connections keep the old certificate.",
+        "a-certificate-needs-replacing",
+    ),
+    Condition(
+        "client_certificate_expired", "warning", "A client's certificate has expired, so it cannot connect again.",
+        "Renew it, and restart the client, since open connections keep the old certificate.",
         "a-certificate-needs-replacing",
     ),
     Condition(

@@ -21,6 +21,8 @@ another `do_handshake` call. After this many of those calls, the server gives up
 _HTTP2_PREFIX: Final = b"PRI "  # how the preface of HTTP/2 begins
 _USE_HTTPS_RESPONSE: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nThis port speaks TLS: use https://\n"
 
+ProtocolFactory = Callable[[bool, dict[str, Any] | None], asyncio.Protocol]
+
 
 @dataclass(frozen=True, slots=True)
 class ServerTls:
@@ -71,13 +73,11 @@ class _AlertingSSLObject(ssl.SSLObject):
             raise ssl.SSLWantReadError from None
 
 
-async def open_accepted(
-    accepted: socket.socket, tls: ServerTls | None, protocol_for: Callable[[bool], asyncio.Protocol]
-) -> None:
+async def open_accepted(accepted: socket.socket, tls: ServerTls | None, protocol_for: ProtocolFactory) -> None:
     """Wait for the client's first bytes, and hand the connection over to the matching asyncio protocol.
 
     Args:
-        protocol_for: creates the protocol. Called as `protocol_for(is_http2)`.
+        protocol_for: creates the protocol. Called as `protocol_for(is_http2, client_certificate)`.
     Raises:
         OpeningFailed: the setup failed, and the connection has been closed.
     """
@@ -126,7 +126,7 @@ async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:
 class _ProtocolDetector(asyncio.Protocol):
     """A temporary protocol that owns the connection until the first bytes reveal the client's HTTP version."""
 
-    def __init__(self, protocol_for: Callable[[bool], asyncio.Protocol], tls: ServerTls | None) -> None:
+    def __init__(self, protocol_for: ProtocolFactory, tls: ServerTls | None) -> None:
         self._protocol_for = protocol_for
         self._tls = tls
         self._data = b""
@@ -152,7 +152,7 @@ class _ProtocolDetector(asyncio.Protocol):
             # Enough bytes have arrived to tell HTTP/2 from HTTP/1.1.
             self.decided.set()
             self.is_handed_over = True
-            protocol = self._protocol_for(data.startswith(_HTTP2_PREFIX))
+            protocol = self._protocol_for(data.startswith(_HTTP2_PREFIX), self.transport.get_extra_info("peercert"))
             self.transport.set_protocol(protocol)
             protocol.connection_made(self.transport)
             protocol.data_received(data)

@@ -34,6 +34,7 @@ from raftkv.rpc.dropped import DroppedConnectionLog
 from raftkv.rpc.held_calls import CHECKED_CALL_UNITS, UNCHECKED_CALL_UNITS, CallBudgets
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.opening import OpeningFailed, ServerTls, open_accepted
+from raftkv.rpc.peer_certificates import PeerCertificates
 from raftkv.rpc.plain_call import PlainCall
 from raftkv.rpc.trailers import ERROR_TRAILER, EXECUTED_TRAILER
 
@@ -117,6 +118,7 @@ class Server:
         self._acceptors: list[SocketAcceptor] = []
         self._is_closed = False
         self.tls: ServerTls | None = None
+        self.certificates = PeerCertificates()
         self.http1_factory: Callable[[Callable[[ServedConnection], None], str], ServedConnection] | None = None
         """`http1_factory(on_lost, rejection)` creates the asyncio protocol for an HTTP/1.1 client. `on_lost` is called
         when the connection closes. `rejection` is an error message for an excess connection, and otherwise empty.
@@ -248,7 +250,7 @@ class Server:
         """Set up the connection for an accepted socket. The new connection replaces the placeholder `pending`."""
         serves_http = is_http_only or not self._http_sockets
 
-        def create_protocol(is_http2: bool = True) -> Any:
+        def create_protocol(is_http2: bool = True, certificate: dict[str, Any] | None = None) -> Any:
             connection: ServedConnection
             if is_http2 or self.http1_factory is None or not serves_http:
                 connection = self._create_http2_connection(
@@ -260,6 +262,8 @@ class Server:
             pending.successor = connection
             self._connections.pop(pending, None)
             self._connections[connection] = None
+            if certificate:
+                self.certificates.add(connection, certificate)
             return connection
 
         pending.accepted = None
@@ -370,6 +374,7 @@ class Server:
 
     def _on_connection_lost(self, connection: ServedConnection) -> None:
         self._connections.pop(connection, None)
+        self.certificates.remove(connection)
         if connection.failure_reason:
             self._dropped_log.add(connection.peer_address, connection.failure_reason)
         if not self._connections:

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import os
 import ssl
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from raftkv.common.user_text import as_utf8
 
@@ -76,7 +77,12 @@ def load_certificate(context: ssl.SSLContext, certificate: bytes, key: bytes) ->
 
 def common_name_of(transport: asyncio.BaseTransport) -> str:
     """Return the common name in the peer's verified certificate, or "" if there is no such certificate."""
-    subject = (transport.get_extra_info("peercert") or {}).get("subject", ())
+    return common_name_in(transport.get_extra_info("peercert") or {})
+
+
+def common_name_in(certificate: Mapping[str, Any]) -> str:
+    """Return the common name in a result of `SSLObject.getpeercert`, or ""."""
+    subject = certificate.get("subject", ())
     return str(dict(pair for part in subject for pair in part).get("commonName", ""))
 
 

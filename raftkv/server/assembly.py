@@ -105,8 +105,8 @@ class Node:
         self.storage = storage
         self._log = structlog.get_logger().bind(node=config.name)
         self._build_core(config, environment, storage)
-        self._build_peer_server(config, environment, storage, tls)
         self._build_client_server(config, tls)
+        self._build_peer_server(config, environment, storage, tls)
 
     def _build_core(self, config: NodeConfig, environment: Environment, storage: NodeStorage) -> None:
         loop, clock, tick_s = asyncio.get_running_loop(), environment.clock, config.tick_ms / 1000
@@ -313,7 +313,7 @@ class Node:
         snapshots = environment.snapshot_receiver(
             partial(streams.check_caller, is_snapshot=True), storage, self.raft, self.runtime.on_snapshot
         )
-        member_list = MemberListService(self.api)
+        member_list = MemberListService(self.api, self.services.refusals)
         self.peer_server = Server(
             {
                 STREAM_PATH: streams.stream,

@@ -331,6 +331,14 @@ def status_for_error(error: Exception, *, method: str, mutates: bool, request_by
     return status
 
 
+def result_name(error: BaseException, method: str) -> str:
+    """Return how a call has failed, for the log."""
+    if not isinstance(error, Exception):
+        return "CANCELLED, outcome unknown"
+    status = _status_for_known_error(error, method) or ErrorStatus(INTERNAL.code, INTERNAL.name, "", "unknown")
+    return status.name if status.executed == "no" else f"{status.name}, outcome unknown"
+
+
 def _status_for_known_error(error: Exception, method: str) -> ErrorStatus | None:
     """Return the status for `error`, or None if the tables do not cover it."""
     if isinstance(error, RelayedError):

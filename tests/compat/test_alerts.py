@@ -26,6 +26,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 import raftkv
 from raftkv.cli.common import calls
 from raftkv.common.conditions import CONDITIONS
+from raftkv.local.certificates import Authority
 from raftkv.raft.messages import Append
 from raftkv.replica import scrub
 from raftkv.replica.admission.gate import Gate
@@ -657,10 +658,10 @@ def test_a_certificate_goes_bad(nodes, tmp_path, name):
         key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     )
 
-    def issue(**life):
+    def issue(age_days=365, **life):
         now = datetime.now(UTC)
         builder = x509.CertificateBuilder(
-            subject, subject, key.public_key(), 1, now - timedelta(1), now + timedelta(**life)
+            subject, subject, key.public_key(), 1, now - timedelta(age_days), now + timedelta(**life)
         )
         (tmp_path / "new.pem").write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(pem))
         (tmp_path / "new.pem").replace(certificate)
@@ -668,7 +669,7 @@ def test_a_certificate_goes_bad(nodes, tmp_path, name):
     def holds(condition):
         return metric(address, "raftkv_condition", condition=condition)
 
-    issue(days=31)
+    issue(age_days=0, days=7)
     files = {"cert": certificate, "key": tmp_path / "key.pem", "trusted-ca": tmp_path / "ca.pem"}
     files["trusted-ca"].write_bytes(certificate.read_bytes())
     with nodes.running("n1", *(f"--peer-{kind}-file={path}" for kind, path in files.items())):
@@ -685,6 +686,28 @@ def test_a_certificate_goes_bad(nodes, tmp_path, name):
         operator.is_told(" the file ")
         issue(days=31)
         operator.sees_it_clear()
+
+
+@tries("client_certificate_expiring", "client_certificate_expired")
+def test_the_certificate_of_a_client_ends(nodes, tmp_path, name):
+    authority, address = Authority(tmp_path / "certificates"), nodes.client["n1"]
+    own = authority.issue("n1")
+
+    def connect(**life):
+        files = authority.issue("shop", valid_for=timedelta(**life))
+        return raftkv.Client(address, tls=raftkv.TLS(ca=files.ca, cert=files.cert, key=files.key), timeout=30)
+
+    flags = f"--cert-file={own.cert}", f"--key-file={own.key}", f"--trusted-ca-file={own.ca}", "--allow-plaintext"
+    with nodes.running("n1", *flags):
+        operator = Operator([address])
+        with connect(seconds=8) if name.endswith("expired") else connect(days=29) as client:
+            client.put("k", "v")
+            assert_process_fires(nodes, name, address)
+            operator.find(name)
+            operator.is_told("restart the client")
+        with connect(days=31) as client:
+            client.put("k", "v")
+            operator.sees_it_clear()
 
 
 @tries("connections_full")

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import re
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol
 
@@ -24,6 +25,7 @@ from raftkv.rpc.dialing import NEXT_ADDRESS_DELAY_S
 from raftkv.rpc.grpc_library import grpc
 
 LOG: Final = logging.getLogger("raftkv")
+_ABOUT_TLS: Final = re.compile("TLS|SSL|certificate")
 DRAIN_S: Final = 3600.0  # for the calls on a replaced connection, such as a backup; keepalive ends a dead one sooner
 
 
@@ -176,11 +178,16 @@ class ClusterMonitor:
     async def _connect(self, endpoint: Endpoint) -> float:
         """Wait until the endpoint is connected, and return how long the last attempt took."""
         view, failures, dialed_at = self._pool.view, 0, endpoint.clock()
-        uses_tls = self._pool.settings.tls is not None
+        uses_tls, logged_level = self._pool.settings.tls is not None, logging.NOTSET
         while (state := endpoint.connectivity(connect=not (self._is_starting or view.has_healthy_node()))) is not READY:
             if state is TRANSIENT_FAILURE:
                 failures += 1
                 await endpoint.fetch_connect_error()
+                # A node that dies during a handshake looks like one that rejects the certificate, but only once.
+                is_refusal = uses_tls and failures > 1 and _ABOUT_TLS.search(endpoint.connect_error)
+                if (level := logging.WARNING if is_refusal else logging.INFO) > logged_level:
+                    logged_level = level
+                    LOG.log(level, "raftkv client: cannot connect to %s: %s", endpoint.label, endpoint.connect_error)
             try:
                 async with time_limits.timeout(
                     timing.spare_pause_s(failures, uses_tls=uses_tls) if state is IDLE else None

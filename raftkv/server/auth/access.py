@@ -24,7 +24,9 @@ from raftkv._pb.kv_pb2 import TxnRequest
 from raftkv.rpc.methods import Context
 from raftkv.server.auth.tokens import TokenNewerThanState, Tokens
 from raftkv.server.errors import RequestError
+from raftkv.server.grpc_errors import result_name
 from raftkv.server.health.verdict import Needs
+from raftkv.server.logs.security import Refusals, log_audit
 from raftkv.server.node_api import NodeApi
 from raftkv.server.settings.jwt_settings import load_jwt_settings
 from raftkv.state.auth import IDENTITY, NODE_IDENTITY, WITHOUT_LOGIN
@@ -131,6 +133,12 @@ class Caller:
         identity = self._find_identity() if self._node.machine.auth.enabled else None
         return int(IDENTITY.unpack(identity)[0]) if identity else self.host  # field 0 is the user id
 
+    @property
+    def user_name(self) -> str:
+        """The name for the log, or "" if the caller has none."""
+        user = self._identity and self._node.machine.auth.users_by_id.get(IDENTITY.unpack(self._identity)[0])
+        return user.name if user else self.common_name
+
     def require(self, is_allowed: bool) -> None:
         if not is_allowed:
             raise refusal_error(self._node, RefusalCode.PERMISSION_DENIED)
@@ -199,6 +207,7 @@ class Access:
         self._node = node
         jwt = load_jwt_settings(node.config.auth_token)
         self.tokens = Tokens(node.cluster_id, node.config.auth_token_ttl, jwt, node.environment.wall_clock)
+        self.refusals = Refusals()
         self._auth_revision = node.machine.auth.revision  # as of the last `on_applied`
         self._auth_change_callbacks: dict[Callable[[], None], None] = {}  # an ordered set
 
@@ -240,6 +249,22 @@ class Access:
             check = caller.check_root if needs is RequiredLogin.ROOT else caller.rights
             await caller.check_with_catch_up(check, deadline, waits_for_leader=waits_for_leader)
         return caller
+
+    def report_denial(self, caller: Caller, context: Context, method: str, reason: str) -> None:
+        """Count and log a call that lacks a login or a permission."""
+        self.refusals.add(method, reason, user=caller.user_name, address=context.peer_address)
+
+    @contextlib.contextmanager
+    def audit(self, method: str, request: bytes, context: Context) -> Iterator[None]:
+        """Log the call that the block serves, with its result."""
+        user, result = self.caller(context).user_name, "OK"  # now, because the call may delete the user
+        try:
+            yield
+        except BaseException as error:
+            result = result_name(error, method)
+            raise
+        finally:
+            log_audit(method, request, user=user, address=context.peer_address, result=result)
 
     @contextlib.contextmanager
     def on_auth_change(self, callback: Callable[[], None]) -> Iterator[None]:

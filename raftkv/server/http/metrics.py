@@ -297,6 +297,8 @@ class Metrics:
         )
         reasons: Counter[str] = sum((counts.reasons for counts in methods.values()), Counter())
         yield _counter("raftkv_request_errors", "Errors returned to clients.", reasons, "reason")
+        refusals = self._services.refusals.counts
+        yield _counter("raftkv_auth_failures", "Failed logins and denied calls.", refusals, "event")
         # A write that requires a lock fails with GUARD_FAILED if the lock is lost. `REFUSALS` maps that code to the
         # error name under which `reasons` counts it.
         lock_lost_count = reasons[REFUSALS[RefusalCode.GUARD_FAILED].name]

@@ -37,8 +37,9 @@ from raftkv.rpc.trailers import ERROR_TRAILER
 from raftkv.server.disk.node_storage import JoinInfo
 from raftkv.server.environment import Environment
 from raftkv.server.errors import NoLeader, RequestError
-from raftkv.server.grpc_errors import status_for_error
+from raftkv.server.grpc_errors import result_name, status_for_error
 from raftkv.server.logs.repeated import RateLimitedLog
+from raftkv.server.logs.security import DENIALS, Refusals, log_audit
 from raftkv.server.members.changes import MemberChanges
 from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.link_log import describe_connection_error
@@ -260,8 +261,9 @@ def join_result(config: NodeConfig, cluster_id: int, node_id: int, members: Sequ
 class MemberListService:
     """Lists and adds members on the peer port, for callers that are not members."""
 
-    def __init__(self, node: NodeApi) -> None:
+    def __init__(self, node: NodeApi, refusals: Refusals) -> None:
         self._node = node
+        self._refusals = refusals
 
     async def members(self, call: Call) -> None:
         """Handle a call to `MEMBERS_PATH`."""
@@ -293,6 +295,7 @@ class MemberListService:
     async def add(self, call: Call) -> None:
         """Handle a call to `ADD_PATH`. The caller is trusted as a peer, but it is not root."""
         request, node = await call.read() or b"", self._node
+        user, address = call.common_name, call.peer_address
         deadline = asyncio.get_running_loop().time() + node.config.request_timeout_s
         try:
             await node.read_barrier(deadline)  # authentication may have been enabled just now
@@ -307,7 +310,12 @@ class MemberListService:
         except Exception as error:  # noqa: BLE001 - the caller gets a status, never a traceback
             cause = NoLeader() if isinstance(error, OSError) else error
             status = status_for_error(cause, method="AddMember", mutates=True)
+            if status.name in DENIALS:
+                self._refusals.add("MemberAdd", status.name, user=user, address=address)
+            elif status.executed != "no":  # a joining node repeats other failures without end
+                log_audit("MemberAdd", request, user=user, address=address, result=result_name(cause, "MemberAdd"))
             raise CallStatus(status.code, status.text, status.trailers) from None
+        log_audit("MemberAdd", request, user=user, address=address, result="OK")
         call.send_response_headers()
         call.send(response)
 

@@ -19,6 +19,7 @@ from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import RequestError
 from raftkv.server.grpc_errors import RelayedError
 from raftkv.server.logs.repeated import RateLimitedLog
+from raftkv.server.logs.security import log_audit
 from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.link_log import describe_connection_error
 
@@ -52,6 +53,7 @@ async def rejoin(node: NodeApi, gate: Gate, storage: NodeStorage) -> None:
                 failures.add(reason=describe_connection_error(error))
             else:
                 log.info("rejoining")  # the leader has accepted the request
+                log_audit("MemberReplace", request, user="", address=node.config.advertise_peer, result="OK")
         await asyncio.sleep(RETRY_S)
 
 

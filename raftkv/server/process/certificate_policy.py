@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftkv.common.user_text import as_utf8, split_list, unquoted
+from raftkv.rpc.tls import common_name_in
 from raftkv.server.errors import ConfigError
 from raftkv.server.settings.config import NodeConfig
 
@@ -61,7 +62,7 @@ class CertificatePolicy:
             certificate: dict[str, Any] = connection.getpeercert() or {}
         except _DECODING_ERRORS:
             return _UNREADABLE
-        name = dict(pair for part in certificate.get("subject", ()) for pair in part).get("commonName", "")
+        name = common_name_in(certificate)
         if self._common_names and name not in self._common_names:
             return f"the common name {name!r} is not allowed here"
         alternative_names = certificate.get("subjectAltName", ())

@@ -17,7 +17,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 import structlog
@@ -26,6 +26,7 @@ from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import dial
 from raftkv.rpc.limits import peer_limits
 from raftkv.rpc.opening import ServerTls
+from raftkv.rpc.peer_certificates import warning_time
 from raftkv.rpc.tls import CERTIFICATE, NOT_TLS, PRIVATE_KEY, load_certificate, read_pem
 from raftkv.server.errors import ConfigError
 from raftkv.server.process.certificate_policy import CertificatePolicy
@@ -33,7 +34,6 @@ from raftkv.server.settings.cipher_suites import openssl_ciphers
 from raftkv.server.settings.config import NodeConfig
 
 RELOAD_EVERY_S: Final = 1.0
-EXPIRY_WARNING_PERIOD: Final = timedelta(days=30)  # warnings start this long before a certificate expires
 EXPIRY_WARNING_INTERVAL_S: Final = 24 * 3600.0
 TLS_TIMEOUT_FACTOR: Final = 3
 """Multiplies the connect timeout, because connecting with TLS takes three round trips instead of one."""
@@ -83,6 +83,19 @@ class PortCertificates:
         """Whether a changed file could not be loaded, so that its previous content is still in use."""
         return bool(self._logged_errors)
 
+    @property
+    def expiries(self) -> dict[str, datetime]:
+        """The next certificate expiry date, by setting name."""
+        return {setting: min(each.end for each in needed) for setting, needed in self._needed.items()}
+
+    def near_end(self, now: float) -> dict[str, datetime]:
+        """Like `expiries`, but only for the certificates that are near their end or past it."""
+        return {
+            setting: min(ends)
+            for setting, needed in self._needed.items()
+            if (ends := [end for start, end in needed if warning_time(start.timestamp(), end.timestamp()) < now])
+        }
+
     def reload(self, *, repeat_errors: bool = False) -> None:
         """Reload changed files, and warn if a certificate expires soon. This blocks, so call it in a thread.
 
@@ -98,10 +111,9 @@ class PortCertificates:
             log.warning("certificate_chain_invalid", file=cert_file, detail=self._chain_warning)
             self._chain_warning = ""
         if time.monotonic() >= self._next_expiry_warning_at:
-            for setting, expires in self.expiries.items():
-                if expires - datetime.now(UTC) < EXPIRY_WARNING_PERIOD:
-                    self._next_expiry_warning_at = time.monotonic() + EXPIRY_WARNING_INTERVAL_S
-                    log.warning("certificate_expires", file=getattr(self._config, setting), at=expires.isoformat())
+            for setting, expires in self.near_end(time.time()).items():
+                self._next_expiry_warning_at = time.monotonic() + EXPIRY_WARNING_INTERVAL_S
+                log.warning("certificate_expires", file=getattr(self._config, setting), at=expires.isoformat())
 
     def _try_reload(self, reload: Callable[[], bool], file: str) -> None:
         log = structlog.get_logger()
@@ -139,8 +151,11 @@ class PortCertificates:
         chain = _validities(self._cert_setting, pems.certificate)
         # Only the first certificate must be unexpired. Clients may not need the others, such as a cross-signed root.
         validities = {self._cert_setting: _Validity(max(each.start for each in chain), chain[0].end)}
+        needed = {self._cert_setting: [each for each in chain if each.end >= now]}
         if pems.authorities:  # during a CA rotation the file contains both CAs, and one valid CA is enough
-            starts, ends = zip(*_validities(self._ca_setting, pems.authorities), strict=True)
+            authorities = _validities(self._ca_setting, pems.authorities)
+            needed[self._ca_setting] = [max(authorities, key=lambda each: each.end)]
+            starts, ends = zip(*authorities, strict=True)
             validities[self._ca_setting] = _Validity(min(starts), max(ends))
         for setting, (start, end) in validities.items():
             if end < now:
@@ -163,9 +178,7 @@ class PortCertificates:
                 _trust_authorities(client_context, "peer_trusted_ca_file", peer_authorities)
         self.server_context, self.client_context, self._pems = server_context, client_context, pems
         self._serves_until = chain[0].end if chain[0].start <= now else now
-        expiries = {setting: validity.end for setting, validity in validities.items()}
-        self.expiries = {**expiries, self._cert_setting: min(each.end for each in chain if each.end >= now)}
-        """The next certificate expiry date, by setting name."""
+        self._needed: dict[str, list[_Validity]] = needed
         self._chain_warning = "; ".join(
             f"certificate {number} is valid only from {start:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC"
             for number, (start, end) in enumerate(chain, 1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
+from itertools import groupby, islice
 from typing import Final
 
 from raftkv._pb.maintenance_pb2 import AlarmType
@@ -17,10 +18,11 @@ from raftkv.rpc.server import Server
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.health.verdict import DISK_FULL
 from raftkv.server.node_api import ActiveCondition, NodeApi
-from raftkv.server.process.tls import EXPIRY_WARNING_PERIOD, NodeTls
+from raftkv.server.process.tls import NodeTls
 
 DATABASE_FULL: Final = 0.95
 """A fraction of the quota. It lies above `space.NEAR_QUOTA`, at which a healthy node drops old history."""
+CERTIFICATES_LISTED_MAX: Final = 5
 _HISTORY_UNCHECKED: Final = "; it is unchecked whether that data has the cluster's history, so keep it if in doubt"
 
 
@@ -103,13 +105,16 @@ class NodeConditions:
                 yield self._about("mixed_versions", peer, f"runs {age} version than {node.config.name}")
 
     def _certificates(self) -> Iterator[ActiveCondition]:
-        now = datetime.fromtimestamp(self._node.environment.wall_clock(), UTC)
+        now = self._node.environment.wall_clock()
         for port in self._tls.ports:
-            for setting, end in port.expiries.items():
-                if end - now < EXPIRY_WARNING_PERIOD:
-                    name = "certificate_expired" if end < now else "certificate_expiring"
-                    yield ActiveCondition(
-                        name, f"--{setting.replace('_', '-')} is valid until {end:%Y-%m-%d %H:%M} UTC"
-                    )
+            for setting, end in port.near_end(now).items():
+                name = "certificate_expired" if end.timestamp() < now else "certificate_expiring"
+                yield ActiveCondition(name, f"--{setting.replace('_', '-')} is valid until {end:%Y-%m-%d %H:%M} UTC")
+        for is_past, group in groupby(self._server.certificates.near_end(now), lambda each: each.end < now):
+            name = "client_certificate_expired" if is_past else "client_certificate_expiring"
+            for each in islice(group, CERTIFICATES_LISTED_MAX):
+                end = datetime.fromtimestamp(each.end, UTC)
+                detail = f"serial number {each.serial} is valid until {end:%Y-%m-%d %H:%M} UTC"
+                yield ActiveCondition(name, detail, detail_for_root=f"{each.name!r} with {detail}")
         if any(port.has_unusable_file for port in self._tls.ports):
             yield ActiveCondition("certificate_unusable")

@@ -69,6 +69,7 @@ class Services:
             make_room=self.buffers.outgoing.make_room,
         )
         access = self._access = Access(node)
+        self.refusals = access.refusals
         self._passwords = Passwords(node.config.bcrypt_cost, node.environment)
         node.on_applied = self._on_applied
         node.on_verdict = self._on_verdict

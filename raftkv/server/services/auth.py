@@ -24,6 +24,7 @@ from raftkv.server.errors import (
     PermissionNotGiven,
     RequestError,
     RoleNameEmpty,
+    TooManyRequests,
 )
 from raftkv.server.health.verdict import Needs
 from raftkv.server.load.limits import request_limits
@@ -104,7 +105,9 @@ class AuthService:
             verdict.check(Needs.LOG if has_root_role else Needs.DATA)
         try:
             return await self._log_in(request, context)
-        except RequestError:
+        except RequestError as error:
+            if isinstance(error, TooManyRequests):
+                self._report_failure(request, context, "TOO_MANY_REQUESTS")
             verdict.check()  # only a node with sound and current data may reject a login
             raise
 
@@ -132,8 +135,13 @@ class AuthService:
         user, revision = _copy_user(auth, request.name), auth.revision
         attempt = self._passwords.attempt(context.peer_address, request.name, user.password_hash)
         if not await self._passwords.check(attempt, request.password):
+            self._report_failure(request, context, "AUTH_FAILED")
             raise AuthFailed if is_current else NoLeader  # the password may be newer than this node's state
         return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
+
+    def _report_failure(self, request: pb.AuthenticateRequest, context: Context, reason: str) -> None:
+        user = request.name if request.name in self._node.machine.auth.users else ""  # or it may be a password
+        self._access.refusals.add("Authenticate", reason, user=user, address=context.peer_address)
 
     async def status(self, raw: bytes, context: Context) -> bytes:
         """Report whether authentication is enabled."""
@@ -192,6 +200,10 @@ class AuthService:
         """Build the RPC method for one row of `_CHANGES`."""
 
         async def call(raw: bytes, context: Context) -> bytes:
+            with self._access.audit(name, raw, context):
+                return await change(raw, context)
+
+        async def change(raw: bytes, context: Context) -> bytes:
             caller = self._access.caller(context)
             check_size(len(raw), self._limits)
             request = request_type.FromString(raw)

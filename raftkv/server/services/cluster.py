@@ -85,7 +85,8 @@ class ClusterService:
 
     def _make_handler(self, name: str) -> Callable[[bytes, Context], Awaitable[bytes]]:
         async def handler(raw: bytes, context: Context) -> bytes:
-            return await self._execute_on_leader(self._access.caller(context), name, raw, deadline_of(context))
+            with self._access.audit(name, raw, context):
+                return await self._execute_on_leader(self._access.caller(context), name, raw, deadline_of(context))
 
         return handler
 

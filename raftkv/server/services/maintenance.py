@@ -9,6 +9,7 @@ malformed request. `node.machine` is the node's state machine.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import AsyncGenerator
 
@@ -173,7 +174,12 @@ class MaintenanceService:
             for member, kind in sorted(node.machine.alarms)
         )
         for condition in node.conditions():
-            response.conditions.add(name=condition.name, detail=condition.detail, member=condition.member)
+            detail = condition.detail
+            if condition.detail_for_root:
+                with contextlib.suppress(Refused):
+                    self._access.caller(context).check_root()
+                    detail = condition.detail_for_root
+            response.conditions.add(name=condition.name, detail=detail, member=condition.member)
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         return response.SerializeToString()
@@ -230,13 +236,14 @@ class MaintenanceService:
         request = SnapshotRequest.FromString(raw)
         node = self._node
         caller = self._access.caller(context)
-        async with node.open_backup(portable=_expects_etcd_format(context), compact=request.compact) as backup:
-            caller.check_root()  # the permission may have been revoked since the call began
-            digest = hashlib.sha256()
-            while backup.remaining_bytes:
-                blob = await backup.read(BLOB_BYTES)
-                digest.update(blob)
-                yield self._blob_response(blob, backup.remaining_bytes)
+        with self._access.audit("Snapshot", raw, context):
+            async with node.open_backup(portable=_expects_etcd_format(context), compact=request.compact) as backup:
+                caller.check_root()  # the permission may have been revoked since the call began
+                digest = hashlib.sha256()
+                while backup.remaining_bytes:
+                    blob = await backup.read(BLOB_BYTES)
+                    digest.update(blob)
+                    yield self._blob_response(blob, backup.remaining_bytes)
         yield self._blob_response(digest.digest(), remaining_bytes=0)
         if not request.will_confirm:
             await node.last_backup.record()

@@ -29,6 +29,7 @@ from raftkv.server.errors import DeadlineExceeded, NoLeader, OutOfService
 from raftkv.server.grpc_errors import ErrorStatus, abort, status_for_error
 from raftkv.server.health.verdict import Needs
 from raftkv.server.load.limits import Inflight, unlimited_inflight
+from raftkv.server.logs.security import DENIALS
 from raftkv.server.node_api import NodeApi
 from raftkv.server.observe.measures import Histogram
 from raftkv.server.observe.tracing import RequestTrace, current_trace
@@ -394,6 +395,8 @@ class MethodRegistry:
                 )
         error.__traceback__ = None  # avoids a cycle if a frame in the traceback holds the future that raised `error`
         counts.add_error(error_status)
+        if error_status.name in DENIALS:
+            self._access.report_denial(self._access.caller(context), context, method.name, error_status.name)
         if (trace := current_trace.get()) is not None:
             trace.finish(error_status.name)
         await abort(context, error_status)

@@ -123,8 +123,8 @@ class SessionService:
 
     async def stream(self, stream: Stream) -> None:
         """Serve the stream of one client until the stream closes."""
-        caller = self._access.caller(stream.context)
-        await SessionStreamHandler(self._node, caller, self._reads, self._admission, stream, self._routes).run_to_end()
+        handler = SessionStreamHandler(self._node, self._access, self._reads, self._admission, stream, self._routes)
+        await handler.run_to_end()
 
     # Request handlers. `payload` is the serialized request, such as a PutRequest. `message` is the envelope in which
     # the payload arrived. `request` tracks the call until the response is sent.

@@ -37,7 +37,7 @@ from raftkv.common.unreadable import Unreadable
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.buffers import Payload, Pieces
 from raftkv.rpc.call import FREE_STREAM_BYTES
-from raftkv.server.auth.access import Caller
+from raftkv.server.auth.access import Access
 from raftkv.server.errors import (
     DeadlineExceeded,
     InvalidField,
@@ -49,6 +49,7 @@ from raftkv.server.errors import (
 )
 from raftkv.server.grpc_errors import status_for_error
 from raftkv.server.load.limits import Inflight, unlimited_inflight
+from raftkv.server.logs.security import DENIALS
 from raftkv.server.node_api import NodeApi
 from raftkv.server.observe.measures import Durations
 from raftkv.server.observe.tracing import RequestTrace
@@ -189,7 +190,7 @@ class SessionStreamHandler:
     def __init__(
         self,
         node: NodeApi,
-        caller: Caller,
+        access: Access,
         reads: BackgroundReads,
         admission: Admission,
         stream: Stream,
@@ -197,7 +198,8 @@ class SessionStreamHandler:
     ) -> None:
         self._node = node
         self.context = stream.context
-        self.caller = caller  # the client's identity and permissions
+        self._access = access
+        self.caller = access.caller(stream.context)  # the client's identity and permissions
         self._reads = reads  # reads keys from this node's state, in a thread if necessary
         self._admission = admission
         self._stream = stream
@@ -593,6 +595,8 @@ class SessionStreamHandler:
             with request.trace or contextlib.nullcontext():
                 status = status_for_error(error, method=name, mutates=method in MUTATIONS, request_bytes=request.size)
             session_error = to_session_error(status)
+            if status.name in DENIALS:
+                self._access.report_denial(self.caller, self.context, request.route.counts.labels[-1], status.name)
         request.route.counts.add_error(status)
         if request.durations is not None:
             request.durations.failed.observe(self.clock() - request.arrived_at)

@@ -147,13 +147,14 @@ class WatchService:
             buffer.close()
 
     async def _handle_requests(self, stream: Stream, caller: Caller, watches: _Watches, buffer: StreamBuffer) -> None:
+        on_denied = partial(self._access.report_denial, caller, stream.context, "Watch")
         while (raw := await stream.read()) is not None:
             if rate_limiter := self._admission.rate_limiter:
                 await rate_limiter.charge_and_throttle(caller, len(raw), requests=1)
             # The node handles only a limited number of watch requests per event-loop iteration.
             # Each request uses up `CALL_COST` units of that budget.
             await self._admission.watch_budget.wait(CALL_COST)
-            await watches.authorize_and_handle(caller, WatchRequest.FromString(raw))
+            await watches.authorize_and_handle(caller, WatchRequest.FromString(raw), on_denied)
             await buffer.wait_for_capacity()
         await stream.wait_end()  # the client has half-closed; keep serving until the call ends
 
@@ -217,7 +218,9 @@ class _Watches:
         self._timer: asyncio.TimerHandle | None = None  # for the next progress report
         buffer.on_cancelled = self._on_cancelled  # the buffer cancels a watch whose next revision is compacted
 
-    async def authorize_and_handle(self, caller: Caller, request: WatchRequest) -> None:
+    async def authorize_and_handle(
+        self, caller: Caller, request: WatchRequest, on_denied: Callable[[str], None]
+    ) -> None:
         """Execute a request, unless it would create a watch on keys that the caller may not read."""
         if request.HasField("create_request"):
             create_request = request.create_request
@@ -228,6 +231,7 @@ class _Watches:
                     partial(caller.check_read, create_request.key or b"\0", create_request.range_end), deadline=None
                 )
             except Refused as error:
+                on_denied(REFUSALS[error.refusal.code].name)
                 self._refuse(_status_text(error))
                 return
         self.handle(request)
