@@ -16,7 +16,7 @@ from raftkv.client import AsyncClient, ConfigError, Duration, KeyValue, Overload
 from raftkv.client.for_recipes import Place, must_use, to_bytes
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.coordination.semaphore import Semaphore
-from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, store_or_check_setting
+from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 
 
@@ -31,6 +31,7 @@ class Bulkhead(Named):
         share: how many of the permits this service may hold. The shares may add up to more than `permits`.
         max_waiting: how many callers of this service may wait. Further callers get `Overloaded`. None means no limit.
         ttl: seconds after which an unresponsive holder loses its permit.
+        allow_change: apply the numbers of this process even if others are stored, which stay as they are.
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class Bulkhead(Named):
         share: int,
         max_waiting: int | None = None,
         ttl: Duration = 10.0,
+        allow_change: bool = False,
     ) -> None:
         check_client(client, AsyncClient)
         if max_waiting is not None and (type(max_waiting) is not int or max_waiting < 0):
@@ -51,8 +53,8 @@ class Bulkhead(Named):
         self._service = to_bytes(service, "service")
         if not self._service or b"/" in self._service:
             raise ConfigError("service", f"{service!r} must not be empty or contain '/'")
-        self._budget = Semaphore(client, name, permits, ttl)
-        self._share = _Share(client, name, self._service, check_count("share", share, maximum=permits))
+        self._budget = Semaphore(client, name, permits, ttl, allow_change=allow_change)
+        self._share = _Share(client, name, self._service, check_count("share", share, maximum=permits), allow_change)
 
     def permit(self, *, owner: Text = b"", timeout: Duration | None = None) -> RecipeLock:
         """Return a lock that stands for one permit. Acquire it with `async with` or `acquire()`.
@@ -85,16 +87,11 @@ class Bulkhead(Named):
 class _Share(Semaphore):
     """The semaphore of one service, stored under `<name>/.bulkhead/<service>/`."""
 
-    def __init__(self, client: AsyncClient, name: Text, service: bytes, share: int) -> None:
-        super().__init__(client, name, share)
-        self._key_prefix = recipe_key_prefix(name, kind="bulkhead") + service + b"/"
+    _setting = "share"
 
-    async def agree(self) -> None:
-        """Raise ConfigError if other processes of this service use a different share. Runs before each acquisition."""
-        if not self._is_count_verified:  # whether this check has already passed once
-            # The first process stores its share in this key. Later processes compare their share with the stored one.
-            await store_or_check_setting(self._client, self._key_prefix + b"share", self._permits, parameter="share")
-            self._is_count_verified = True
+    def __init__(self, client: AsyncClient, name: Text, service: bytes, share: int, allow_change: bool) -> None:
+        super().__init__(client, name, share, allow_change=allow_change)
+        self._key_prefix = recipe_key_prefix(name, kind="bulkhead") + service + b"/"
 
 
 class _Permit(RecipeLock):

@@ -38,15 +38,22 @@ class Semaphore(Named):
         permits: how many processes may hold a permit, 1 to 10,000. The first process to request a permit stores this
             number in the cluster. A process with a different number gets a ConfigError when it asks for a permit.
         ttl: seconds after which an unresponsive holder loses its permit.
+        allow_change: apply the numbers of this process even if others are stored, which stay as they are.
     """
 
-    def __init__(self, client: AsyncClient, name: Text, permits: int, ttl: Duration = 10.0) -> None:
+    _allows_change = False  # for older pickles
+    _setting = "permits"  # the name of the argument, and of its key
+
+    def __init__(
+        self, client: AsyncClient, name: Text, permits: int, ttl: Duration = 10.0, *, allow_change: bool = False
+    ) -> None:
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
         self._key_prefix = recipe_key_prefix(name, kind="semaphore")  # `<name>/.semaphore/`
         self._permits = check_count("permits", permits, PERMITS_MAX)
         self._ttl_s = ttl
+        self._allows_change = allow_change
         self._is_count_verified = False
 
     def permit(self, *, owner: Text = b"", timeout: Duration | None = None) -> Permit:
@@ -69,10 +76,11 @@ class Semaphore(Named):
         return self._key_prefix + b"place/"
 
     async def agree(self) -> None:
-        """Store the number of permits in the cluster. Raise ConfigError if a different number is already stored."""
+        """Store the number of permits unless one is stored. Without `allow_change`, another raises ConfigError."""
         if not self._is_count_verified:
+            key = self._key_prefix + self._setting.encode()
             await store_or_check_setting(
-                self._client, self._key_prefix + b"permits", self._permits, parameter="permits"
+                self._client, key, self._permits, self._setting, allow_change=self._allows_change
             )
             self._is_count_verified = True
 

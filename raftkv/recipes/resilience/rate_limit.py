@@ -28,7 +28,7 @@ import math
 import secrets
 import threading
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -49,7 +49,7 @@ from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
-from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
+from raftkv.recipes.support.names import ALLOW_CHANGE_HINT, Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RETENTION_SLACK_FRACTION, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import raise_on_timeout
@@ -85,6 +85,7 @@ class TokenBucket:
     time: float  # the Unix time of the last refill
     batches: dict[str, tuple[int, float]] = field(default_factory=dict)  # holder id -> (batch size, expiry time)
     expires: float = 0.0  # the lease of the bucket's key lasts at least until this time; 0 if unknown
+    keep: float = 0.0  # how long the key must outlast a write, for the process whose bucket takes longest to fill
 
     @classmethod
     def decode(cls, value: bytes) -> TokenBucket:
@@ -95,7 +96,8 @@ class TokenBucket:
                 holder: (int(size), float(expires_at)) for holder, (size, expires_at) in fields["batches"].items()
             }
             rate, tokens, time = float(fields["rate"]), float(fields["tokens"]), float(fields["time"])
-            return cls(rate, int(fields["burst"]), tokens, time, batches, float(fields.get("expires", 0)))
+            expires, keep = float(fields.get("expires", 0)), float(fields.get("keep", 0))
+            return cls(rate, int(fields["burst"]), tokens, time, batches, expires, keep)
         except (KeyError, TypeError, AttributeError, OverflowError) as error:
             raise ValueError(repr(error)) from None
 
@@ -116,10 +118,10 @@ class TokenBucket:
         self._refill(now)
 
     def _refill(self, until: float) -> None:
-        if until > self.time:
-            capacity = self.burst - sum(size for size, _ in self.batches.values())
-            self.tokens = min(capacity, self.tokens + (until - self.time) * self.rate)
-            self.time = until
+        # A process with a larger burst may have left or borrowed more than fits. Older versions then store debts.
+        capacity = max(0, self.burst - sum(max(0, size) for size, _ in self.batches.values()))
+        self.tokens = min(capacity, max(0, self.tokens) + max(0, until - self.time) * self.rate)
+        self.time = max(self.time, until)
 
     def take(self, cost: int) -> bool:
         """Spend `cost` tokens if they are available, and return whether they were spent."""
@@ -165,12 +167,13 @@ class RateLimit(Named):
 
     Args:
         client: a client of a raftkv or etcd cluster.
-        name: processes that use the same name share the limit. They must agree on the rate and the burst.
+        name: processes that use the same name share the limit. By default, they must agree on its numbers.
         rate, per: how quickly the bucket fills.
         burst: the bucket's capacity. Defaults to `rate`.
         timeout: seconds allowed for an exchange. After a timeout, the cluster counts as unreachable until an exchange
             gets a response. Meanwhile, `allow` immediately returns `fail_open`.
         fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable.
+        allow_change: apply the numbers of this process even if others are stored, which stay as they are.
     """
 
     def __init__(
@@ -183,6 +186,7 @@ class RateLimit(Named):
         burst: int | None = None,
         timeout: Duration = 2.0,
         fail_open: bool = False,
+        allow_change: bool = False,
     ) -> None:
         per = check_seconds("per", per)
         timeout = check_seconds("timeout", timeout)
@@ -194,8 +198,9 @@ class RateLimit(Named):
         self._burst = rate if burst is None else check_count("burst", burst, TOKENS_MAX)
         # Exchange more often if the bucket is small, so that it does not fill up and discard tokens between exchanges.
         self._batch_interval_s = min(BATCH_INTERVAL_S, self._burst / self._rate / 4)
-        keep_s = max(KEEP_MIN_S, self._burst / self._rate + BATCH_TTL_S)
-        self._leases = RetentionLeases(client, keep_s if keep_s < KEEP_MAX_S else None)
+        self._allows_change = allow_change
+        self._keep_s = 0.0
+        self._keep_at_least(max(KEEP_MIN_S, self._burst / self._rate + BATCH_TTL_S))
         self._timeout_s = timeout
         self._fail_open = fail_open
         self._clock_offset_s = time.time() - clock.now()  # the process's time is `clock.now() + _clock_offset_s`
@@ -253,6 +258,11 @@ class RateLimit(Named):
         if self._is_unreachable:
             return BATCH_TTL_S
         return max(0.0, self._available_at(cost) - clock.now())
+
+    def _keep_at_least(self, keep_s: float) -> None:
+        if keep_s > self._keep_s:
+            self._keep_s = keep_s
+            self._leases = RetentionLeases(self._client, keep_s if keep_s < KEEP_MAX_S else None)
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
@@ -342,6 +352,9 @@ class RateLimit(Named):
         retry_deadline = clock.now() + self._timeout_s
         conflicts = 0
         while True:
+            # A new bucket is full, so the key must stay until it would be full for every process.
+            stored = self._decode_bucket(clock.now())
+            self._keep_at_least(max(stored.keep, stored.burst / max(stored.rate, self._rate) + BATCH_TTL_S))
             try:
                 exchange = partial(self._exchange, holder_id, unused_tokens, requested_tokens)
                 batch_size = await self._leases.write(exchange, self._timeout_s)
@@ -370,7 +383,8 @@ class RateLimit(Named):
 
     async def _exchange(self, holder_id: str, unused_tokens: int, requested_tokens: int, lease: SharedLease) -> int:
         """Perform one compare-and-swap on the bucket, and return the size of the new batch."""
-        bucket = self._decode_bucket(clock.now())
+        stored = self._decode_bucket(clock.now())
+        bucket = replace(stored, rate=self._rate, burst=self._burst, keep=self._keep_s)
         if (
             bucket.expires
             and self._cached_bucket.lease
@@ -387,7 +401,7 @@ class RateLimit(Named):
         lease_ttl_s = (self._leases.keep_s or 0) * (1 + RETENTION_SLACK_FRACTION)
         expires = lease.requested_at + self._clock_offset_s + lease_ttl_s if lease.id else 0.0
         bucket.expires = max(expires, bucket.expires) if lease.id == self._cached_bucket.lease else expires
-        value = bucket.encode().encode()  # to text, then to bytes
+        value = replace(bucket, rate=stored.rate, burst=stored.burst).encode().encode()  # to text, then to bytes
         put_result = await self._client.put(
             self._key, value, lease=lease.id, if_revision=self._cached_bucket.revision, timeout=self._timeout_s
         )
@@ -421,11 +435,12 @@ class RateLimit(Named):
             return TokenBucket(self._rate, self._burst, tokens=self._burst, time=now + self._clock_offset_s)
         try:
             bucket = TokenBucket.decode(value)
-            if math.isclose(bucket.rate, self._rate) and bucket.burst == self._burst:
+            if self._allows_change or (math.isclose(bucket.rate, self._rate) and bucket.burst == self._burst):
                 return bucket
             problem = f"other processes use {bucket.rate:g} tokens per second with a burst of {bucket.burst}"
+            hint = f", or {ALLOW_CHANGE_HINT}"
         except ValueError:
-            problem = "the stored value is not a token bucket"
+            problem, hint = "the stored value is not a token bucket", ""
         # Forget the value. If the key still exists, the next compare-and-swap fails and returns the current value.
         self._cached_bucket = _NO_BUCKET
-        raise ConfigError("rate", f"{problem}; use another name, or delete {self._key!r}")
+        raise ConfigError("rate", f"{problem}; use another name, or delete {self._key!r}{hint}")

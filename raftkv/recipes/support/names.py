@@ -15,6 +15,7 @@ from raftkv.client.for_recipes import to_bytes
 
 WRITE_ATTEMPTS_MAX = 20  # how often an idempotent write is tried while its outcome remains unknown
 ID_BYTES_MAX = 1024
+ALLOW_CHANGE_HINT = "pass allow_change=True to work beside them"
 
 
 class Named:
@@ -55,12 +56,15 @@ def id_as_text(id: object, parameter: str) -> str:
     return str(id)
 
 
-async def store_or_check_setting(client: AsyncClient, key: bytes, number: int, parameter: str) -> None:
+async def store_or_check_setting(
+    client: AsyncClient, key: bytes, number: int, parameter: str, *, allow_change: bool | None = None
+) -> None:
     """Check that all processes use the same value for a numeric setting. The first process stores it in `key`.
 
     Args:
         number: what the processes must agree on, for example how many permits a semaphore has.
         parameter: the name of the argument that supplied `number`.
+        allow_change: whether another stored number is accepted; None if the recipe has no such option.
     Raises:
         ConfigError: the key holds a different number. The error names `parameter`.
     """
@@ -69,8 +73,9 @@ async def store_or_check_setting(client: AsyncClient, key: bytes, number: int, p
             await client.put(key, str(number), if_absent=True)
         except ConditionFailed as error:
             stored_item = error.current  # the existing key and its value
-            if stored_item is not None and stored_item.value != b"%d" % number:
+            if stored_item is not None and stored_item.value != b"%d" % number and not allow_change:
                 text = f"{number} was given, but others use {stored_item.value!r}; delete {key!r} to change it"
+                text += "" if allow_change is None else f", or {ALLOW_CHANGE_HINT}"
                 raise ConfigError(parameter, text) from None
         except OutcomeUnknown:
             if attempt == WRITE_ATTEMPTS_MAX - 1:
