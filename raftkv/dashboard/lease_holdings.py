@@ -11,6 +11,7 @@ import contextlib
 import json
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
+from urllib.parse import unquote_to_bytes
 
 from raftkv.client import AsyncClient, RaftkvError
 from raftkv.dashboard.keys import as_text
@@ -81,6 +82,8 @@ def _holding(key: bytes, lease_id: bytes) -> _Holding:
             return _Holding("")
         case [b"schedule" | b"group", b"leader", _]:
             return _Holding("job", name, owner, queue)
+        case [b"shards", b"shard", shard, _]:
+            return _Holding("lock", name + b": " + unquote_to_bytes(shard), owner, queue)
         case [b"semaphore", b"place", _]:
             return _Holding("semaphore", name, owner, queue)
         case [b"bulkhead", service, b"place", _]:

@@ -14,6 +14,7 @@ import re
 from collections.abc import Coroutine
 from functools import partial
 from typing import Any
+from urllib.parse import unquote_to_bytes
 
 from raftkv.client import AsyncClient, KeyValue, LeaseNotFound, PermissionDenied, RaftkvError, RangeResult
 from raftkv.client.coordination.queue_keys import contenders_among
@@ -182,7 +183,8 @@ async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, 
 
 
 def _is_lock(name: bytes) -> bool:
-    return not name.endswith(b"/.adopted")  # such a key only counts how often a lock was handed over
+    # These only count how often a lock was handed over, or show that a worker is alive.
+    return not name.endswith(b"/.adopted") and b"/.shards/worker/" not in name
 
 
 async def _apply_rules(client: AsyncClient, read: Read, name: bytes, queue: Row, *, may_nest: bool) -> Row:
@@ -208,6 +210,8 @@ async def _apply_rules(client: AsyncClient, read: Read, name: bytes, queue: Row,
             return {"name": title if line == b"line" else f"{title}: dead letters", "kind": "queue", "holding": 0}
         case [b"schedule", b"leader"]:
             return {"name": title, "kind": "schedule", "holding": 1}
+        case [b"shards", b"shard", shard]:
+            return {"name": f"{title}: {as_text(unquote_to_bytes(shard))}", "kind": "shard", "holding": 1}
     return {}
 
 

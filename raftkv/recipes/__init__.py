@@ -31,6 +31,7 @@ from raftkv.recipes.coordination.read_write_lock import ReadLock, ReadWriteLock,
 from raftkv.recipes.coordination.registry import Instance, Registration, Registry
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
 from raftkv.recipes.coordination.semaphore import Permit, Semaphore
+from raftkv.recipes.coordination.sharded_task import ShardedTask
 from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
 from raftkv.recipes.ids import IdParts, Ids
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
@@ -100,6 +101,7 @@ __all__ = [
     "ScheduledRun",
     "ScheduledTask",
     "Semaphore",
+    "ShardedTask",
     "Step",
     "StepAttempt",
     "StepRefused",

@@ -46,6 +46,7 @@ from raftkv.recipes.blocking.jobs import JobGroup, Jobs
 from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
 from raftkv.recipes.blocking.live_settings import LiveSettings
 from raftkv.recipes.blocking.saga import Saga
+from raftkv.recipes.blocking.sharded_task import ShardedTask
 from raftkv.recipes.caches.base_cache import CacheOptions, CacheStats
 from raftkv.recipes.coordination.following import FollowedKeys
 from raftkv.recipes.coordination.job_records import Job, JobFailed, JobPlan, JobRun
@@ -117,6 +118,7 @@ __all__ = [
     "ScheduledRun",
     "ScheduledTask",
     "Semaphore",
+    "ShardedTask",
     "Step",
     "StepAttempt",
     "StepRefused",

@@ -29,6 +29,7 @@ from raftkv.client import (
     ConfigError,
     Duration,
     Leadership,
+    Lock,
     LockLost,
     QuotaExceeded,
     RaftkvError,
@@ -185,7 +186,7 @@ def lease_in(key: bytes) -> int:
     return int(key.rpartition(b"/")[2], 16)
 
 
-def lease_of(candidate: Leadership | None) -> int:
+def lease_of(candidate: Lock | None) -> int:
     """Return the id of a candidate's lease, or 0."""
     try:
         return 0 if candidate is None else lease_in(candidate.key)

@@ -25,6 +25,7 @@ ON_A_CLUSTER = {
     "work_queue": "12 jobs done, 12 results, 0 left",
     "priority_queue": "password reset, first invoice, second invoice, newsletter",
     "counter": "7 of 10 buyers got a seat, 0 are left",
+    "sharded_task": "4 of 12 feeds have moved",
     "leader_task": "9 ticks, each once",
     "scheduled_task": "6 times, each once",
     "service_registry": "billing: nobody",

@@ -102,6 +102,7 @@ const KINDS = {
   barrier: (limit) => [`double barrier for ${number(limit)}`, "inside", "inside"],
   queue: () => ["consumers in line for a queue's items"],
   schedule: () => ["scheduled task", "leads", "leading"],
+  shard: () => ["shard of a task", "owns", "owning"],
   unknown: () => ["holders unknown"],
 };
 

@@ -1,0 +1,298 @@
+"""`ShardedTask`: spreads shards over the live workers, and runs a function for each.
+
+Under `<name>/.shards/`, a worker holds the lock `worker/<id>`, whose value lists the shards that it knows, and the lock
+`shard/<shard>` for each that it owns. All workers follow these keys, and compute the same assignment from them.
+
+A worker queues for the shards that are assigned to it. The old owner stops its function once it sees that waiter, and
+releases the lock when the function has ended. So only the locks decide who owns a shard.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import json
+import sys
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final, Self
+from urllib.parse import quote, unquote
+
+from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, RaftkvError, Text
+from raftkv.client.for_recipes import check_ttl, to_bytes
+from raftkv.common.cancelling import being_cancelled
+from raftkv.common.randomness import RANDOM
+from raftkv.host_process import sigterm
+from raftkv.recipes.coordination.following import follow_in_place
+from raftkv.recipes.coordination.leader_task import (
+    BACKOFF,
+    BACKOFF_RESET_S,
+    candidate_value,
+    lease_of,
+    leave_before_death,
+)
+from raftkv.recipes.coordination.shard_assignment import assign
+from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
+from raftkv.recipes.support.failures import FailureLog, is_outage
+from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
+from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
+
+SHARDS_MAX: Final = 1024  # each costs its owner a lease and a watch, and one worker may own them all
+NAME_BYTES_MAX: Final = 200
+GATHER_S: Final = 0.05  # a join changes many keys, so the assignment is computed at most this often
+RETRY_S: Final = 1.0
+_MEMBERSHIP: Final = ""  # stands for the worker's own lock among those of its shards
+_BEFORE_ID: Final = b" #"
+
+
+class ShardedTask(Named):
+    """Spreads shards evenly over the processes that run this task, and runs `work` for each shard of this process.
+
+    Await `run`, or use `async with ShardedTask(...):` to run the task in the background until the block ends. A shard
+    moves only after its `work` has ended, or its lease has. Shards that need not move are not interrupted.
+
+    If the application does not handle SIGTERM, the signal cancels `work`, and ends the process once it has resigned.
+
+    Args:
+        client: a client of a raftkv or etcd cluster.
+        name: processes that use the same name share the shards.
+        shards: a number, for the shards 0, 1 and so on, or their names of up to 200 bytes. The limit is 1,024 shards.
+            Processes may differ in this, and each takes only the shards that it knows.
+        work: called with a shard and its lock, and cancelled when the shard moves or is lost. Pass the lock in the
+            `guards` of each write. If it fails or returns, it keeps the shard and is called again after a pause
+            of 0.1 s, which doubles to 5 s until a call has lasted 10 s. Failures are logged.
+        owner: what `owners` and `raftkv locks` show for this process; by default `HOST:PID`.
+        ttl: seconds after which an unresponsive process loses its shards.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        name: Text,
+        shards: int | Iterable[str],
+        work: Callable[[Any, Lock], Awaitable[object]],
+        *,
+        owner: Text = b"",
+        ttl: Duration = 10.0,
+    ) -> None:
+        check_client(client, AsyncClient)
+        check_runs_when_called("work", work)
+        self._client, self._name, self._work = client, name, work
+        self._prefix = recipe_key_prefix(name, kind="shards")
+        self._shards = _check_shards(shards)
+        self._is_numbered = isinstance(shards, int)
+        self._owner, self._ttl_s = to_bytes(owner, "owner"), check_ttl(ttl)
+        self._worker: _Worker | None = None
+        self._background: BackgroundTasks | None = None
+
+    async def __aenter__(self) -> Self:
+        if self._background is not None or self._worker is not None:
+            raise ConfigError("task", f"{self._name!r} is already running")
+        self._background = BackgroundTasks(f"raftkv sharded task {self._name!r}")
+        self._background.start(self._run(is_background=True))
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        background, self._background = self._background, None
+        assert background is not None
+        await background.stop()
+
+    async def run(self) -> None:
+        """Run `work` for the shards of this process, until cancelled. Outages are logged and waited out.
+
+        Raises:
+            PermissionDenied: at the start, the user may not read the task's keys.
+            Closed: the client was closed.
+        """
+        if self._background is not None or self._worker is not None:
+            raise ConfigError("task", f"{self._name!r} is already running")
+        await self._run(is_background=False)
+
+    @property
+    def owned(self) -> frozenset[Any]:
+        """The shards that this process is guaranteed to own now. Checks the local clock only."""
+        claims = worker.claims.copy() if (worker := self._worker) else {}
+        return frozenset(self._as_given(shard) for shard, claim in claims.items() if shard and claim.lock.held)
+
+    async def owners(self) -> dict[Any, str]:
+        """Return the `owner` of each shard that has one. The task need not be running in this process."""
+        folder = self._prefix + b"shard/"
+        queues = _queues(await self._client.range(folder, prefix=True, serializable=False), folder)
+        return {
+            self._as_given(shard): queue[0].rsplit(_BEFORE_ID, 1)[0].decode(errors="backslashreplace")
+            for shard, queue in queues.items()
+        }
+
+    def _as_given(self, shard: str) -> int | str:
+        return int(shard) if self._is_numbered and shard.isdecimal() else shard
+
+    async def _run(self, *, is_background: bool) -> None:
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        assert task is not None
+        with sigterm.stopping_with(lambda: loop.call_soon_threadsafe(task.cancel)):
+            self._worker = _Worker(self)
+            try:
+                await self._worker.run(is_background=is_background)
+            except Closed:
+                if not is_background:
+                    raise
+            finally:
+                self._worker = None
+
+
+class _Claim:
+    """One acquisition of a lock, and the task that waits for it and holds it."""
+
+    task: asyncio.Task[None]
+
+    def __init__(self, lock: Lock) -> None:
+        self.lock = lock
+        self.lease_at_stop: int | None = None
+
+    def stop(self) -> None:
+        if self.lease_at_stop is None:  # a second cancellation would interrupt the function's cleanup
+            self.lease_at_stop = lease_of(self.lock)
+            self.task.cancel()
+
+
+class _Worker:
+    """One run of a `ShardedTask`."""
+
+    def __init__(self, task: ShardedTask) -> None:
+        self._task = task
+        self._id = f"{RANDOM.getrandbits(48):012x}"
+        self._title = f"raftkv sharded task {task._name!r}"
+        self._tasks, self._failures = BackgroundTasks(self._title), FailureLog()
+        self._items: Mapping[bytes, KeyValue] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_stopping = False
+        self.claims: dict[str, _Claim] = {}
+
+    async def run(self, *, is_background: bool) -> None:
+        try:
+            while True:
+                try:
+                    async with contextlib.aclosing(follow_in_place(self._task._client, self._task._prefix)) as states:
+                        async for state in states:
+                            self._items = state.items
+                            self._rebalance_soon()
+                except RaftkvError as error:
+                    if isinstance(error, Closed) or (self._items is None and not (is_background or is_outage(error))):
+                        raise
+                    self._log(error, "its keys")
+                    await asyncio.sleep(RETRY_S)
+        finally:
+            self._is_stopping = True
+            if not isinstance(sys.exception(), GeneratorExit):  # the loop is gone
+                for claim in self.claims.values():
+                    claim.stop()
+                await asyncio.gather(*(claim.task for claim in self.claims.values()), return_exceptions=True)
+
+    def _rebalance_soon(self) -> None:
+        self._timer = self._timer or asyncio.get_running_loop().call_later(GATHER_S, self._rebalance)
+
+    def _rebalance(self) -> None:
+        self._timer = None
+        if self._is_stopping or self._items is None:
+            return
+        items, prefix = self._items.values(), self._task._prefix
+        lists = {worker: _decode_list(queue[0]) for worker, queue in _queues(items, prefix + b"worker/").items()}
+        queues = {
+            shard: [worker for worker in map(_worker_in, queue) if worker in lists]
+            for shard, queue in _queues(items, prefix + b"shard/").items()
+        }
+        assigned = assign(lists, {shard: queue[0] for shard, queue in queues.items() if queue})
+        assigned[_MEMBERSHIP] = self._id
+        for shard in (_MEMBERSHIP, *self._task._shards):
+            worker, claim = assigned.get(shard), self.claims.get(shard)
+            if claim is None:
+                if worker == self._id:
+                    self._start(shard)
+            elif worker != self._id and (not claim.lock.held or worker in queues.get(shard, ())):
+                claim.stop()
+
+    def _start(self, shard: str) -> None:
+        task = self._task
+        if shard == _MEMBERSHIP:
+            name, value = f"worker/{self._id}", json.dumps({"shards": task._shards}, ensure_ascii=False).encode()
+        else:
+            name = "shard/" + quote(shard, safe="").replace(".", "%2E")  # or the lock `a` would wait for `a/b`
+            value = candidate_value(task._owner) + _BEFORE_ID + self._id.encode()
+        claim = self.claims[shard] = _Claim(task._client.lock(task._prefix + name.encode(), task._ttl_s, owner=value))
+        claim.task = self._tasks.start(self._hold(shard, claim))
+        claim.task.add_done_callback(lambda _: self._on_end(shard))
+
+    def _on_end(self, shard: str) -> None:
+        del self.claims[shard]
+        self._rebalance_soon()
+
+    async def _hold(self, shard: str, claim: _Claim) -> None:
+        try:
+            async with claim.lock as lock:
+                await (lock.lost.wait() if shard == _MEMBERSHIP else self._keep_working(shard, lock))
+        except RaftkvError as error:
+            if not being_cancelled():
+                self._log(error, f"shard {shard!r}" if shard else "its membership")
+                await asyncio.sleep(RETRY_S)
+        finally:
+            await leave_before_death(self._task._client, claim.lease_at_stop or 0)
+
+    async def _keep_working(self, shard: str, lock: Lock) -> None:
+        clock, short_calls = asyncio.get_running_loop().time, 0
+        while lock.held:
+            began_at = clock()
+            try:
+                await call_in_own_task(functools.partial(self._task._work, self._task._as_given(shard), lock))
+            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it is logged
+                if isinstance(error, Exception) or not being_cancelled():
+                    self._failures.add(error, "%s: the work on shard %r has failed", self._title, shard)
+            if being_cancelled():  # the function may have swallowed it
+                raise asyncio.CancelledError
+            short_calls = 0 if clock() - began_at > BACKOFF_RESET_S else short_calls
+            await asyncio.sleep(BACKOFF.pause_s(short_calls))
+            short_calls += 1
+
+    def _log(self, error: RaftkvError, subject: str) -> None:
+        # An outage that has outlasted a call's retries is no mere failover, so make it an error.
+        failure = ConnectionError(str(error)) if is_outage(error) else error
+        self._failures.add(failure, "%s has lost or cannot get %s, and tries again", self._title, subject)
+
+
+def _check_shards(shards: object) -> list[str]:
+    if isinstance(shards, int):
+        return list(map(str, range(check_count("shards", shards, SHARDS_MAX))))
+    if isinstance(shards, str | bytes) or not isinstance(shards, Iterable):
+        raise ConfigError("shards", f"must be a number or a list of names, not {type(shards).__name__}")
+    names: dict[str, None] = {}
+    for name in shards:
+        if not isinstance(name, str) or not 1 <= len(to_bytes(name, "shards")) <= NAME_BYTES_MAX:
+            raise ConfigError("shards", f"a name must be a str of 1 to {NAME_BYTES_MAX} bytes, not {name!r:.60}")
+        if name in names:
+            raise ConfigError("shards", f"{name!r} is listed twice")
+        if len(names) == SHARDS_MAX:
+            raise ConfigError("shards", f"there are more than {SHARDS_MAX} names")
+        names[name] = None
+    if not names:
+        raise ConfigError("shards", "must not be empty")
+    return list(names)
+
+
+def _queues(items: Iterable[KeyValue], folder: bytes) -> dict[str, list[bytes]]:
+    """Return the values of the holder and the waiters of each lock in `folder`, all oldest first."""
+    queues: dict[str, list[bytes]] = {}
+    for item in sorted(items, key=lambda each: each.create_revision):
+        if item.lease and item.key.startswith(folder):
+            queues.setdefault(unquote(item.key[len(folder) :].partition(b"/")[0]), []).append(item.value)
+    return queues
+
+
+def _worker_in(value: bytes) -> str:
+    return value.rpartition(_BEFORE_ID)[2].decode(errors="replace")
+
+
+@functools.lru_cache(maxsize=16)
+def _decode_list(value: bytes) -> frozenset[str]:
+    try:
+        return frozenset(map(str, json.loads(value)["shards"]))
+    except (ValueError, TypeError, KeyError, RecursionError):  # somebody has overwritten it
+        return frozenset()

@@ -1,0 +1,94 @@
+"""`ShardedTask` in real processes that are stopped, killed and frozen."""
+
+import signal
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from raftkv import Client, PermissionDenied
+from raftkv.local import LocalCluster
+from raftkv.recipes.blocking import ShardedTask
+from tests.support.etcd_user import url
+from tests.support.kinds import RECIPE_KINDS
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+STYLES = ("asyncio", "blocking")
+
+
+def wait(shard, hold):
+    hold.lost.wait()
+
+
+class Site:
+    def __init__(self, client, *arguments):
+        self.client, self.arguments, self.processes = client, arguments, []
+
+    def start(self, style, ttl):
+        program = Path(__file__).with_name("shard_worker.py")
+        self.processes.append(subprocess.Popen([sys.executable, program, style, *self.arguments, str(ttl)]))
+        return self.processes[-1]
+
+    def settle(self, *workers):
+        owners, counts = ShardedTask(self.client, "feeds", 6, wait).owners, {e.pid: 6 / len(workers) for e in workers}
+        until(lambda: Counter(int(each.rpartition(":")[2]) for each in owners().values()) == counts)
+        revision = self.client.range("out/").revision
+        until(lambda: sum(each.mod_revision > revision for each in self.client.scan("out/")) == 6)
+
+
+@pytest.fixture(params=RECIPE_KINDS)
+def site(request, cluster_of_kind, raftkv_namespace):
+    address = url(cluster_of_kind(request.param))
+    with Client(address, namespace=raftkv_namespace, timeout=60) as client:
+        yield (site := Site(client, address, raftkv_namespace))
+        for process in site.processes:
+            process.kill()
+            process.wait()
+
+
+def test_no_former_owner_writes_after_a_freeze_or_a_kill(site):
+    with site.client.watch("out/", prefix=True) as watch:
+        first, *others = [site.start(style, ttl=3) for style in ("asyncio", *STYLES)]
+        site.settle(first, *others)
+        for number, awake in ((signal.SIGSTOP, []), (signal.SIGCONT, others)):
+            for each in others:
+                each.send_signal(number)
+            site.settle(first, *awake)
+        first.kill()
+        site.settle(*others)
+        fences, last = Counter(), site.client.range("out/").revision
+        for event in watch:
+            fence = int(event.value.split()[0])
+            assert fence >= fences[event.key]
+            fences[event.key] = fence
+            if event.revision > last:
+                break
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("style", STYLES)
+def test_a_signal_lets_the_functions_end_and_frees_the_shards(site, style, number):
+    site.settle(worker := site.start(style, ttl=600))
+    worker.send_signal(number)
+    assert worker.wait(60) == -number
+    assert [each.text.endswith("end") for each in site.client.scan("out/")] == [True] * 6
+    assert not list(site.client.scan("feeds/"))
+
+
+def test_a_user_needs_only_the_prefix_of_the_task():
+    with LocalCluster(1, arguments=["--bcrypt-cost=4"]) as cluster:
+        with Client(cluster.endpoints, timeout=60) as client:
+            for user in ("root", "app"):
+                client.auth.add_user(user, "secret")
+                client.auth.add_role(user)
+                client.auth.grant_role(user, user)
+            client.auth.grant_permission("app", "readwrite", "feeds/", prefix=True)
+            client.auth.enable()
+        with Client(cluster.endpoints, user="app", password="secret", timeout=60) as client:
+            with ShardedTask(client, "feeds", 4, wait) as one, ShardedTask(client, "feeds", 4, wait) as two:
+                until(lambda: len(one.owned) == len(two.owned) == 2)
+            with pytest.raises(PermissionDenied):
+                ShardedTask(client, "other", 4, wait).run()
