@@ -51,7 +51,7 @@ def broadcast_append(raft: Raft) -> None:
     for peer, progress in raft.progress.items():
         may_skip = target_peers is not None and peer not in target_peers  # None means all followers
         if may_skip and progress.next > raft.thrifty.last_index_sent_to_all:
-            continue  # the follower was sent everything up to the last full broadcast, so it can wait for the next tick
+            continue  # the follower was sent everything up to the last full broadcast, so it can wait
         while progress.next <= log.last and not progress.paused:
             is_in_memory = log.in_memory(progress.next)
             if not send_append(raft, peer, progress, shared=append_cache) or not is_in_memory:

@@ -2,9 +2,9 @@
 
 Every follower that gets an entry must parse it, sync it to disk and apply it, but the leader needs only a majority.
 So while the leader is not busy, it sends each entry first to its *preferred* followers, which are just enough to form a
-majority with the leader. The skipped followers receive the missing entries in one message at the next tick, or earlier
-if `send_skipped` is called. If an entry is not committed within two ticks, the leader sends it to all followers. The
-first followers to acknowledge that entry then become the preferred ones.
+majority with the leader. The skipped followers receive the missing entries in one message: with the next heartbeat,
+after a tick without new entries, or when `send_skipped` is called. If an entry is not committed within two ticks, the
+leader sends it to all followers. The first followers to acknowledge that entry then become the preferred ones.
 
 The heartbeats that confirm a linearizable read also go to the preferred followers first.
 
@@ -32,6 +32,9 @@ from raftkv.raft.types import Index, NodeId
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
+CATCH_UP_TICKS = 5
+"""The default heartbeat interval. With a longer one, skipped followers also catch up in between."""
+
 
 class ThriftyReplication:
     """Chooses the followers to which the leader sends first."""
@@ -40,11 +43,11 @@ class ThriftyReplication:
         "_all_required",
         "_has_skipped_entries",
         "_has_skipped_heartbeats",
+        "_last_at_tick",
         "_preferred",
         "_raft",
         "_required_match",
         "_required_peers",
-        "_waited_a_tick",
         "last_index_sent_to_all",
     )
 
@@ -58,7 +61,7 @@ class ThriftyReplication:
         self.last_index_sent_to_all: Index = 0
         """The leader's last log index at the latest broadcast to all followers. A follower that has not been sent the
         entry at this index is catching up, and is never skipped."""
-        self._waited_a_tick = False  # the in-flight entry was still uncommitted at the last tick
+        self._last_at_tick: Index = 0  # the end of the log at the last tick
         self._required_match = 0  # a follower stays preferred if its `match` reaches this by the next tick
 
     def reset(self) -> None:
@@ -66,8 +69,8 @@ class ThriftyReplication:
         self._preferred = ()
         self._required_peers.clear()
         self._all_required = True
-        self._has_skipped_entries = self._has_skipped_heartbeats = self._waited_a_tick = False
-        self._required_match = 0
+        self._has_skipped_entries = self._has_skipped_heartbeats = False
+        self._required_match = self._last_at_tick = 0
         self.last_index_sent_to_all = 0
 
     def include_in_next_append(self, peer: NodeId) -> None:
@@ -88,7 +91,7 @@ class ThriftyReplication:
         """
         raft = self._raft
         if self._has_skipped_entries and raft.log.last == raft.log.commit:
-            self._has_skipped_entries = self._waited_a_tick = False
+            self._has_skipped_entries = False
             self.send_next_append_to_all()
 
     def append_targets(self) -> Collection[NodeId] | None:
@@ -173,14 +176,13 @@ class ThriftyReplication:
     def tick(self) -> None:
         """Send skipped followers their missing entries, and stop preferring followers that have fallen behind."""
         raft = self._raft
-        if self._has_skipped_entries:
-            # An uncommitted entry may have been sent just before this tick. Give it one more tick to commit before
-            # sending it to all followers. Without this wait, many entries would go to all followers needlessly.
-            if raft.log.last > raft.log.commit and not self._waited_a_tick:
-                self._waited_a_tick = True
-            else:
-                self._has_skipped_entries = self._waited_a_tick = False
-                self.send_next_append_to_all()
+        # New entries have come, and those of the last tick are committed. A heartbeat wakes all followers anyway.
+        is_flowing = self._last_at_tick <= raft.log.commit and self._last_at_tick < raft.log.last
+        is_due = (raft.heartbeat_elapsed + 1) % min(raft.config.heartbeat_ticks, CATCH_UP_TICKS) == 0
+        self._last_at_tick = raft.log.last
+        if self._has_skipped_entries and (is_due or not is_flowing):
+            self._has_skipped_entries = False
+            self.send_next_append_to_all()
         if self._has_skipped_heartbeats:
             self._has_skipped_heartbeats = False
             if raft.reads.has_rounds:  # reads are still unconfirmed, so send a heartbeat to all followers
@@ -193,5 +195,5 @@ class ThriftyReplication:
             self._preferred = ()
         # Set the index that a preferred follower must reach by the next tick. Normally this is the commit index. But if
         # a preferred follower is dead, the commit index stops advancing, and the dead follower would pass the check.
-        # So if an entry was uncommitted at this tick, require that entry instead.
-        self._required_match = raft.log.last if self._waited_a_tick else raft.log.commit
+        # So while the others are skipped, require the last entry instead.
+        self._required_match = raft.log.last if self._has_skipped_entries else raft.log.commit

@@ -149,7 +149,6 @@ class Node:
             storage=storage,
             requests=requests,
             tracer=tracer,
-            commit_notices=commit_notices,
             turns=turns,
             tasks=tasks,
             clock=clock,

@@ -50,16 +50,25 @@ def test_a_single_entry_goes_to_a_majority_and_is_committed() -> None:
     assert leader.raft.commit == index
 
 
-def test_the_others_get_what_they_miss_with_the_next_tick_as_one_message() -> None:
+def test_the_others_get_what_they_miss_after_a_quiet_tick_as_one_message() -> None:
     cluster, leader = thrifty()
     skipped = others(leader)
     for number in range(4):
         cluster.propose(f"lone {number}")
     receivers = appends(cluster)
-    cluster.tick(only=1)
+    cluster.tick(2, only=1)
     assert sorted(receivers) == sorted(skipped)
     cluster.tick(THRIFTY.heartbeat_ticks)
     assert all(node.data[-4:] == [b"lone %d" % number for number in range(4)] for node in cluster)
+
+
+def test_during_steady_writes_the_others_catch_up_once_in_a_heartbeat_interval() -> None:
+    cluster, leader = thrifty()
+    skipped, receivers = others(leader), appends(cluster)
+    for _ in range(4 * THRIFTY.heartbeat_ticks):
+        cluster.propose("steady")
+        cluster.tick(only=1)
+    assert [receivers.count(peer) for peer in skipped] == [4, 4]
 
 
 def test_nothing_more_is_sent_while_nothing_happens() -> None:

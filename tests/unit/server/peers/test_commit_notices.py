@@ -93,7 +93,7 @@ def test_while_one_write_follows_another_only_the_last_is_notified(leader: Leade
     assert (len(leader.notified_at), leader.loop.wake_ups) == (1, wake_ups)
     leader.loop.run(0.1)
     assert len(leader.notified_at) == 2
-    assert leader.notified_at[-1] == pytest.approx(committed + max(PAUSE_S, seconds), abs=PAUSE_S / 2)
+    assert leader.notified_at[-1] == pytest.approx(committed + PAUSE_S, abs=PAUSE_S / 2)
 
 
 def test_interest_begins_with_a_read_and_fades() -> None:
@@ -121,12 +121,10 @@ def test_interest_begins_with_a_read_and_fades() -> None:
     assert said == [True, False, True, False]
 
 
-def test_a_read_between_two_writes_is_no_pause(leader: Leader) -> None:
+def test_a_little_work_between_two_writes_is_no_pause(leader: Leader) -> None:
     for _ in range(20):
         leader.write()
-        leader.loop.run(PAUSE_S / 2)
-        leader.notices.on_linearizable_read()
-        leader.loop.run(PAUSE_S)
+        leader.loop.run(0.004)
     assert len(leader.notified_at) == 1
     leader.loop.run(0.1)
     assert len(leader.notified_at) == 2
