@@ -178,6 +178,9 @@ CALLS: dict[str, Callable[[Application], Awaitable[object]]] = {
     "get-missing": lambda app: app.client.get(new_order()),
     "get-many": lambda app: app.client.get_many([f"{KEYS}{number:07}" for number in range(20)]),
     "get-past": Application.read_the_past,
+    "history": lambda app: in_turn(
+        app.client.put(key := new_order(), VALUE), app.client.delete(key), app.client.history(key)
+    ),
     "put": lambda app: app.client.put(HOT, VALUE),
     "put-and-delete": lambda app: in_turn(app.client.put(key := new_order(), VALUE), app.client.delete(key)),
     "update": lambda app: app.client.update(HOT, lambda _: VALUE),

@@ -1,7 +1,7 @@
 """Reads the past changes of one key, from the newest to the oldest.
 
 etcd's API has no such call. While the key exists, each version leads to the one before it with a single read. Where it
-does not exist, only a watch can tell whether and when it was deleted. A watch makes the node search the changes of all
+does not exist, only a watch can tell whether and when it was deleted. A watch makes etcd search the changes of all
 keys, so it starts a short way back, and goes further only if the caller wants more.
 
 A search ends with a later change of the key, or with a progress report. The reports of an old etcd may overtake events,
@@ -53,7 +53,7 @@ class HistoryCalls(KV, WatchCalls):
             limit: the maximum number of changes; 0 is no limit.
             revision: leave out the changes after this revision; 0 is the latest one.
             since_created: stop at the put that created the key. This saves the search for deletions, which needs a
-                leader, and takes longer the more revisions the cluster keeps.
+                leader, and on etcd takes longer the more revisions the cluster keeps.
             keys_only: leave the values out.
             serializable: as in `get`.
             timeout: for each read and each search.

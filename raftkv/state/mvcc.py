@@ -19,8 +19,10 @@ cutoff sees the changes before it. So a read can also see a transaction's first 
 
 from __future__ import annotations
 
+import heapq
+import itertools
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Collection, Generator, Iterator
 from heapq import merge
 from operator import itemgetter
 
@@ -369,6 +371,7 @@ class Reader:
         prev_kv: bool = False,
         key_filter: Callable[[bytes], object] | None = None,
         cost_max: float = float("inf"),
+        keys: Collection[bytes] = (),
     ) -> Iterator[tuple[int, list[Event]]]:
         """Yield the revisions from `from_revision` on, in order, each with all its events.
 
@@ -378,13 +381,33 @@ class Reader:
             prev_kv: include the previous state of each key if it is not compacted.
             key_filter: only events whose key passes this filter are included. If a revision has no such event, it is
                 yielded with an empty list.
+            keys: if given, no others pass the filter, and revisions that change none of them may be left out.
         Raises:
             Refused: COMPACTED, before iteration starts. A future revision is not refused; it yields nothing.
             TooMuchWork: during the iteration, once it has cost more than `cost_max`.
         """
         if from_revision < self.compact_revision:
             raise Refused(self.refusal(RefusalCode.COMPACTED))
-        return self._changes(from_revision, limit, prev_kv, key_filter, cost_max)
+        return self._changes(from_revision, limit, prev_kv, key_filter, cost_max, keys)
+
+    def _records_from(self, revision: int, keys: Collection[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the stored records from `revision` on: at least those of `keys`, or else all."""
+        # The changes of the compact revision have no history entries, so only a scan finds them.
+        scan_end = max(revision, self.compact_revision + 1) if keys else self.revision + 1
+        first = CHANGE_ID.pack(scan_end, 0)
+        yield from self.iterate(RECORD_PREFIX + CHANGE_ID.pack(revision, 0), RECORD_PREFIX + first)
+        for change_id, _ in itertools.groupby(heapq.merge(*(self._change_ids(key, first) for key in keys))):
+            if first <= change_id < CHANGE_ID.pack(self.revision + 1, 0):
+                yield RECORD_PREFIX + change_id, self.record(change_id)
+
+    def _change_ids(self, key: bytes, first: bytes) -> Iterator[bytes]:
+        """Yield the ids of a key's changes from `first` on, in order, with repeats and perhaps an earlier one."""
+        prefix = history_prefix(key)
+        for store_key, replaced in self.iterate(prefix + first, history_prefix_end(prefix)):
+            yield replaced[:CHANGE_ID_BYTES]  # the put that creates a key has no entry of its own
+            yield store_key[-CHANGE_ID_BYTES:]
+        if current := self.live(key):
+            yield current[:CHANGE_ID_BYTES]
 
     def _changes(
         self,
@@ -393,16 +416,18 @@ class Reader:
         prev_kv: bool,
         key_filter: Callable[[bytes], object] | None,
         cost_left: float,
+        keys: Collection[bytes],
     ) -> Iterator[tuple[int, list[Event]]]:
         events: list[Event] = []
         revision = 0
-        for store_key, record in self.iterate(
-            RECORD_PREFIX + CHANGE_ID.pack(from_revision, 0), RECORD_PREFIX + CHANGE_ID.pack(self.revision + 1, 0)
-        ):
+        for store_key, record in self._records_from(from_revision, keys):
             mod_revision, position = CHANGE_ID.unpack_from(store_key, 1)
             if mod_revision != revision:
                 if revision:
                     yield revision, events
+                    limit -= 1
+                elif keys and mod_revision > from_revision:
+                    yield mod_revision - 1, []  # progress, in case the next revision is too much work
                     limit -= 1
                 if limit <= 0:
                     return

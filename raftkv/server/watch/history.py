@@ -34,6 +34,9 @@ LOOP_REVISIONS_MAX = 64
 THREAD_REVISIONS_MAX = 4096
 """The maximum number of revisions in a chunk that is read in a thread."""
 
+REVISIONS_PER_LOOKUP = 64
+"""Looking up the history of a key pays if that saves scanning this many revisions."""
+
 CHUNK_BYTES_MAX = 64 * 1024
 """A chunk is full once its changes to watched keys exceed this size."""
 
@@ -211,6 +214,7 @@ class ChunkPlan:
                 prev_kv=self._prev_kv,
                 key_filter=is_watched,
                 cost_max=cost_max / self._matcher.lookup_cost,
+                keys=self._keys_to_look_up(reader),
             ):
                 for event in events:
                     change, is_needed = WatchChange(last_revision, event), False
@@ -230,6 +234,13 @@ class ChunkPlan:
             if not last_revision:
                 raise
         return HistoryChunk(last_revision, changes, size=matched_bytes + matched_count * EVENT_COST_BYTES)
+
+    def _keys_to_look_up(self, reader: Reader) -> list[bytes]:
+        """Return the watched keys if their own histories are cheaper to read than all changes."""
+        watches, revisions = self._needed_from, reader.revision - self.first_revision
+        if len(watches) * REVISIONS_PER_LOOKUP > min(revisions, THREAD_REVISIONS_MAX):
+            return []
+        return [each.key for each in watches] if all(each.stop == each.key + b"\0" for each in watches) else []
 
     def _pack_first_revision(self, reader: Reader) -> HistoryChunk:
         revision = self.first_revision

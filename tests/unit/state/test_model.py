@@ -51,6 +51,12 @@ def check_history(model: Model, machine: StateMachine) -> None:
                 event = Event(kv=item.message(key))
             expected.setdefault(revision, []).append(event)
     assert dict(machine.changes(first, 1 << 30)) == expected
+    for start, keys in ((first, KEYS), ((first + machine.revision + 1) // 2, KEYS[:1])):
+        by_key, by_scan = (
+            [each for each in machine.reader().changes(start, 1 << 30, key_filter=keys.count, keys=given) if each[1]]
+            for given in (keys, ())
+        )
+        assert by_key == by_scan
     assert list(machine.changes(first, 2)) == list(expected.items())[:2]
     for revision, events in machine.changes(first, 1 << 30, prev_kv=True):
         for event in events:

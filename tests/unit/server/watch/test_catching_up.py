@@ -45,6 +45,20 @@ def test_watches_from_different_revisions_share_a_pass(revisions_read, monkeypat
     assert len(revisions_read) <= 1400 * groups
 
 
+@pytest.mark.parametrize("cost_max", [history.THREAD_COST_MAX, 0], ids=["small", "packed"])
+def test_a_watch_of_one_key_reads_only_its_changes(revisions_read, monkeypatch, cost_max):
+    monkeypatch.setattr(history, "THREAD_COST_MAX", cost_max)
+    node = node_with_history(200)
+    for change in (PutRequest, PutRequest, DeleteRangeRequest, PutRequest):
+        node.apply(change(key=b"quiet"), *[PutRequest(key=b"busy")] * 199)
+    client = Client(node)
+    client.watch(b"quiet", start_revision=2)
+    node.settle()
+    client.read()
+    assert [event.kv.mod_revision for event in client.events[0]] == [202, 402, 602, 802]
+    assert len(revisions_read) < 10
+
+
 def test_new_watches_of_old_revisions_starve_no_other(revisions_read):
     node = node_with_history(1000)
     watch = Client(node).watch(b"busy", start_revision=900)
