@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 REFRESH_S = 0.5  # refresh interval of the live status table
 COLUMN_NAMES = ("NODE", "ROLE", "PID", "CLIENTS", "TERM", "COMMIT", "APPLIED", "LAG", "MEMORY")
 NUMERIC_COLUMN_INDEXES = (2, 4, 5, 6, 7, 8)  # these columns are right-aligned
-OPTIONAL_COLUMNS = ("APPLIED", "MEMORY", "PID", "CLIENTS")  # a live table drops them in this order until it fits
+OPTIONAL_COLUMNS = ("APPLIED", "MEMORY", "PID", "CLIENTS")  # a terminal's table drops them in this order until it fits
 
 _directory_option = click.option(
     "--dir",
@@ -294,7 +294,7 @@ def _detach(directory: Path, topology: Topology, config: Path | None, extra_opti
         raise click.ClickException(error)
     layout, _ = layouts.read_state_file(directory)
     assert layout is not None
-    for line in _table_lines(directory, fetch_status(directory)):
+    for line in _table_lines(directory, fetch_status(directory), table_width()):
         click.echo(line)
     click.echo()
     down_command = layouts.command_text("down", directory)
@@ -337,7 +337,7 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
     rows = fetch_status(directory)
     print_answer(
         output_format,
-        simple=lambda: click.echo("\n".join(_status_lines(directory, rows))),
+        simple=lambda: click.echo("\n".join(_status_lines(directory, rows, table_width()))),
         json=[row.as_dict() for row in rows],
         table=(COLUMN_NAMES, ([click.unstyle(cell) for cell in _cells(row)] for row in rows)),
     )
@@ -347,6 +347,11 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
     if output_format != "json":
         for line in heal_lines(directory, _fetch_faults(directory)):
             click.echo(line, err=True)
+
+
+def table_width() -> int:
+    """Return the terminal's width. A pipe gets all columns."""
+    return screen_size(sys.stdout).columns if sys.stdout.isatty() else sys.maxsize
 
 
 def _status_lines(directory: Path, rows: Sequence[NodeRow], width: int = sys.maxsize) -> list[str]:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftkv import __version__
-from raftkv.cli.local.cluster import status_table_lines
+from raftkv.cli.local.cluster import status_table_lines, table_width
 from raftkv.cli.printing import output
 from raftkv.cli.signals import exit_on_signals, run_until_signal
 
@@ -90,7 +90,7 @@ async def _demo(nodes: int, kill_count: int, base_port: int, stay: bool, open_pa
             _print_line(
                 f"{nodes} processes up, a leader elected, first write done in {time.monotonic() - started_at:.1f} s\n"
             )
-            for line in status_table_lines(await cluster.status()):
+            for line in status_table_lines(await cluster.status(), table_width() - 2):
                 _print_line(f"  {line}")
             if open_page:
                 await stack.enter_async_context(ControlServer(cluster))  # executes the dashboard's fault requests
@@ -156,13 +156,7 @@ async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: NodeLogR
         await load.wait_writes(50, timeout_s=10.0)
     await cluster.wait_leader(other_than=leader)
     await asyncio.sleep(STEADY_LOAD_S / 2)
-    _, last_ack_at = load.writes[-1]
-    # Find the longest gap between the kill and the last acknowledgement. If no write has been acknowledged since the
-    # kill, use the 5 seconds after the kill instead.
-    gap = load.longest_gap(
-        killed_at_monotonic, last_ack_at if last_ack_at >= killed_at_monotonic else killed_at_monotonic + 5.0
-    )
-    _show_timeline(node_logs, leader, killed_at_monotonic, killed_at_wall, gap)
+    gap = _show_timeline(node_logs, load, leader, killed_at_monotonic, killed_at_wall)
     new_errors = load.errors.total() - errors_before
     _print_line(
         f"  {output.style(f'{gap.length_ms:.0f} ms', bold=True, fg='green' if gap.length_ms < 1000 else 'yellow')} "
@@ -195,14 +189,17 @@ def _run_orders(nodes: int, kills: int, base_port: int, stay: bool) -> int:
 
 
 def _show_timeline(
-    node_logs: NodeLogReader, killed_node: str, killed_at_monotonic: float, killed_at_wall: float, gap: Gap
-) -> None:
-    """Print the failover events, with times in milliseconds relative to the kill."""
+    node_logs: NodeLogReader, load: Load, killed_node: str, killed_at_monotonic: float, killed_at_wall: float
+) -> Gap:
+    """Print the failover events, with times in milliseconds relative to the kill. Return the gap in the writes."""
     from raftkv.local.log_events import CAMPAIGN_EVENTS, ELECTION_WON_EVENTS, SUSPICION_EVENTS, first_event
 
     events = [event for event in node_logs.events() if event.at >= killed_at_wall - 0.001]  # with a margin of 1 ms
     election = first_event(events, ELECTION_WON_EVENTS, other_than=killed_node)
     new_leader = election.node if election is not None else None
+    # A pause that begins after the election has another cause.
+    until = time.monotonic() if election is None else killed_at_monotonic + election.at - killed_at_wall
+    gap = load.longest_gap(killed_at_monotonic, until)
     timeline: list[tuple[float, str]] = [  # (milliseconds since the kill, description)
         ((gap.start - killed_at_monotonic) * 1000, "last write acknowledged"),
         (0.0, f"{killed_node} is killed"),
@@ -223,6 +220,7 @@ def _show_timeline(
         timeline.append(((election.at - killed_at_wall) * 1000, f"{election.node} leads"))
     for offset_ms, text in sorted(timeline, key=lambda point: point[0]):
         _print_line(f"  {offset_ms:+9.1f} ms  {text}")
+    return gap
 
 
 def _show_summary(verdict: LoadVerdict, load: Load, gaps: list[Gap]) -> int:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
+from raftkv.cli.local.demo import _show_timeline
 from raftkv.client import AsyncClient
 from raftkv.client.results import KeyValue
 from raftkv.local.load import Load, percentile
-from raftkv.local.log_events import CAMPAIGN_EVENTS, ELECTION_WON_EVENTS, NodeLogReader, first_event
+from raftkv.local.log_events import CAMPAIGN_EVENTS, ELECTION_WON_EVENTS, NodeLogEvent, NodeLogReader, first_event
 
 
 def load_with(times: list[float]) -> Load:
@@ -84,3 +86,10 @@ def test_the_timeline_reads_only_what_is_new_and_survives_torn_lines(tmp_path: P
     assert first_event([event], CAMPAIGN_EVENTS, other_than="n1") is None
     assert first_event([event], CAMPAIGN_EVENTS, node="n1") is event
     assert first_event([event], ELECTION_WON_EVENTS) is None
+
+
+def test_the_demo_does_not_take_a_later_pause_for_the_failover(capsys) -> None:
+    logs = Mock(events=lambda: [NodeLogEvent(100.035, "n2", min(ELECTION_WON_EVENTS), {})])
+    gap = _show_timeline(logs, load_with([4.999, 5.001, 5.040, 5.050, 5.477, 6.0]), "n1", 5.0, 100.0)
+    assert (gap.start, gap.end) == (5.001, 5.040)
+    assert capsys.readouterr().out.endswith("+40.0 ms  writes are acknowledged again\n")

@@ -12,7 +12,7 @@ import click
 import pyte
 import pytest
 
-from raftkv.cli.local.cluster import status_table_lines
+from raftkv.cli.local.cluster import status, status_table_lines
 from raftkv.cli.printing import progress
 from raftkv.cli.printing.live_text import LiveText
 from raftkv.local.status import NodeRow
@@ -64,7 +64,7 @@ def test_more_lines_than_the_screen_has(columns):
             assert (rows.count("table"), rows[-1]) == (1, "… enlarge the window for more")
 
 
-def test_the_table_drops_columns_to_keep_a_node_on_one_row(columns):
+def test_the_table_drops_columns_to_keep_a_node_on_one_row(columns, monkeypatch, tmp_path):
     rows = [
         NodeRow(name="n1", process="exited", role="", client="127.0.0.1:23790", peer="", exit_code=-9),
         NodeRow(name="n2", process="running", role="leader", client="127.0.0.1:23792", peer="", pid=1234567),
@@ -72,6 +72,11 @@ def test_the_table_drops_columns_to_keep_a_node_on_one_row(columns):
     lines = status_table_lines(rows, columns)
     assert max(map(len, lines)) <= columns < max(map(len, status_table_lines(rows)))
     assert {"ROLE", "CLIENTS", "TERM", "LAG"} <= set(lines[0].split())
+    monkeypatch.setattr("raftkv.local.control.fetch_status", lambda _: rows)
+    monkeypatch.setattr("raftkv.cli.local.cluster._fetch_faults", lambda _: [])
+    with terminal(columns) as look:
+        status.callback(tmp_path, "simple", watch=False)
+        assert look()[:3] == [click.unstyle(line).rstrip() for line in lines]
 
 
 def test_a_long_progress_line_keeps_its_figures_and_leaves_nothing(columns, monkeypatch):
