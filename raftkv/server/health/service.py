@@ -9,7 +9,8 @@ Most services have two names here, one in raftkv's own package and one in etcd's
 A *watcher* is a caller of this service's `Watch` method. A stopping node sends the final status and closes the streams,
 so watchers do not delay the shutdown.
 
-gRPC's own asyncio servicer is not used, because it drops all watchers of a service when any of them disconnects.
+gRPC's own asyncio servicer is not used, because in some supported versions before 1.86, it drops all watchers of a
+service when any of them disconnects.
 """
 
 from __future__ import annotations

@@ -42,6 +42,7 @@ def test_help_of_the_command_line_does_not_pay_for_grpc() -> None:
 
 def test_a_client_command_loads_nothing_that_only_other_commands_need() -> None:
     loaded = modules_loaded_by("import raftkv.cli.keys.kv, raftkv.cli.common.calls")
+    loaded -= modules_loaded_by("import h2.connection")  # hyperframe 6.2.1 imports tempfile
     assert "raftkv.client" in loaded
     assert loaded.isdisjoint(("tempfile", "tomllib", "msgspec", "cronsim", "psutil", "raftkv.local", "raftkv.recipes"))
     assert loaded.isdisjoint(("raftkv.client.client", "raftkv.client.results", "raftkv.client.txn"))

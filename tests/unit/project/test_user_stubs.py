@@ -59,3 +59,12 @@ def test_stubs_in_a_folder_of_their_own(project: Path, implementation: str) -> N
     as_a_package = "from generated.raftkv.v1 import kv_pb2, kv_pb2_grpc\nkv_pb2.PutRequest(key=b'k')"
     (project / "program.py").write_text(f"{as_a_package}\n{SDK}\n{STUBS}")
     python(project, "program.py", "generated", PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=implementation)
+
+
+@pytest.mark.integration
+def test_the_call_in_the_manual(project: Path, raftkv_cluster) -> None:
+    python(project, COMMAND)
+    program = (ROOT / "docs/start/etcd.md").read_text().partition("```python\n")[2].partition("```")[0]
+    assert "KVStub" in program
+    (project / "program.py").write_text(program.replace("127.0.0.1:2379", raftkv_cluster.endpoints[0]))
+    python(project, "program.py", no_proxy="127.0.0.1")
