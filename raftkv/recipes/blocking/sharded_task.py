@@ -70,7 +70,7 @@ class ShardedTask(Wrapper):
         try:
             self.stop()
             if not self._client.loop_thread.is_inherited:  # a forked child has none of the threads
-                self._ended.wait()
+                self._wait()
         finally:
             sigterm.uninstall(self)
 
@@ -84,7 +84,7 @@ class ShardedTask(Wrapper):
         """
         self._start(is_background=False)
         try:
-            self._ended.wait()
+            self._wait()
         finally:
             self.__exit__()
         if self._error is not None:
@@ -128,6 +128,10 @@ class ShardedTask(Wrapper):
 
         sigterm.install(self)
         threading.Thread(target=wait, name="raftkv-sharded-task", daemon=True).start()
+
+    def _wait(self) -> None:
+        while not self._ended.wait(0.2):  # a signal that reaches one of the many threads would not end the wait
+            pass
 
     def _cancel(self) -> None:
         if self._task is not None:

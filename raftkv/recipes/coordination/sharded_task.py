@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, Self
 from urllib.parse import quote, unquote
 
-from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, RaftkvError, Text
+from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, LockState, RaftkvError, Text
 from raftkv.client.for_recipes import check_ttl, to_bytes
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.randomness import RANDOM
@@ -33,7 +33,7 @@ from raftkv.recipes.coordination.leader_task import (
 )
 from raftkv.recipes.coordination.shard_assignment import assign
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
-from raftkv.recipes.support.failures import FailureLog, is_outage
+from raftkv.recipes.support.failures import LOG, FailureLog, is_outage
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 
@@ -152,7 +152,8 @@ class _Claim:
     def stop(self) -> None:
         if self.lease_at_stop is None:  # a second cancellation would interrupt the function's cleanup
             self.lease_at_stop = lease_of(self.lock)
-            self.task.cancel()
+            if not (self.lock.state is LockState.LOST and self.task.cancelling()):
+                self.task.cancel()
 
 
 class _Worker:
@@ -166,6 +167,7 @@ class _Worker:
         self._items: Mapping[bytes, KeyValue] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._is_stopping = False
+        self._unfinished: set[asyncio.Task[None]] = set()
         self.claims: dict[str, _Claim] = {}
 
     async def run(self, *, is_background: bool) -> None:
@@ -186,7 +188,9 @@ class _Worker:
             if not isinstance(sys.exception(), GeneratorExit):  # the loop is gone
                 for claim in self.claims.values():
                     claim.stop()
-                await asyncio.gather(*(claim.task for claim in self.claims.values()), return_exceptions=True)
+                while self._unfinished:
+                    with contextlib.suppress(asyncio.CancelledError):  # as when SIGTERM meets the end of the block
+                        await asyncio.wait(self._unfinished)
 
     def _rebalance_soon(self) -> None:
         self._timer = self._timer or asyncio.get_running_loop().call_later(GATHER_S, self._rebalance)
@@ -220,18 +224,32 @@ class _Worker:
             value = candidate_value(task._owner) + _BEFORE_ID + self._id.encode()
         claim = self.claims[shard] = _Claim(task._client.lock(task._prefix + name.encode(), task._ttl_s, owner=value))
         claim.task = self._tasks.start(self._hold(shard, claim))
-        claim.task.add_done_callback(lambda _: self._on_end(shard))
+        self._unfinished.add(claim.task)
+        claim.task.add_done_callback(self._unfinished.remove)
+        claim.task.add_done_callback(lambda _: self._forget(shard, claim))
 
-    def _on_end(self, shard: str) -> None:
-        del self.claims[shard]
-        self._rebalance_soon()
+    def _forget(self, shard: str, claim: _Claim) -> None:
+        if self.claims.get(shard) is claim:
+            del self.claims[shard]
+            self._rebalance_soon()
+
+    def _on_lost(self, shard: str, claim: _Claim) -> None:
+        """The others may leave the shard to this worker, so it cannot wait for ever for the old call to end."""
+
+        def give_up() -> None:
+            if not claim.task.done():
+                LOG.error("%s: the work on shard %r goes on without its lock", self._title, shard)
+                self._forget(shard, claim)
+
+        asyncio.get_running_loop().call_later(self._task._ttl_s + RETRY_S, give_up)
 
     async def _hold(self, shard: str, claim: _Claim) -> None:
         try:
             async with claim.lock as lock:
+                lock.when_lost(lambda: self._on_lost(shard, claim))
                 await (lock.lost.wait() if shard == _MEMBERSHIP else self._keep_working(shard, lock))
         except RaftkvError as error:
-            if not being_cancelled():
+            if claim.lease_at_stop is None and not being_cancelled():
                 self._log(error, f"shard {shard!r}" if shard else "its membership")
                 await asyncio.sleep(RETRY_S)
         finally:

@@ -128,6 +128,30 @@ async def test_a_failover_moves_no_shard_and_an_outage_is_survived(virtual):
         assert team.counts() == [6, 6]
 
 
+@pytest.mark.slow
+async def test_a_function_that_outlives_its_lease_is_cancelled_once_and_does_not_keep_the_shard(make, caplog):
+    events = []
+
+    async def work(shard, hold):
+        events.append("start")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(20)
+            events.append("end")
+
+    running = asyncio.ensure_future(ShardedTask(make(), "feeds", 1, work).run())
+    await asyncio.sleep(3)
+    await make().delete("feeds/", prefix=True)
+    await asyncio.sleep(25)
+    for _ in range(2):
+        running.cancel()
+        await asyncio.sleep(1)
+    await asyncio.wait([running])
+    assert events == ["start", "start", "end", "end"]
+    assert "without its lock" in caplog.text
+
+
 async def test_run_ends_with_its_client(make):
     client, team = make(), Team(make)
     running = asyncio.ensure_future(ShardedTask(client, "feeds", 2, team.work).run())
