@@ -17,7 +17,7 @@ from . import common_pb2 as raftkv_dot_v1_dot_common__pb2
 
 from .common_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17raftkv/v1/cluster.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"~\n\x06Member\x12\n\n\x02ID\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08peerURLs\x18\x03 \x03(\t\x12\x12\n\nclientURLs\x18\x04 \x03(\t\x12\x11\n\tisLearner\x18\x05 \x01(\x08\x12\x10\n\x08standing\x18\x64 \x01(\t\x12\x0f\n\x07joining\x18\x65 \x01(\x08\"E\n\x10MemberAddRequest\x12\x10\n\x08peerURLs\x18\x01 \x03(\t\x12\x11\n\tisLearner\x18\x02 \x01(\x08\x12\x0c\n\x04name\x18\x64 \x01(\t\"\x85\x01\n\x11MemberAddResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12!\n\x06member\x18\x02 \x01(\x0b\x32\x11.raftkv.v1.Member\x12\"\n\x07members\x18\x03 \x03(\x0b\x32\x11.raftkv.v1.Member\"!\n\x13MemberRemoveRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\"e\n\x14MemberRemoveResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member\"3\n\x13MemberUpdateRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\x12\x10\n\x08peerURLs\x18\x02 \x03(\t\"e\n\x14MemberUpdateResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member\")\n\x11MemberListRequest\x12\x14\n\x0clinearizable\x18\x01 \x01(\x08\"t\n\x12MemberListResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member\x12\x0f\n\x07history\x18\x64 \x01(\x04\"\"\n\x14MemberPromoteRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\"f\n\x15MemberPromoteResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member\"\"\n\x14MemberReplaceRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\"f\n\x15MemberReplaceResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member2\xe6\x03\n\x07\x43luster\x12\x46\n\tMemberAdd\x12\x1b.raftkv.v1.MemberAddRequest\x1a\x1c.raftkv.v1.MemberAddResponse\x12O\n\x0cMemberRemove\x12\x1e.raftkv.v1.MemberRemoveRequest\x1a\x1f.raftkv.v1.MemberRemoveResponse\x12O\n\x0cMemberUpdate\x12\x1e.raftkv.v1.MemberUpdateRequest\x1a\x1f.raftkv.v1.MemberUpdateResponse\x12I\n\nMemberList\x12\x1c.raftkv.v1.MemberListRequest\x1a\x1d.raftkv.v1.MemberListResponse\x12R\n\rMemberPromote\x12\x1f.raftkv.v1.MemberPromoteRequest\x1a .raftkv.v1.MemberPromoteResponse\x12R\n\rMemberReplace\x12\x1f.raftkv.v1.MemberReplaceRequest\x1a .raftkv.v1.MemberReplaceResponseP\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17raftkv/v1/cluster.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"~\n\x06Member\x12\n\n\x02ID\x18\x01 \x01(\x04\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x10\n\x08peerURLs\x18\x03 \x03(\t\x12\x12\n\nclientURLs\x18\x04 \x03(\t\x12\x11\n\tisLearner\x18\x05 \x01(\x08\x12\x10\n\x08standing\x18\x64 \x01(\t\x12\x0f\n\x07joining\x18\x65 \x01(\x08\"E\n\x10MemberAddRequest\x12\x10\n\x08peerURLs\x18\x01 \x03(\t\x12\x11\n\tisLearner\x18\x02 \x01(\x08\x12\x0c\n\x04name\x18\x64 \x01(\t\"\x85\x01\n\x11MemberAddResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12!\n\x06member\x18\x02 \x01(\x0b\x32\x11.raftkv.v1.Member\x12\"\n\x07members\x18\x03 \x03(\x0b\x32\x11.raftkv.v1.Member\"!\n\x13MemberRemoveRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\"e\n\x14MemberRemoveResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member\"3\n\x13MemberUpdateRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\x12\x10\n\x08peerURLs\x18\x02 \x03(\t\"e\n\x14MemberUpdateResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member\")\n\x11MemberListRequest\x12\x14\n\x0clinearizable\x18\x01 \x01(\x08\"\x88\x01\n\x12MemberListResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member\x12\x0f\n\x07history\x18\x64 \x01(\x04\x12\x12\n\nis_unsound\x18\x65 \x01(\x08\"\"\n\x14MemberPromoteRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\"f\n\x15MemberPromoteResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member\"\"\n\x14MemberReplaceRequest\x12\n\n\x02ID\x18\x01 \x01(\x04\"f\n\x15MemberReplaceResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.raftkv.v1.Member2\xe6\x03\n\x07\x43luster\x12\x46\n\tMemberAdd\x12\x1b.raftkv.v1.MemberAddRequest\x1a\x1c.raftkv.v1.MemberAddResponse\x12O\n\x0cMemberRemove\x12\x1e.raftkv.v1.MemberRemoveRequest\x1a\x1f.raftkv.v1.MemberRemoveResponse\x12O\n\x0cMemberUpdate\x12\x1e.raftkv.v1.MemberUpdateRequest\x1a\x1f.raftkv.v1.MemberUpdateResponse\x12I\n\nMemberList\x12\x1c.raftkv.v1.MemberListRequest\x1a\x1d.raftkv.v1.MemberListResponse\x12R\n\rMemberPromote\x12\x1f.raftkv.v1.MemberPromoteRequest\x1a .raftkv.v1.MemberPromoteResponse\x12R\n\rMemberReplace\x12\x1f.raftkv.v1.MemberReplaceRequest\x1a .raftkv.v1.MemberReplaceResponseP\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,16 +40,16 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MEMBERUPDATERESPONSE']._serialized_end=689
   _globals['_MEMBERLISTREQUEST']._serialized_start=691
   _globals['_MEMBERLISTREQUEST']._serialized_end=732
-  _globals['_MEMBERLISTRESPONSE']._serialized_start=734
-  _globals['_MEMBERLISTRESPONSE']._serialized_end=850
-  _globals['_MEMBERPROMOTEREQUEST']._serialized_start=852
-  _globals['_MEMBERPROMOTEREQUEST']._serialized_end=886
-  _globals['_MEMBERPROMOTERESPONSE']._serialized_start=888
-  _globals['_MEMBERPROMOTERESPONSE']._serialized_end=990
-  _globals['_MEMBERREPLACEREQUEST']._serialized_start=992
-  _globals['_MEMBERREPLACEREQUEST']._serialized_end=1026
-  _globals['_MEMBERREPLACERESPONSE']._serialized_start=1028
-  _globals['_MEMBERREPLACERESPONSE']._serialized_end=1130
-  _globals['_CLUSTER']._serialized_start=1133
-  _globals['_CLUSTER']._serialized_end=1619
+  _globals['_MEMBERLISTRESPONSE']._serialized_start=735
+  _globals['_MEMBERLISTRESPONSE']._serialized_end=871
+  _globals['_MEMBERPROMOTEREQUEST']._serialized_start=873
+  _globals['_MEMBERPROMOTEREQUEST']._serialized_end=907
+  _globals['_MEMBERPROMOTERESPONSE']._serialized_start=909
+  _globals['_MEMBERPROMOTERESPONSE']._serialized_end=1011
+  _globals['_MEMBERREPLACEREQUEST']._serialized_start=1013
+  _globals['_MEMBERREPLACEREQUEST']._serialized_end=1047
+  _globals['_MEMBERREPLACERESPONSE']._serialized_start=1049
+  _globals['_MEMBERREPLACERESPONSE']._serialized_end=1151
+  _globals['_CLUSTER']._serialized_start=1154
+  _globals['_CLUSTER']._serialized_end=1640
 # @@protoc_insertion_point(module_scope)

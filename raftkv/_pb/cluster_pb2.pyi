@@ -238,8 +238,11 @@ class MemberListResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     MEMBERS_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    IS_UNSOUND_FIELD_NUMBER: _builtins.int
     history: _builtins.int
     """Ours: as in `WatchResponse`. It tells apart clusters that were founded with the same settings."""
+    is_unsound: _builtins.bool
+    """Ours, only on the peer port: the data of the answering node is damaged, or differs from the majority's."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -250,10 +253,11 @@ class MemberListResponse(_message.Message):
         header: _common_pb2.ResponseHeader | None = ...,
         members: _abc.Iterable[Global___Member] | None = ...,
         history: _builtins.int = ...,
+        is_unsound: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "history", b"history", "members", b"members"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "history", b"history", "is_unsound", b"is_unsound", "members", b"members"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -93,7 +93,7 @@ class Survivor:
             # Discard a *torn write*: a last record that a power loss left half-written. This is safe even with
             # `require_complete`: if the watermark shows that the write was synced, `LogStore.open` rejects the log.
             repair_manifest(copy)
-            if torn_write := find_torn_write(copy):
+            if (torn_write := find_torn_write(copy)) and torn_write.fault:
                 torn_write.cut()
             identity = _read_identity(copy)
             if not require_complete:

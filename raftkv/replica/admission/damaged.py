@@ -34,7 +34,7 @@ class DamagedMember(NamedTuple):
             return f"its cluster has no member {self.node_id:x}"
         if names[self.node_id] != self.name:
             return f"in its cluster, the data belongs to {names[self.node_id] or 'a member without a name'}"
-        return ""
+        return "its own data is damaged or differs" if answer.is_unsound else ""
 
     def can_compare_history(self, answer: MemberListResponse) -> bool:
         """Return whether both histories are known."""

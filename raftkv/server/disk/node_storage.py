@@ -48,7 +48,7 @@ from raftkv.storage.data_dir import (
     write_peers,
 )
 from raftkv.storage.errors import DAMAGE_ADVICE, DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
-from raftkv.storage.leveldb.engine import is_locked
+from raftkv.storage.leveldb.engine import has_database, is_locked
 from raftkv.storage.leveldb.table_mapping import use_up_mappings
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.log.opening import log_has_members, readable_owner, watermark_path
@@ -110,8 +110,13 @@ def must_join(config: NodeConfig) -> bool:
         StoreUnusable: the node's data directory cannot be opened.
     """
     check_reachable(config.data_dir)  # before the node asks the cluster to add it
+    log = config.data_dir / "log"
+    if not has_database(log) and readable_owner(log) is None:  # a new log would take the state for a leftover
+        for state in config.data_dir.glob("state-*[0-9]"):
+            if has_database(state):
+                raise StoreDamaged(log, f"is missing, but {state.name} exists", DAMAGED_STORE_ADVICE)
     is_joiner = bool(config.join or config.initial_cluster_state == "existing")
-    return is_joiner and not log_has_members(config.data_dir / "log")
+    return is_joiner and not log_has_members(log)
 
 
 class NodeStorage:

@@ -287,6 +287,7 @@ class MemberListService:
                 for member in node.members.all()
             ],
             history=node.history_id,
+            is_unsound=bool(node.machine.damage) or node.machine.is_diverged,
         )
         response.header.cluster_id = node.cluster_id
         call.send_response_headers()

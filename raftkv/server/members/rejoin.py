@@ -42,6 +42,7 @@ async def rejoin(node: NodeApi, gate: Gate, storage: NodeStorage) -> None:
     request = MemberReplaceRequest(ID=node.node_id).SerializeToString()
     log = structlog.get_logger()
     failures = RateLimitedLog(log, "rejoin_refused")  # `add` logs the event "rejoin_refused", at a limited rate
+    was_accepted = False
     while gate.standing.reason == NOT_ON_RECORD and (node.config.rejoin or storage.awaits_readmission):
         if node.leader and (node.config.rejoin or await _is_past_repair(node)):
             try:
@@ -53,7 +54,9 @@ async def rejoin(node: NodeApi, gate: Gate, storage: NodeStorage) -> None:
                 failures.add(reason=describe_connection_error(error))
             else:
                 log.info("rejoining")  # the leader has accepted the request
-                log_audit("MemberReplace", request, user="", address=node.config.advertise_peer, result="OK")
+                if not was_accepted:
+                    log_audit("MemberReplace", request, user="", address=node.config.advertise_peer, result="OK")
+                was_accepted = True
         await asyncio.sleep(RETRY_S)
 
 

@@ -119,7 +119,8 @@ async def confirm(
         details = "; ".join(f"{address}: {problem or 'confirmed'}" for address, problem in problems.items())
         raise DataKept(
             f"no majority of its cluster has confirmed a read without it ({details})",
-            f"start the members that are down, then this node, which asks again; otherwise, {_BY_HAND}",
+            "if members are down, start them and then this node, which asks again; if this member was removed, move "
+            f"its data aside and start it with --join; otherwise, {_BY_HAND}",
         )
     members = join_result(config, own.cluster_id, own.node_id, listed.members).members
     return {

@@ -509,7 +509,7 @@ class TornWrite:
 
     file: Path
     offset: int  # where the record begins
-    fault: str  # a description of the damage
+    fault: str  # why LevelDB would reject the record; empty if it is only incomplete, and LevelDB would drop it
 
     def cut(self) -> str:
         """Truncate the file before the record, and return a description of the repair."""
@@ -517,7 +517,7 @@ class TornWrite:
 
 
 def find_torn_write(path: Path) -> TornWrite | None:
-    """Return the last record if it appears torn by a power loss and LevelDB would reject it. Otherwise return None.
+    """Return the last record if it appears torn by a power loss. Otherwise return None.
 
     This is only valid for the Raft log (`LogStore`). That class starts a write only after the previous write is
     durable, so only the last record can be torn. A damaged record that is followed by another record is real
@@ -528,9 +528,9 @@ def find_torn_write(path: Path) -> TornWrite | None:
     if oldest_log_number is None or not files or int(files[-1].stem) < oldest_log_number:
         return None
     content = read_log(files[-1])
-    if content.fault is None or content.has_later_record:
-        return None
-    return TornWrite(files[-1], content.end, content.fault)
+    if content.fault is None:
+        return TornWrite(files[-1], content.end, "") if content.end < files[-1].stat().st_size else None
+    return None if content.has_later_record else TornWrite(files[-1], content.end, content.fault)
 
 
 def _truncate_logs(files: list[Path], index: int, offset: int, reason: str) -> str | None:

@@ -82,6 +82,8 @@ def log_has_members(path: Path) -> bool:
     """
     try:
         value = _read_record(path, keys.KEY_SNAPSHOT_META)  # the compacted prefix and its conf state
+        if value is None and (batches := _durable_batches(path)):
+            raise StoreDamaged(path, f"is incomplete, but had {batches} durable batches", DAMAGED_STORE_ADVICE)
         return value is not None and bool(keys.decode_meta(value).conf.members())
     except (leveldb.Error, BadRecord, OSError) as error:
         raise explain_open_failure(path, error) from error
@@ -125,7 +127,37 @@ def _inspect_files(path: Path) -> TornWrite | None:
     repair_manifest(path)
     if lacks_edits(path):
         raise StoreDamaged(current_manifest(path), "is truncated, and omits tables that exist", DAMAGED_STORE_ADVICE)
-    return find_torn_write(path)
+    torn_write = find_torn_write(path)
+    if torn_write is None or torn_write.fault:
+        return torn_write
+    # A damaged length looks like an incomplete write, and opening the log would destroy the records behind it.
+    try:
+        with _copy_without(torn_write, path) as engine:
+            tail = _last_tail(engine)
+    except (StoreUnusable, leveldb.Error, BadRecord, OSError):
+        return None  # a full disk leaves incomplete writes and no room for a copy; `load` still notices a loss
+    _check_complete(path, tail, _durable_batches(path))
+    return None
+
+
+def _durable_batches(path: Path) -> int:
+    """Return the number in the log's watermark, or 0 if it has none that is readable."""
+    if (owner := Watermark.owner(watermark_path(path))) is None:
+        return 0
+    with closing(Watermark.open(watermark_path(path), *owner)) as watermark:
+        return watermark.batch
+
+
+def _check_complete(path: Path, tail: Tail | None, durable_batches: int) -> None:
+    if tail is None and durable_batches:
+        raise StoreDamaged(path, f"is empty, but had {durable_batches} durable batches", DAMAGED_STORE_ADVICE)
+    if tail is not None and tail.batch < durable_batches:
+        raise StoreDamaged(
+            path,
+            f"ends with batch {tail.batch} (index {tail.last_index}), but batch {durable_batches} was durable: "
+            "the newest part of the log is lost, including writes that this node acknowledged",
+            DAMAGED_STORE_ADVICE,
+        )
 
 
 def append_verified_entry(result: list[Entry], path: Path, key: bytes, value: bytes, index: int, prev_term: int) -> int:
@@ -312,13 +344,7 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
         keys.KEY_STATE_NAME, _get_required(engine, keys.KEY_STATE_NAME, "name of the state directory")
     )
     log_index = LogIndex(meta.index, meta.term)
-    if tail.batch < watermark.batch:
-        raise StoreDamaged(
-            engine.path,
-            f"ends with batch {tail.batch} (index {tail.last_index}), but batch {watermark.batch} was durable: "
-            "the newest part of the log is lost, including writes that this node acknowledged",
-            DAMAGED_STORE_ADVICE,
-        )
+    _check_complete(engine.path, tail, watermark.batch)
     try:
         _verify_entries(engine, log_index, keys.tail_key(tail.last_index))
     except (CorruptRecord, BadRecord) as error:

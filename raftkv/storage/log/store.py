@@ -37,9 +37,11 @@ from raftkv.raft.types import (
 )
 from raftkv.storage.errors import (
     DAMAGED_STORE_ADVICE,
+    OTHER_CAUSE_ADVICE,
     CorruptRecord,
     NodeFatal,
     StoreDamaged,
+    has_other_cause,
 )
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import Engine, EngineOptions, error_text
@@ -124,7 +126,8 @@ class LogStore:
             store._save_boot_count()
         except (leveldb.Error, BadRecord) as error:
             log_opening.close_after_failure(engine, watermark)
-            raise StoreDamaged(path, error_text(error), DAMAGED_STORE_ADVICE) from error
+            advice = OTHER_CAUSE_ADVICE if has_other_cause(error_text(error)) else DAMAGED_STORE_ADVICE
+            raise StoreDamaged(path, error_text(error), advice) from error
         except BaseException:
             log_opening.close_after_failure(engine, watermark)
             raise

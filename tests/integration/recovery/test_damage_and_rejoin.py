@@ -236,7 +236,7 @@ def test_the_node_asks_again_at_its_next_start(site):
     site.write("n1")  # only n1 and n3 have these
     site.nodes.kill("n3")
     site.harm("n3")
-    assert "start the members that are down, then this node" in site.nodes.refusal("n3", *FLAGS)
+    assert "start them and then this node" in site.nodes.refusal("n3", *FLAGS)
     site.start("n2", "n3")
     site.assert_whole("n3")
 
@@ -289,3 +289,36 @@ def test_a_single_node_keeps_the_records_after_a_gap(tmp_path):
             assert "nothing was changed" not in message
         assert "knows no other member" in nodes.refusal("n1", *FLAGS)
         assert (tmp_path / "n1" / "uncut-state" / log.name).read_bytes() == damaged
+
+
+def lengthen_a_record(directory):
+    data = bytearray((log := max(directory.glob("log/*.log"))).read_bytes())
+    offset = 0
+    while offset < 2000:
+        offset += 7 + int.from_bytes(data[offset + 4 : offset + 6], "little")
+    data[offset + 5] ^= 0x40
+    log.write_bytes(data)
+
+
+def lose_log_and_watermark(directory):
+    shutil.rmtree(directory / "log")
+    (directory / "log.watermark").unlink()
+    (directory / "state-1").rename(directory / "state-2")  # as after a snapshot
+
+
+def lose_current(directory):
+    (directory / "log" / "CURRENT").unlink()
+
+
+@pytest.mark.parametrize("harm", [lengthen_a_record, lose_log_and_watermark, lose_current])
+def test_a_refused_start_leaves_the_only_copy_alone(tmp_path, harm):
+    with Nodes(tmp_path, 1) as nodes:
+        site = Site(nodes)
+        site.start("n1", flags=())
+        site.write("n1", 20)
+        nodes.kill("n1")
+        harm(tmp_path / "n1")
+        files = site.files("n1")
+        for flags in ((), ("--join", nodes.peer["n2"])):
+            assert "nothing was changed" in nodes.refusal("n1", *flags)
+            assert files.items() <= site.files("n1").items()

@@ -56,6 +56,14 @@ def test_only_its_own_cluster_counts(virtual, changes, reason):
         virtual.run(ask(members[2], **changes))
 
 
+def test_a_member_that_is_damaged_itself_does_not_count(virtual):
+    members = virtual.run(virtual.start(3))
+    for member in members[:2]:
+        member.node.api.machine.damage = "a record is unreadable"
+    with pytest.raises(DataKept, match="its own data is damaged"):
+        virtual.run(ask(members[2]))
+
+
 def test_one_of_two_is_never_spared(virtual):
     members = virtual.run(virtual.start(2))
     with pytest.raises(DataKept, match="no majority"):
