@@ -169,7 +169,7 @@ def user(tmp_path: Path) -> Iterator[User]:
 
 
 def test_the_readme_and_the_tutorial_with_any_nodes_killed(user: User, tmp_path: Path) -> None:
-    readme = BLOCK.findall(README.read_text())
+    readme = [block for block in BLOCK.findall(README.read_text()) if block[1] != "text"]  # a file is not typed
     for _, language, text in readme:
         user.follow(language, text)
     (new_program,) = [user.save(text) for _, language, text in readme if language == "python"]

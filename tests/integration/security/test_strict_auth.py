@@ -78,9 +78,10 @@ def test_a_password_discovers_members_although_the_certificate_names_no_user(tmp
     authority = Authority(tmp_path / "tls")
     files = authority.issue("nobody", hosts=())
     tls = TLS(ca=files.ca, cert=files.cert, key=files.key)
+    flags = authority.issue(NODE_NAME).node_arguments()
     with Nodes(tmp_path, 2) as nodes:
         for name in nodes.names:
-            nodes.start(name, *authority.issue(NODE_NAME).node_arguments(), "--strict-auth", "--bcrypt-cost=4")
+            nodes.start(name, *flags, "--strict-auth", "--bcrypt-cost=4")
         with Client(nodes.endpoints, tls=tls, timeout=60) as client:
             client.auth.add_user("root", "secret")
             client.auth.grant_role("root", "root")

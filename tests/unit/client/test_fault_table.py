@@ -129,7 +129,8 @@ async def test_a_call_meets_a_fault(virtual, monkeypatch, call, fault):
             asyncio.get_running_loop().call_later(0.005, lambda: tasks.create_task(leader.crash()))
         elif fault == "frozen":
             leader.loop.stall(100)
-        elif fault == "draining":
+        elif fault == "draining":  # with equal delays, the request always arrives during the handover
+            monkeypatch.setattr(network, "arrival", lambda *_: virtual.scheduler.now + network.delay_s / 2)
             tasks.create_task(leader.stop())
         elif fault in ("partitioned", "unreachable"):
             for name in [each.name for each in followers] if fault == "partitioned" else ["clients"]:

@@ -201,6 +201,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         100,
     ) | {
         "Member.joining": 101,
+        "MemberListResponse.is_unsound": 101,
         "SnapshotRequest.compact": 101,
         "LeaseGrantRequest.lock_name": 101,
         "LeaseGrantRequest.lock_value": 102,
