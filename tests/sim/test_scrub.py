@@ -161,7 +161,8 @@ async def simulate(cluster):
     await until(is_repaired)
     for worker in workers:
         assert worker.cancel(), worker.exception()
-    assert set(logged(cluster, "set aside", "replica_differs")) <= {each.name for each in victims}
+    accused = set(logged(cluster, "set aside", "replica_differs"))
+    assert accused <= {each.name for each in victims}, "a healthy replica is accused"
     for member in cluster.members:
         assert member.node.storage.state.get(gone[0]) is member.node.storage.state.get(A_ROLE[0]) is None
         assert member.node.api.status().is_learner == (member in cluster.members[voters:])

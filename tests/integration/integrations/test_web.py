@@ -141,7 +141,9 @@ def test_one_receipt_per_key_although_a_worker_and_the_leader_are_killed(kind, t
         assert {status for each in replies.values() for status, _ in each} == {201}
         told = {(key, json.loads(body)["receipt"]) for key, each in replies.items() for _, body in each}
         receipts = client.scan("shop/receipts/")
-        assert sorted(told) == sorted((json.loads(item.value)["order"], item.key_text[9:]) for item in receipts)
+        assert sorted(told) == sorted(
+            (json.loads(item.value)["order"], item.key_text.split("/")[-1]) for item in receipts
+        )
         assert len(told) == len(replies)
         print(len(told), "receipts for", sum(map(len, replies.values())), "answered calls")
 

@@ -147,7 +147,7 @@ main(["node", *sys.argv[1:]])
 def test_a_crash_at_each_step(site, tmp_path, pattern):
     nodes, directory, plain = site.nodes, tmp_path / "n3", site.nodes.command
     site.fill_and_kill("n3")
-    site.harm("n3", pattern, "flipped")
+    flip(max(directory.glob(pattern)), 8)  # after a later gap, the Raft log might restore the state
     damaged = directory.rename(tmp_path / "damaged")
     for steps in itertools.count():
         shutil.copytree(damaged, directory)

@@ -21,7 +21,7 @@ def torn_writes_stay(patch: pytest.MonkeyPatch) -> None:
 
 
 def gaps_in_the_state_stay(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(state_store, "repair_unsynced_tail", lambda _: None)
+    patch.setattr(state_store, "repair_unsynced_tail", lambda *_: None)
 
 
 def failed_writes_are_ignored(patch: pytest.MonkeyPatch) -> None:
