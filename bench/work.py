@@ -9,6 +9,8 @@ The counts repeat on a busy machine, because the real processes run one at a tim
 0.2 ms of that clock with one caller, and 1.5 ms with many, so heartbeats have about their usual share. A leader finds
 the responses of all followers at one wake-up, and the disk takes no time. Confirm a gain with the benchmark `etcd`.
 
+To judge a change, run this with `--checkout OLD --json old.json`, and then with `--baseline old.json`.
+
 A case is CALLERS-WORK, or `idle` for one second without a client. The work is put, read, txn, or lock with its unlock.
 The callers are `blocking` or `asyncio` for one caller, `many` for concurrent ones, and `unary` for concurrent ones that
 make etcd's own calls. The figure for a follower is the mean of all. This benchmark needs Linux and a C compiler.

@@ -1,7 +1,7 @@
 """The stored state of one entry of Celery beat, and how it changes with the entry. No I/O.
 
 Celery decides when an entry is due, from `last_run_at`. After a change, `owing.settle` decides what that must be.
-docs/reference/job-keys.md describes the members.
+The fields of `State` are the members of the stored JSON.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class State:
     total_run_count: int
     crontab: str | None  # a digest; "" for another kind of schedule, and None if release 0.4.0 has written the state
     times: Settings | None  # of a crontab or an interval
-    added_at: datetime | None = None
+    added_at: datetime | None = None  # when the entry was added
     is_moved: bool = False  # whether `last_run_at` was set without a run
     last_run: datetime | None = None  # the scheduled time of the last real run, if `last_run_at` does not tell
     is_awaited: bool = False  # the entry is retired, but only by an instance that is older than the entry

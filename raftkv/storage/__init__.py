@@ -21,7 +21,12 @@ The *state* is the state machine's data. A node's data directory contains:
     damaged         data_dir         The damage that has ended the last process, until the next start.
     uncut-state/    uncut_state      The state before writes were discarded, unless the log has them all.
     state-0.tmp/    StateCopy        A temporary copy of the state, for writing a snapshot.
+    state-0000.tmp/ StateCopy        The same for a backup.
     snapshots/      SnapshotSpool    The snapshot that is being sent to other nodes.
     incoming/       ReceivedFile     The snapshot that is being received. The transfer can be resumed.
     ballast         ballast          Space that the node frees in order to start on a full disk.
+    rejoining[-ID]  set_aside        Empty markers: data was set aside, and the node is yet to be readmitted.
+
+`restoring_in_place` adds `restore-unfinished` while it moves files, so that no node starts. Its `recovered-from` names
+the directory that a recovery has read, until the first start.
 """

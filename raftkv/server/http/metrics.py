@@ -143,7 +143,7 @@ class Metrics:
         yield _gauge("etcd_server_is_leader", "1 if this node is the leader.", node.leader == node.node_id)
         yield _gauge("etcd_server_is_learner", "1 if this node has no vote.", not status.conf.is_voter(status.id))
         yield _counter("etcd_server_leader_changes_seen", "Leader changes seen by this node.", measures.leader_changes)
-        yield _gauge("etcd_server_proposals_committed_total", "The commit index.", status.commit)
+        yield _gauge("etcd_server_proposals_committed_total", "The commit index; an entry is a batch.", status.commit)
         yield _gauge("etcd_server_proposals_applied_total", "The applied index.", node.machine.applied_index)
         yield _gauge("etcd_server_proposals_pending", "Writes in flight on this node.", self._requests.command_count)
         yield _counter(
@@ -167,7 +167,7 @@ class Metrics:
         suspicion = min(1.0, silent_ticks / timeout_ticks) if status.leader else 1.0
         yield _gauge(
             "raftkv_leader_suspicion_ratio",
-            "Time since the leader's last message, as a fraction of the election timeout.",
+            "Time since the leader's last message, as a fraction of the election timeout; 1 without a leader.",
             suspicion,
         )
         yield _gauge("raftkv_election_timeout_seconds", "The current election timeout.", timeout_ticks * tick_s)
@@ -185,7 +185,7 @@ class Metrics:
         yield _gauge("etcd_mvcc_db_total_size_in_bytes", "Database size on disk.", status.state_bytes)
         yield _gauge(
             "etcd_mvcc_db_total_size_in_use_in_bytes",
-            "Database size, excluding reclaimable space.",
+            "Database size, excluding reclaimable space. This counts towards the quota.",
             status.state_bytes_in_use,
         )
         forecast = node.growth.forecast
@@ -214,7 +214,9 @@ class Metrics:
         yield _gauge("raftkv_index_bytes", "Memory of the index of live keys.", machine.index.size_bytes)
         yield _gauge("raftkv_index_max_bytes", "The value of --index-bytes-max.", machine.index.bytes_max)
         yield _gauge("raftkv_index_keys", "Keys that the index has in memory.", machine.index.keys_in_memory)
-        yield _counter("etcd_server_slow_apply", "Batches that took over 100 ms to apply.", measures.slow_applies)
+        yield _counter(
+            "etcd_server_slow_apply", "Batches of writes that took over 100 ms to apply.", measures.slow_applies
+        )
         yield _gauge(
             "etcd_disk_defrag_inflight", "1 while a Defragment call runs.", bool(measures.running_defragmentations)
         )
@@ -240,18 +242,29 @@ class Metrics:
         measures = self._node.measures
         operations, ranges = measures.operations, _by_success(measures.ranges)
         range_count = operations.ranges + sum(histogram.count for histogram in ranges.values())
-        yield _counter("etcd_mvcc_range", "Reads of a key or a range, including compares.", range_count)
-        yield _counter("etcd_mvcc_put", "Puts that this node has applied.", operations.puts)
-        yield _counter("etcd_mvcc_delete", "Deletes that this node has applied.", operations.deletes)
+        yield _counter("etcd_mvcc_range", "Reads of keys, including compares and previous values.", range_count)
+        yield _counter("etcd_mvcc_put", "Applied puts, including those of transactions.", operations.puts)
+        yield _counter("etcd_mvcc_delete", "Applied deletes, also by transactions and leases.", operations.deletes)
         yield _counter("etcd_mvcc_txn", "Atomic groups of more than one read or write.", operations.txns)
-        yield _histogram("etcd_server_range_duration_seconds", "Time to read a range.", ranges, "success")
+        yield _histogram(
+            "etcd_server_range_duration_seconds",
+            "Time to read a range, without the wait for a quorum.",
+            ranges,
+            "success",
+        )
         requests = {
             (request_type, success): histogram
             for request_type, durations in measures.requests.items()
             for success, histogram in _by_success(durations).items()
             if histogram.count
         }
-        yield _histogram("etcd_server_request_duration_seconds", "Response latency.", requests, "type", "success")
+        yield _histogram(
+            "etcd_server_request_duration_seconds",
+            "Latency of key, lease, alarm and authentication requests.",
+            requests,
+            "type",
+            "success",
+        )
 
     def _network_metrics(self) -> Iterator[Metric]:
         node, server = self._node, self._server
@@ -259,9 +272,9 @@ class Metrics:
         active = {(f"{node.node_id:x}", peer): link.is_connected for peer, link in links.items()}
         yield _gauge("etcd_network_active_peers", "1 while the stream to a peer is open.", active, "Local", "Remote")
         sent = {peer: link.measures.sent_bytes for peer, link in links.items()}
-        yield _counter("etcd_network_peer_sent_bytes", "Bytes of messages to a peer.", sent, "To")
+        yield _counter("etcd_network_peer_sent_bytes", "Bytes of messages to a peer, without snapshots.", sent, "To")
         received = {peer: self._incoming.received_bytes.get(link.peer, 0) for peer, link in links.items()}
-        yield _counter("etcd_network_peer_received_bytes", "Bytes of messages from a peer.", received, "From")
+        yield _counter("etcd_network_peer_received_bytes", "Bytes from a peer, without snapshots.", received, "From")
         dropped = {peer: link.measures.dropped for peer, link in links.items()}
         yield _counter(
             "etcd_network_peer_sent_failures", "Messages dropped because the peer was not connected.", dropped, "To"
@@ -282,7 +295,9 @@ class Metrics:
         # them by raftkv's error name, such as "NO_LEADER".
         methods = {counts.labels: counts for counts in self._services.counts.values()}
         started = {labels: counts.started for labels, counts in methods.items()}
-        yield _counter("grpc_server_started", "Calls that have begun.", started, *_METHOD_LABELS)
+        yield _counter(
+            "grpc_server_started", "Calls begun, also over HTTP and the SDK's stream.", started, *_METHOD_LABELS
+        )
         handled = {
             (*labels, _CODE_NAMES[code]): count
             for labels, counts in methods.items()
@@ -290,10 +305,18 @@ class Metrics:
         }
         yield _counter("grpc_server_handled", "Calls that have ended.", handled, *_METHOD_LABELS, "grpc_code")
         durations = {labels: counts.durations for labels, counts in methods.items() if counts.durations.count}
-        yield _histogram("grpc_server_handling_seconds", "Duration of unary calls.", durations, *_METHOD_LABELS)
+        yield _histogram(
+            "grpc_server_handling_seconds",
+            "Duration of unary calls, except Lock, Campaign and those on the SDK's stream.",
+            durations,
+            *_METHOD_LABELS,
+        )
         consensus_latencies = {"write": self._node.measures.writes, "read": self._node.measures.reads}
         yield _histogram(
-            "raftkv_request_duration_seconds", "Time that requests wait for consensus.", consensus_latencies, "kind"
+            "raftkv_request_duration_seconds",
+            "Time that writes and linearizable reads wait for consensus.",
+            consensus_latencies,
+            "kind",
         )
         reasons: Counter[str] = sum((counts.reasons for counts in methods.values()), Counter())
         yield _counter("raftkv_request_errors", "Errors returned to clients.", reasons, "reason")
@@ -339,7 +362,9 @@ class Metrics:
         conditions = {name: name in active for name in CONDITIONS}
         yield _gauge("raftkv_condition", "1 while a state that needs an operator holds.", conditions, "condition")
         yield _histogram(
-            "raftkv_event_loop_lag_seconds", "How late the event loop ran each Raft tick.", node.measures.loop_lag
+            "raftkv_event_loop_lag_seconds",
+            "How late the event loop ran each Raft tick. Idle followers rarely sample it.",
+            node.measures.loop_lag,
         )
         yield _gauge(
             "raftkv_last_backup_timestamp_seconds",

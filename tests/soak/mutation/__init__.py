@@ -1,7 +1,8 @@
 """Mutation testing: would the tests notice a slip in one line of the core or the SDK?
 
 A seed picks one mutant in `raft`, `replica`, the state machine's guards, leases and sessions, or a function of
-`storage` that syncs. From 500 on, it may also pick one in `client` or `rpc`.
+`storage` that syncs. From 500 on, it may also pick one in `client` or `rpc`. The quick unit tests of these two
+packages judge those, except for the tests with the mark `real_time`. A mutant that makes a test hang counts as killed.
 
 One of the quick tests that run its line must fail, or explained.toml must say why none can.
 A survivor is a gap in the tests, not a fault in raftkv. Those of the seeds 0 to 499 have been dealt with.

@@ -1,4 +1,8 @@
-"""Decides whether callers have fared worse beside sick nodes than beside dead ones."""
+"""Decides whether callers have fared worse beside sick nodes than beside dead ones.
+
+The only additional errors allowed are timeouts during detection, and NOSPACE while a majority lacks room. A lock must
+be kept if its TTL is twice the time for detection.
+"""
 
 from __future__ import annotations
 
