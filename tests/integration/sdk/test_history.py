@@ -53,6 +53,9 @@ async def test_compaction_at_each_revision_is_named_and_hides_nothing_else(clien
     written = await write(client, "p.pd.pp.d.")
     for cut in range(written[-1][0] + 1, written[0][0] + 2):
         await etcd_user.compact(client, cut)
+        for endpoint in client.endpoints:  # a node that lags would still replay the whole history
+            async with AsyncClient(etcd_user.url(client, via=endpoint), timeout=30, namespace=client.namespace) as node:
+                await node.get("k")
         at_cut = next(change for change in written if change[0] <= cut)
         kept = [change for change in written if change[0] > cut] + [at_cut] * (at_cut[1] == "put")
         found = await client.history("k")
