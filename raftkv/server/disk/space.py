@@ -494,8 +494,9 @@ class SpaceManager:
         may_wait = storage.state.has_readers  # most end soon, or are about to give way
         self.defragment_bytes_left = max(1, storage.state.size_bytes())
         while start != AFTER_EVERY_KEY:
-            if is_urgent:
+            if is_urgent and storage.budget.long_reads.has_scrub:
                 storage.budget.long_reads.end_scrub()
+                may_wait = True  # its view closes a moment later
             state, room = storage.state, storage.budget.room(makes_room=True)
             part_bytes = max(PART_BYTES_MIN, min(PART_BYTES_MAX, (room - MERGE_EDGES_BYTES) // 2))
             stop, merge_bytes = await to_thread_uncancellable(state.next_part, start, part_bytes)

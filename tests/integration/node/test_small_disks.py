@@ -194,7 +194,8 @@ def test_defragmenting_without_room_is_refused_with_the_bytes_needed(nodes, clie
     assert code == 1
     disk.free_other_files()
     disk.leave_free(needed_bytes // MIB + 1)
-    assert ask_raftkv(nodes.client["n1"], "defrag")[0] == 0
+    code, _, error = ask_raftkv(nodes.client["n1"], "defrag")
+    assert code == 0, error
     check_data(nodes.client["n1"], range(40))
 
 
