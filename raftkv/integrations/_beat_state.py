@@ -1,7 +1,7 @@
 """The stored state of one entry of Celery beat, and how it changes with the entry. No I/O.
 
 Celery decides when an entry is due, from `last_run_at`. After a change, `owing.settle` decides what that must be.
-The fields of `State` are the members of the stored JSON.
+The stored JSON has the fields of `State` that are neither None nor False, and a random `claim`.
 """
 
 from __future__ import annotations
