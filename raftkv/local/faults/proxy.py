@@ -124,12 +124,12 @@ class Proxy:
 
     async def __aexit__(self, *_: object) -> None:
         self.refuse()
-        await asyncio.sleep(0)  # let the event loop call `_accept` for connections that it has already accepted
         while self._tasks:
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks)
         self.refuse()  # again, in case `_resume_listening` reopened the port in the meantime
+        await asyncio.sleep(0)  # the port closes
 
     async def link_of(self, port: int) -> ProxiedLink:
         """Return the link for a new connection from source port `port`. Override this to use per-client links."""
@@ -143,7 +143,11 @@ class Proxy:
     def refuse(self) -> None:
         """Refuse new connections. Existing connections stay open."""
         if self._server is not None:
-            self._server.close()
+            # asyncio leaks a connection that it has just accepted, if its server closes before the next iteration.
+            loop = asyncio.get_running_loop()
+            for listening in self._server.sockets:
+                loop.remove_reader(listening.fileno())
+            loop.call_soon(self._server.close)
             self._server = None
 
     async def _resume_listening(self) -> None:
@@ -163,7 +167,10 @@ class Proxy:
         return task
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._spawn(self._serve(reader, writer)).add_done_callback(lambda _: writer.transport.abort())
+        if self._server is None:
+            writer.transport.abort()
+        else:
+            self._spawn(self._serve(reader, writer)).add_done_callback(lambda _: writer.transport.abort())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         client_address = writer.get_extra_info("peername")

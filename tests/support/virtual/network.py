@@ -162,6 +162,8 @@ class Network:
 class Listener:
     """An asyncio server. To the network it looks like a `Server`."""
 
+    sockets = ()
+
     def __init__(self, network: Network, factory: Callable[[], Any]) -> None:
         self._network, self._factory = network, factory
         self._acceptors: list[Any] = []
