@@ -12,7 +12,7 @@ from tests.support import ROOT
 PAGE = (ROOT / "docs" / "internals" / "invariants.md").read_text()
 RULE = re.compile(r"\b[ACDHKLRSVWXZ][0-9]{1,2}\b")
 NAMED = re.compile(r"`([^`\s]+)\.py::([^`]+)`( °)?")
-# A rule is a paragraph that starts in bold. The list of its tests follows.
+# A rule or a known bug is a paragraph that starts in bold. The list of its tests follows.
 ENTRIES = re.findall(r"^\*\*(.+?)\*\*.*\n(?:.+\n)*\n?((?:- .+\n)*)", PAGE, re.MULTILINE)
 RULES = [rule for title, _ in ENTRIES for rule in RULE.findall(title)]
 
@@ -29,8 +29,8 @@ def is_defined(source: str, name: str) -> bool:
     return True
 
 
-def test_every_rule_names_a_test() -> None:
-    assert len(ENTRIES) == len(re.findall(r"^\*\*", PAGE, re.MULTILINE)) > 60
+def test_every_rule_and_known_bug_names_a_test() -> None:
+    assert len(ENTRIES) == len(re.findall(r"^\*\*", PAGE, re.MULTILINE)) > 80
     assert not [title for title, tests in ENTRIES if not NAMED.search(tests)]
 
 
