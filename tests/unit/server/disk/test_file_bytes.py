@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 from contextlib import closing
 from unittest import mock
 
 from raftkv.server.disk.budget import DiskBudget
-from raftkv.server.disk.space import SpaceManager
-from raftkv.server.settings.config import NodeConfig
 from raftkv.storage.state_store import StateStore
+from tests.unit.server.disk.spaces import space_manager
 
 MIB = 1 << 20
 
@@ -20,14 +18,7 @@ async def test_the_files_are_measured_again_only_after_a_change_that_shows(tmp_p
         budget = DiskBudget(lambda: (1 << 40, 1 << 40))
         storage = mock.Mock(state=state, budget=budget, snapshot_bytes=int, machine=mock.Mock(sweeping=False))
         storage.directory = tmp_path
-        config = mock.Mock(NodeConfig, tick_ms=10, auto_compaction_mode="periodic", auto_compaction_retention="")
-        config.quota_backend_bytes = 1 << 30
-        unused = dict.fromkeys(
-            ("room", "is_leader", "propose", "read_barrier", "submit_as_leader", "executor"), mock.Mock()
-        )
-        space = SpaceManager(
-            config=config, storage=storage, spawn=lambda work, _: asyncio.create_task(work), clock=float, **unused
-        )
+        space = space_manager(storage)
         assert space.file_bytes() < MIB
         state.write([(b"a", random.randbytes(MIB))], ())
         space.on_written(MIB)

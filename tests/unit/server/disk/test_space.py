@@ -11,10 +11,9 @@ import pytest
 
 from raftkv.server.disk.budget import LAST_BYTES, DiskBudget
 from raftkv.server.disk.long_reads import SCRUBBING
-from raftkv.server.disk.space import SpaceManager
 from raftkv.server.errors import NoRoom
-from raftkv.server.settings.config import NodeConfig
 from raftkv.storage.state_store import StateStore
+from tests.unit.server.disk.spaces import space_manager
 
 MIB = 1 << 20
 DISK_BYTES = 256 * MIB  # so the reserve is 64 MiB
@@ -31,10 +30,7 @@ def test_writes_leave_room_for_the_merge_that_they_make_due(tmp_path):
         free_bytes = 63 * MIB
         budget = DiskBudget(lambda: (free_bytes, DISK_BYTES))
         storage = mock.MagicMock(directory=tmp_path, state=state, budget=budget, snapshot_bytes=int)
-        config = mock.Mock(NodeConfig, tick_ms=10, quota_backend_bytes=1 << 30, auto_compaction_retention="")
-        config.auto_compaction_mode = "periodic"
-        unused = dict.fromkeys(("room", "is_leader", "propose", "submit_as_leader", "spawn", "executor"), mock.Mock())
-        space = SpaceManager(config=config, storage=storage, clock=float, read_barrier=mock.Mock(), **unused)
+        space = space_manager(storage, spawn=mock.Mock())
         scrub = budget.long_reads.add(SCRUBBING, mock.Mock())
         budget.check(0, lambda: 8 * MIB)
         assert scrub.give_way.called
@@ -60,14 +56,7 @@ async def test_a_defragmentation_waits_for_a_scrub_that_began_during_its_pause(t
         budget.check(0)
         machine = mock.Mock(sweeping=False)
         storage = mock.Mock(directory=tmp_path, state=state, budget=budget, snapshot_bytes=int, machine=machine)
-        config = mock.Mock(NodeConfig, tick_ms=10, quota_backend_bytes=1 << 30, auto_compaction_retention="")
-        config.auto_compaction_mode = "periodic"
-        unused = dict.fromkeys(
-            ("room", "is_leader", "propose", "read_barrier", "submit_as_leader", "executor"), mock.Mock()
-        )
-        space = SpaceManager(
-            config=config, storage=storage, spawn=lambda work, _: asyncio.create_task(work), clock=float, **unused
-        )
+        space = space_manager(storage)
         views, scrubs = [state.view()], []
 
         async def pause(_):
