@@ -35,7 +35,7 @@ class State:
     total_run_count: int
     crontab: str | None  # a digest; "" for another kind of schedule, and None if release 0.4.0 has written the state
     times: Settings | None  # of a crontab or an interval
-    added_at: datetime | None = None  # when the entry was added
+    added_at: datetime | None = None
     is_moved: bool = False  # whether `last_run_at` was set without a run
     last_run: datetime | None = None  # the scheduled time of the last real run, if `last_run_at` does not tell
     is_awaited: bool = False  # the entry is retired, but only by an instance that is older than the entry

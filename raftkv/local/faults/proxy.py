@@ -129,7 +129,7 @@ class Proxy:
                 task.cancel()
             await asyncio.wait(self._tasks)
         self.refuse()  # again, in case `_resume_listening` reopened the port in the meantime
-        await asyncio.sleep(0)  # the port closes
+        await asyncio.sleep(0)  # `refuse` closes the port only in the next iteration
 
     async def link_of(self, port: int) -> ProxiedLink:
         """Return the link for a new connection from source port `port`. Override this to use per-client links."""
@@ -167,7 +167,7 @@ class Proxy:
         return task
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._server is None:
+        if self._server is None:  # a task that began now could outlive the proxy
             writer.transport.abort()
         else:
             self._spawn(self._serve(reader, writer)).add_done_callback(lambda _: writer.transport.abort())
