@@ -14,12 +14,6 @@ GROUP_MAY_READ_UMASK = 0o027
 """A umask that gives the group read access, and others none."""
 
 
-def make_private_directory(path: Path) -> None:
-    """Create an owner-only directory. If it exists, restrict it only if "others" (mode bits 0o007) have access."""
-    path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    restrict_permissions(path, OWNER_ONLY_UMASK)
-
-
 def restrict_permissions(path: Path, mask: int) -> None:
     """If "others" (mode bits 0o007) have access to `path`, remove the permission bits in `mask` from its mode.
 

@@ -11,7 +11,7 @@ from raftkv.common import supervisor_record
 from raftkv.common.host_port import join_host_port
 from raftkv.common.user_text import read_env_variable
 
-# This folder is deleted with the cluster. Its name is not plain "tls", because a user may have a folder of that name.
+# The name is not plain "tls", because a user may have a folder of that name.
 TLS_FOLDER = "cluster-tls"
 STATE_FILE = "cluster.json"
 STATE_FILE_VERSION = 1

@@ -14,6 +14,9 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from raftkv.common.own_files import private_file_opener, write_own_file
+from raftkv.local.cluster_files import AUTHORITY_NAME
+
 VALID_FOR: Final = timedelta(days=3650)
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 NODE_NAME: Final = "raftkv-node"
@@ -60,7 +63,7 @@ class Authority:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory
         self._key = ec.generate_private_key(ec.SECP256R1())
-        self._name = f"raftkv throw-away authority {x509.random_serial_number() % (1 << 32):08x}"
+        self._name = f"{AUTHORITY_NAME} {x509.random_serial_number() % (1 << 32):08x}"
         ca_key_usage = x509.KeyUsage(
             digital_signature=False,
             content_commitment=False,
@@ -92,12 +95,12 @@ class Authority:
             builder = builder.add_extension(
                 x509.SubjectAlternativeName(map(_subject_alt_name, dict.fromkeys(hosts))), critical=False
             )
-        files.key.touch(mode=0o600)
-        files.key.write_bytes(
-            key.private_bytes(
-                serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+        with open(files.key, "wb", opener=private_file_opener) as file:
+            file.write(
+                key.private_bytes(
+                    serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+                )
             )
-        )
         self._sign_and_save(builder, files.cert)
         return files
 
@@ -116,7 +119,7 @@ class Authority:
         )
 
     def _sign_and_save(self, builder: x509.CertificateBuilder, path: Path) -> None:
-        path.write_bytes(builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+        write_own_file(path, builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
 
 
 def _subject_alt_name(host: str) -> x509.GeneralName:

@@ -20,13 +20,13 @@ import asyncio
 import contextlib
 import json
 import os
-import shutil
 import socket
 import tempfile
 from pathlib import Path
 from typing import Any, Self
 
 from raftkv.common import supervisor_record
+from raftkv.common.own_files import remove_if_empty
 from raftkv.local import layout as layouts
 from raftkv.local.errors import ClusterNotRunning, ClusterUnreachable, LocalClusterError, UnknownNode
 from raftkv.local.status import NodeRow
@@ -60,8 +60,8 @@ class ControlServer:
         self._down_clients: list[asyncio.StreamWriter] = []  # clients waiting for `confirm_down`
 
     async def __aenter__(self) -> Self:
-        directory = self.cluster.directory
-        self._path = directory / self._socket_file
+        self._directory = self.cluster.directory
+        self._path = self._directory / self._socket_file
         if len(os.fsencode(self._path)) > _SOCKET_PATH_MAX:
             self._path = Path(tempfile.mkdtemp(prefix="raftkv-control-")) / self._socket_file
         self._path.unlink(missing_ok=True)
@@ -97,8 +97,8 @@ class ControlServer:
     def _remove_socket(self) -> None:
         if self._path is not None:
             self._path.unlink(missing_ok=True)
-            if self._path.parent.name.startswith("raftkv-control-"):
-                shutil.rmtree(self._path.parent, ignore_errors=True)
+            if self._path.parent != self._directory:  # the temporary directory for a long path
+                remove_if_empty(self._path.parent)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Handle a connection, which carries exactly one request."""
@@ -114,7 +114,7 @@ class ControlServer:
                     self.successor = request.get("successor")
                     self._down_clients.append(writer)
                     if not self.down_requested.done():
-                        self.down_requested.set_result(bool(request.get("remove", False)))
+                        self.down_requested.set_result(bool(request.get("remove") or request.get("remove_own")))
                     return
                 response = {"ok": True, "result": await self._execute(request)}
             except LocalClusterError as error:

@@ -1,4 +1,4 @@
-"""Exceptions raised by local clusters. Each message is a single line and suggests a fix where possible.
+"""Exceptions raised by local clusters. Each message suggests a fix where possible.
 
 A *local cluster* runs all its nodes on this machine. Its *supervisor* is the process that starts and controls the
 nodes. An *upgrade* restarts the nodes one at a time with another version of raftkv.
@@ -46,6 +46,28 @@ class NodeExited(LocalClusterError):
         self.log = log
         exit_description = f"was killed by signal {-exit_code}" if exit_code < 0 else f"exited with code {exit_code}"
         super().__init__(f"node {name} {exit_description}: {last_line or 'no output'} (log: {log})")
+
+
+class FileInTheWay(LocalClusterError):
+    """A file of the user's has a name that the cluster needs."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        super().__init__(
+            f"{path} was not created by raftkv, and the cluster needs this name; nothing was changed: "
+            "move it, or choose another --dir"
+        )
+
+
+class StateFileDamaged(LocalClusterError):
+    """The state file, cluster.json, is damaged, or belongs to another program."""
+
+    def __init__(self, path: Path, problem: str) -> None:
+        self.path = path
+        super().__init__(
+            f"{path} is damaged or is not a raftkv file ({problem}): choose another --dir. If it belongs to a cluster "
+            f"that you no longer need, run {_command('down --remove', path.parent)}"
+        )
 
 
 class NotReady(LocalClusterError):

@@ -12,6 +12,8 @@ DIR/code/           a copy of the code that the nodes run (see node_code.py)
 DIR/cluster-tls/    with TLS: the certificates of the nodes and of a client (see certificates.py)
 DIR/n1/node.log     the node's log, one JSON object per line
 DIR/n1/data/        the node's data directory
+
+The directory may hold the user's files too. The module `cluster_files` tells them from these.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.common.file_sync import sync_descriptor
 from raftkv.common.host_port import join_host_port
-from raftkv.common.private_files import owner_only_opener
+from raftkv.common.own_files import private_file_opener
 from raftkv.common.stored_cluster import (
     STATE_FILE,
     STATE_FILE_VERSION,
@@ -37,7 +39,7 @@ from raftkv.common.stored_cluster import (
     directory_from_environment,
 )
 from raftkv.common.user_text import read_env_variable, read_toml, shell_word
-from raftkv.local.errors import LocalClusterError
+from raftkv.local.errors import LocalClusterError, StateFileDamaged
 
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
@@ -128,8 +130,7 @@ class Layout(StoredCluster):
         }
         target = self.directory / STATE_FILE
         temporary = target.with_suffix(".json.new")
-        # `owner_only_opener` restricts the file to its owner.
-        with open(temporary, "w", opener=owner_only_opener) as file:
+        with open(temporary, "w", opener=private_file_opener) as file:
             file.write(json.dumps(content, indent=2) + "\n")
             file.flush()
             sync_descriptor(file.fileno())  # otherwise a power failure could leave an empty file
@@ -198,6 +199,11 @@ def read_topology(path: Path) -> Topology:
     return Topology(**content, arguments=tuple(arguments))
 
 
+def node_names(count: int) -> list[str]:
+    """Return the names of the nodes in a cluster of this size."""
+    return [f"n{number}" for number in range(1, count + 1)]
+
+
 def nodes_from_port(base_port: int, count: int) -> tuple[NodeSpec, ...]:
     """Return nodes n1, n2, … on consecutive ports. Each node uses a client port followed by a peer port."""
     return tuple(NodeSpec(f"n{i + 1}", base_port + 2 * i, base_port + 2 * i + 1) for i in range(count))
@@ -219,9 +225,7 @@ def read_state_file(directory: Path) -> tuple[Layout | None, dict[str, Any] | No
     except FileNotFoundError:
         return None, None
     except (ValueError, KeyError, TypeError) as error:
-        raise LocalClusterError(
-            f"{path} is damaged or is not a raftkv file ({error}): remove the directory, or choose another with --dir"
-        ) from error
+        raise StateFileDamaged(path, str(error)) from error
 
 
 def command_text(subcommand: str, directory: Path, *, for_any_terminal: bool = False) -> str:

@@ -6,6 +6,8 @@ copied. The files live in the cluster directory DIR:
 
 DIR/code/VERSION-HASH/    one copy: `python DIR/code/VERSION-HASH node …` runs a node from it
 DIR/code/origin.json      where the code came from: a `CodeOrigin`
+
+DIR/code/ may also be the user's own folder, so a copy is recognized by its content as well as by its name.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import dataclasses
 import hashlib
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -22,10 +25,24 @@ import tempfile
 from pathlib import Path
 
 from raftkv import __version__
-from raftkv.local.errors import LocalClusterError
+from raftkv.common.own_files import (
+    RANDOM_SUFFIX,
+    Names,
+    begins_with,
+    entries,
+    remove_if_empty,
+    remove_own_files,
+    remove_tree,
+    write_own_file,
+)
+from raftkv.local.errors import FileInTheWay, LocalClusterError
 
 CODE_FOLDER = "code"
 _ORIGIN_FILE = "origin.json"
+ORIGIN_BEGINNINGS = {f"{CODE_FOLDER}/{_ORIGIN_FILE}{suffix}": rb'\{"python": ".*"command": ' for suffix in ("", ".new")}
+"""The paths of the files that hold the origin, each with the beginning of its content."""
+_ORIGINS = Names(r"origin\.json(\.new)?")
+_COPIES = Names(folders={rf"\d+\.\d+[\w.+!-]*-[0-9a-f]{{12}}|new-{RANDOM_SUFFIX}": Names()})
 _MAIN_SCRIPT = "from raftkv.__main__ import main\n\nmain()\n"
 # This script runs in another interpreter, and prints the version and location of that interpreter's raftkv.
 _VERSION_SCRIPT = "import raftkv; print(raftkv.__version__); print(raftkv.__file__)"
@@ -75,11 +92,36 @@ class NodeCode:
         folder = directory / CODE_FOLDER
         folder.mkdir(exist_ok=True)
         temporary = folder / f"{_ORIGIN_FILE}.new"
-        temporary.write_text(json.dumps(dataclasses.asdict(origin)) + "\n")
+        write_own_file(temporary, json.dumps(dataclasses.asdict(origin)).encode() + b"\n")
         temporary.replace(folder / _ORIGIN_FILE)
-        for entry in folder.iterdir():
-            if entry.is_dir() and entry != self.copy:
-                shutil.rmtree(entry, ignore_errors=True)
+        for copy in _copies_in(folder):
+            if copy != self.copy:
+                remove_tree(copy)
+
+
+def remove_all(directory: Path) -> None:
+    """Remove the copies and the origin from the cluster's `directory`, and their folder if it is then empty."""
+    folder = directory / CODE_FOLDER
+    for copy in _copies_in(folder):
+        remove_tree(copy)
+    remove_own_files(folder, _ORIGINS)
+    remove_if_empty(folder)
+
+
+def _copies_in(folder: Path) -> list[Path]:
+    """Return the copies of the package, including those that were interrupted while they were made or removed."""
+    return [path for path in entries(folder, _COPIES).folders if os.access(path, os.R_OK | os.X_OK) and _is_copy(path)]
+
+
+def _is_copy(path: Path) -> bool:
+    script, names = path / "__main__.py", {entry.name for entry in path.iterdir()}
+    if begins_with(script, re.escape(_MAIN_SCRIPT.encode()) + rb"\Z"):
+        return True
+    # A name such as new-features may be the user's, and may even hold a checkout of raftkv.
+    if path.name.startswith("new-") and script.name in names and not begins_with(script, rb"\0*\Z"):
+        return False
+    is_checkout = any(os.path.lexists(path / "raftkv" / name) for name in (".git", "pyproject.toml"))
+    return names <= {"raftkv", "__main__.py", "__pycache__"} and not is_checkout
 
 
 def stored_origin(directory: Path) -> CodeOrigin:
@@ -126,10 +168,12 @@ def _copy_package(package: Path, version: str, code_folder: Path) -> Path:
     """Copy the package into `code_folder` atomically, and return the copy's path. Reuse an identical existing copy."""
     digest = _digest(package)
     copy = code_folder / f"{version}-{digest[:12]}"
-    if copy.exists():
-        if _digest(copy / "raftkv") == digest:
+    if os.path.lexists(copy):
+        if _digest(copy / "raftkv") == digest and (copy / "__main__.py").exists():
             return copy
-        shutil.rmtree(copy)  # the copy is corrupt, for example after a power failure
+        if copy not in _copies_in(code_folder):
+            raise FileInTheWay(copy)
+        remove_tree(copy)  # the copy is corrupt, for example after a power failure
     code_folder.mkdir(parents=True, exist_ok=True)
     temporary = Path(tempfile.mkdtemp(prefix="new-", dir=code_folder))
     try:
@@ -142,7 +186,7 @@ def _copy_package(package: Path, version: str, code_folder: Path) -> Path:
             if not copy.exists():
                 raise
     finally:
-        shutil.rmtree(temporary, ignore_errors=True)
+        remove_tree(temporary)
     return copy
 
 

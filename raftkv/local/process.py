@@ -22,8 +22,10 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from raftkv.common.private_files import make_private_directory, owner_only_opener
+from raftkv.common.own_files import private_file_opener, restrict_folder
+from raftkv.common.private_files import OWNER_ONLY_UMASK
 from raftkv.local import lifeline  # makes a node exit when the supervisor dies
+from raftkv.local.cluster_files import NODE_FOLDER
 from raftkv.local.errors import NodeExited
 from raftkv.local.faults.channel import FaultChannel
 
@@ -74,7 +76,8 @@ class NodeProcess:
     def start(self) -> None:
         """Start the process. It must not be running."""
         assert not self.alive, f"cannot start {self.name}: it is already running"
-        make_private_directory(self.log.parent)
+        self.log.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        restrict_folder(self.log.parent, NODE_FOLDER, OWNER_ONLY_UMASK)
         read_end = self._open_lifeline()
         fault_socket = self.fault_channel.open()
         environment = {
@@ -86,8 +89,7 @@ class NodeProcess:
             lifeline.ENVIRONMENT_VARIABLE: lifeline.variable_value(os.getpid(), read_end, fault_socket.fileno()),
         }
         try:
-            # `owner_only_opener` makes the log accessible only to its owner.
-            with fault_socket, open(self.log, "ab", opener=owner_only_opener) as log:
+            with fault_socket, open(self.log, "ab", opener=private_file_opener) as log:
                 self._log_offset = log.tell()
                 self._popen = subprocess.Popen(
                     self.command,

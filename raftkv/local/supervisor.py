@@ -24,7 +24,6 @@ import dataclasses
 import fcntl
 import os
 import re
-import shutil
 import sys
 import tempfile
 import time
@@ -35,9 +34,10 @@ from typing import TYPE_CHECKING, Any, Self
 
 from raftkv.common import supervisor_record, time_limits
 from raftkv.common.cluster_size import MEMBERS_MAX
-from raftkv.common.stored_cluster import STATE_FILE, TLS_FOLDER, NodeSpec
+from raftkv.common.own_files import RANDOM_SUFFIX, private_file_opener, remove_if_empty, remove_tree
+from raftkv.common.stored_cluster import STATE_FILE, NodeSpec
+from raftkv.local import cluster_files, ports
 from raftkv.local import layout as layouts
-from raftkv.local import node_code, ports
 from raftkv.local.errors import (
     ClusterRunning,
     ClusterUnreachable,
@@ -76,8 +76,8 @@ class AsyncLocalCluster:
 
     Args:
         nodes: the number of nodes. Defaults to the size of the existing cluster in `directory`, or five.
-        directory: where the nodes store logs and data. `close` keeps this directory. With None, the cluster uses a
-            temporary directory, which `close` deletes.
+        directory: where the nodes store logs and data. `close` keeps this directory, and other files in it are
+            never touched. With None, the cluster uses a temporary directory, which `close` deletes.
         base_port: the first of the nodes' consecutive ports. Each node takes a client port and then a peer port. With
             None or 0, free ports are chosen and reserved so that other local clusters do not use them.
         host: the address on which the nodes listen.
@@ -118,6 +118,8 @@ class AsyncLocalCluster:
         self._injector: Injector | None = None  # None until the first fault
         self._port_reservation: ports.PortReservation | None = None
         self._lock_fd: int | None = None  # descriptor of the cluster directory's lock file
+        self._new_nodes: list[str] = []  # the nodes that had no data before the first start
+        self._is_new_directory = False
         self._upgrade_task: asyncio.Task[Any] | None = None  # the task in which `upgrade` runs
         self.owner_pid = os.getpid()  # only this process may stop the nodes, not a forked child
 
@@ -186,6 +188,7 @@ class AsyncLocalCluster:
             TopologyMismatch: the directory holds a cluster with a different node count or base port.
             NodeExited: a node exited during startup. The message includes the last line of its log.
             NotReady: the nodes did not agree on a leader in time.
+            LocalClusterError: a file in the directory has a name that a new cluster needs.
         """
         for attempt in range(1, _PORT_ATTEMPTS + 1):
             is_new_cluster = self._prepare()
@@ -647,7 +650,7 @@ class AsyncLocalCluster:
     def _prepare(self) -> bool:
         """Lock the directory, reserve the ports, and create the process handles.
 
-        Return True if the cluster is new. A failed start may safely delete a new cluster's files.
+        Return True if the cluster is new. A failed start then deletes the files that it has created.
         """
         if self._layout is not None:
             raise LocalClusterError("the cluster is already started")
@@ -656,7 +659,13 @@ class AsyncLocalCluster:
             directory = Path(tempfile.mkdtemp(prefix=f"{_TEMPORARY_PREFIX}{os.getpid()}-"))
         else:
             directory = self._directory
+        names = layouts.node_names(self._node_count or NODES_DEFAULT)
+        check_directory(directory, names, tls=self._tls)
+        self._is_new_directory = not directory.exists()
+        is_new_lock = not cluster_files.has_lock_file(directory)
         self._lock_fd = take_lock(directory)
+        # A node's folder may be older than the cluster, for example after a restore into it.
+        self._new_nodes = sorted({*names} - {*cluster_files.nodes_with_data(directory, names)})
         try:
             saved_layout, _ = layouts.read_state_file(directory)
             if saved_layout is not None:
@@ -675,9 +684,11 @@ class AsyncLocalCluster:
             self._layout.save(supervisor_record.of_this_process(control_socket=None))
         except BaseException:
             self._layout = None
-            self._release(remove=False)
             if self._directory is None:
-                shutil.rmtree(directory, ignore_errors=True)
+                remove_tree(directory)
+            elif is_new_lock and not os.path.lexists(directory / STATE_FILE):
+                self._remove_first_start(directory)
+            self._release(remove=False)
             raise
         self.kill_at_exit()
         return saved_layout is None
@@ -716,8 +727,8 @@ class AsyncLocalCluster:
     def _release(self, *, remove: bool) -> None:
         """Release connections, ports and the directory lock.
 
-        A temporary directory is always deleted. In a user-supplied directory, the cluster's files are deleted only if
-        `remove` is true.
+        A temporary directory is always deleted. In a user-supplied directory, the files of a failed first start are
+        deleted if `remove` is true.
         """
         for probe in self._probes.values():
             probe.close()
@@ -729,9 +740,9 @@ class AsyncLocalCluster:
         layout, self._layout, self._port_reservation = self._layout, None, None
         if layout is not None:
             if self._directory is None:
-                shutil.rmtree(layout.directory, ignore_errors=True)
+                remove_tree(layout.directory)
             elif remove:
-                _remove_files(layout)
+                self._remove_first_start(layout.directory)
             elif layout.directory.exists():
                 self._remove_from_state_file(layout)
         if self._lock_fd is not None:
@@ -740,9 +751,44 @@ class AsyncLocalCluster:
         self._processes, self._probes = {}, {}
         _clusters_to_kill.discard(self)
 
+    def _remove_first_start(self, directory: Path) -> None:
+        cluster_files.remove_nodes(directory, self._new_nodes)
+        if self._tls:
+            cluster_files.remove_certificates(directory, uses_tls=True)
+        cluster_files.remove_state_and_locks(directory, layouts.LOCK_FILE)
+        if self._is_new_directory:
+            remove_if_empty(directory)
+
     def _remove_from_state_file(self, layout: Layout) -> None:
         """Remove this supervisor's record from the state file."""
         layout.save(supervisor=None)
+
+
+def check_directory(directory: Path, names: Sequence[str], *, tls: bool | None, for_command: bool = False) -> None:
+    """Raise LocalClusterError if a start would overwrite a file of the user's. Change nothing.
+
+    Args:
+        names: the nodes of a new cluster.
+        tls: the requested setting, or None for the saved one.
+        for_command: whether `raftkv cluster up` starts the cluster, which writes further files.
+    """
+    with contextlib.suppress(PermissionError):  # `create_directory` says what is wrong with the directory
+        cluster_files.check_first_use(directory, names, for_command=for_command)
+        saved_layout = layouts.read_state_file(directory)[0] if directory.is_dir() else None
+        if tls and not (saved_layout and saved_layout.tls):
+            cluster_files.check_first_use_of_tls(directory)
+
+
+def remove_failed_command(directory: Path) -> None:
+    """After a failed `raftkv cluster up`, remove the command's own files, unless the directory has a cluster."""
+    with contextlib.suppress(LocalClusterError, OSError):  # the error of the start matters more
+        lock = take_lock(directory)
+        try:
+            if not os.path.lexists(directory / STATE_FILE):
+                cluster_files.remove_files_of_command(directory)
+                cluster_files.remove_state_and_locks(directory, layouts.LOCK_FILE)
+        finally:
+            os.close(lock)
 
 
 def remove_cluster(layout: Layout) -> None:
@@ -757,27 +803,16 @@ def remove_cluster(layout: Layout) -> None:
         # only `UPGRADE_LOCK_FILE`.
         locks.append(take_lock(layout.directory, layouts.UPGRADE_LOCK_FILE))
         locks.append(take_lock(layout.directory))
-        _remove_files(layout)
+        cluster_files.remove_nodes(layout.directory, layout.names)
+        cluster_files.remove_certificates(layout.directory, uses_tls=layout.tls)
+        cluster_files.remove_files_of_command(layout.directory)
+        cluster_files.remove_state_and_locks(layout.directory, layouts.UPGRADE_LOCK_FILE, layouts.LOCK_FILE)
+        remove_if_empty(layout.directory)
     except ClusterRunning as error:
         raise ClusterUnreachable(layout.directory, error.pid) from None
     finally:
         for lock in locks:
             os.close(lock)
-
-
-def _remove_files(layout: Layout) -> None:
-    """Delete the cluster's files, and its directory if that is then empty. The caller must hold the lock."""
-    for name in layout.names:
-        shutil.rmtree(layout.directory / name, ignore_errors=True)
-    shutil.rmtree(layout.directory / node_code.CODE_FOLDER, ignore_errors=True)  # the raftkv copies that nodes run
-    shutil.rmtree(layout.directory / TLS_FOLDER, ignore_errors=True)
-    files = [STATE_FILE, layouts.SUPERVISOR_LOG_FILE]
-    files += [path.name for path in layout.directory.glob("cluster*.sock")]  # left by supervisors that were killed
-    # Delete the lock files last, because another supervisor can start here as soon as they are gone.
-    for file in (*files, layouts.UPGRADE_LOCK_FILE, layouts.LOCK_FILE):
-        (layout.directory / file).unlink(missing_ok=True)
-    with contextlib.suppress(OSError):
-        layout.directory.rmdir()
 
 
 def take_lock(directory: Path, file: str = layouts.LOCK_FILE) -> int:
@@ -790,7 +825,7 @@ def take_lock(directory: Path, file: str = layouts.LOCK_FILE) -> int:
     while True:
         layouts.create_directory(directory)
         try:
-            descriptor = os.open(directory / file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            descriptor = private_file_opener(directory / file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
         except FileNotFoundError:
             continue  # `remove_cluster` of another process has just deleted the directory
         try:
@@ -810,16 +845,26 @@ def _remove_temporary_directories() -> None:
     """Remove the directories of temporary clusters whose supervisors were killed."""
     for directory in Path(tempfile.gettempdir()).glob(f"{_TEMPORARY_PREFIX}*"):
         # Match only names generated by `mkdtemp`. A directory such as raftkv-2026-12-21 may be a user's backup.
-        name_match = re.fullmatch(rf"{_TEMPORARY_PREFIX}(\d{{1,9}})-[a-z0-9_]{{8}}", directory.name, re.ASCII)
+        name_match = re.fullmatch(rf"{_TEMPORARY_PREFIX}(\d{{1,9}})-{RANDOM_SUFFIX}", directory.name, re.ASCII)
         # Unlike `Path.exists`, this does not raise for another user's directory.
         if name_match is None or not os.path.exists(directory / layouts.LOCK_FILE):  # noqa: PTH110
             continue
         try:
             os.kill(int(name_match[1]), 0)  # signal 0 only checks whether the supervisor's pid exists
         except ProcessLookupError:
-            shutil.rmtree(directory, ignore_errors=True)
+            if not _is_of_another_supervisor(directory, int(name_match[1])):
+                remove_tree(directory)
         except OSError:
             continue
+
+
+def _is_of_another_supervisor(directory: Path, pid: int) -> bool:
+    """Return whether the state file shows that a user chose the directory, and its name only looks temporary."""
+    try:
+        layout, supervisor = layouts.read_state_file(directory)
+    except (LocalClusterError, OSError):
+        return False
+    return layout is not None and (supervisor or {}).get("pid") != pid
 
 
 def _leave_clusters_to_parent() -> None:

@@ -142,8 +142,10 @@ def up(
     Shows a live table until Ctrl-C, which stops all nodes. If the cluster is already running, --open only opens its
     dashboard.
     """
+    from raftkv.common.own_files import remove_if_empty
     from raftkv.local import layout as layouts
     from raftkv.local.running import running_layout
+    from raftkv.local.supervisor import NODES_DEFAULT, check_directory
 
     directory = _resolve_directory(directory)
     if ready_fd is None and running_layout(directory) is not None:
@@ -156,18 +158,27 @@ def up(
     # A topology holds the requested cluster settings, such as the node count and the base port.
     topology = layouts.read_topology(config) if config is not None else layouts.Topology()
     topology = topology.with_options(nodes, base_port, tls)
+    origin = code_origin(python, command)
+    names = layouts.node_names(topology.nodes or NODES_DEFAULT)
+    check_directory(directory, names, tls=topology.tls, for_command=True)
     # Only a new cluster gets the default ports. An existing cluster keeps its saved ports.
     if topology.base_port is None:
         saved_layout, _ = layouts.read_state_file(directory)
         if saved_layout is None:
             topology = topology.with_options(nodes=None, base_port=layouts.DEFAULT_BASE_PORT)
+    is_new_directory = not os.path.lexists(directory)
     layouts.create_directory(directory)
-    # --detach runs this command again as a background process. Only that process has a `ready_fd`.
-    if detach and ready_fd is None:
-        extra_options = _python_or_command_arguments(python, command) + (["--open"] if open_page else [])
-        _detach(directory, topology, config, extra_options)
-        return
-    run_until_signal(_supervise(directory, topology, code_origin(python, command), ready_fd, open_page))
+    try:
+        # --detach runs this command again as a background process. Only that process has a `ready_fd`.
+        if detach and ready_fd is None:
+            extra_options = _python_or_command_arguments(python, command) + (["--open"] if open_page else [])
+            _detach(directory, topology, config, extra_options)
+        else:
+            run_until_signal(_supervise(directory, topology, origin, ready_fd, open_page))
+    except BaseException:
+        if is_new_directory:
+            remove_if_empty(directory)
+        raise
 
 
 @cluster.command("serve-page", hidden=True)
@@ -192,10 +203,9 @@ async def _supervise(
     """
     from raftkv.cli.local.dashboard import open_dashboard
     from raftkv.local.control import ControlServer
-    from raftkv.local.errors import LocalClusterError
     from raftkv.local.layout import command_text
     from raftkv.local.node_code import stored_origin
-    from raftkv.local.supervisor import AsyncLocalCluster, remove_cluster
+    from raftkv.local.supervisor import AsyncLocalCluster, remove_cluster, remove_failed_command
 
     report_start = _StartupReporter(ready_fd)  # does nothing in the foreground
     try:
@@ -216,8 +226,9 @@ async def _supervise(
         if ready_fd is None:
             click.echo(f"starting the nodes in {directory} …", err=True)
         await local_cluster.start()
-    except (LocalClusterError, OSError) as error:
-        report_start(str(error))
+    except BaseException as error:
+        remove_failed_command(directory)
+        report_start(str(error) or "the start was interrupted")
         raise
     layout = local_cluster.layout
     control = ControlServer(local_cluster)
@@ -566,23 +577,44 @@ def _python_or_command_arguments(python: str | None, command: str | None) -> lis
 
 @cluster.command()
 @_directory_option
-@click.option("--remove", is_flag=True, help="Delete logs and data too.")
+@click.option("--remove", is_flag=True, help="Delete the cluster's logs and data too. Other files in --dir stay.")
 def down(directory: Path | None, remove: bool) -> None:
     """Stop all nodes. Their data is kept unless --remove is given."""
-    from raftkv.local import layout as layouts
     from raftkv.local.control import ask_cluster
-    from raftkv.local.errors import ClusterNotRunning
-    from raftkv.local.supervisor import remove_cluster
 
     directory = _resolve_directory(directory)
+    if not remove:
+        ask_cluster(directory, "down")
+        click.echo(f"stopped; the data stays in {directory}")
+        return
+    _stop_and_remove(directory)
+    has_other_files = directory.is_dir() and any(directory.iterdir())
+    click.echo(f"removed the cluster from {directory}; other files stay" if has_other_files else f"removed {directory}")
+
+
+def _stop_and_remove(directory: Path) -> None:
+    from raftkv.common.stored_cluster import NodeSpec
+    from raftkv.local import cluster_files
+    from raftkv.local import layout as layouts
+    from raftkv.local.control import ask_cluster
+    from raftkv.local.errors import ClusterNotRunning, StateFileDamaged
+    from raftkv.local.supervisor import remove_cluster
+
     try:
-        ask_cluster(directory, "down", remove=remove)
-    except ClusterNotRunning:
         layout, _ = layouts.read_state_file(directory)
-        if not remove or layout is None:
-            raise
+    except StateFileDamaged as error:
+        names = cluster_files.nodes_with_data(directory, layouts.node_names(MEMBERS_MAX))
+        if not (names and cluster_files.has_lock_file(directory)):
+            raise ClusterNotRunning(directory) from error  # the file is another program's
+        remove_cluster(layouts.Layout(directory, "", tuple(NodeSpec(name, 0, 0) for name in names)))
+        return
+    if layout is None:
+        raise ClusterNotRunning(directory)
+    with contextlib.suppress(ClusterNotRunning):
+        # Asked to "remove", a supervisor of 0.8.0 or earlier would delete the user's files too. It ignores this key.
+        ask_cluster(directory, "down", remove_own=True)
+    if layouts.read_state_file(directory)[0] is not None:
         remove_cluster(layout)
-    click.echo(f"removed {directory}" if remove else f"stopped; the data stays in {directory}")
 
 
 def _resolve_directory(directory: Path | None) -> Path:

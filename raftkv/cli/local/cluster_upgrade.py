@@ -39,9 +39,9 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
     from raftkv.cli.local.detached import start_supervisor
     from raftkv.local.control import ask_cluster
     from raftkv.local.errors import ClusterNotRunning, LocalClusterError
-    from raftkv.local.layout import SUPERVISOR_LOG_FILE
+    from raftkv.local.layout import SUPERVISOR_LOG_FILE, read_state_file
 
-    if not directory.is_dir():
+    if not directory.is_dir() or read_state_file(directory)[0] is None:  # before a log is written there
         raise ClusterNotRunning(directory)
     detached, report_pipe = start_supervisor(directory, "upgrade", options, _supervisor_environment(directory))
     step: dict[str, Any] = {}  # the most recently reported step

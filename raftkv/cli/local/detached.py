@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from raftkv.common.private_files import owner_only_opener
+from raftkv.common.own_files import private_file_opener
 from raftkv.local.layout import SUPERVISOR_LOG_FILE
 
 
@@ -35,7 +35,7 @@ def start_supervisor(
     """
     read_end, write_end = os.pipe()
     try:
-        with open(directory / SUPERVISOR_LOG_FILE, "ab", opener=owner_only_opener) as log:
+        with open(directory / SUPERVISOR_LOG_FILE, "ab", opener=private_file_opener) as log:
             process = subprocess.Popen(
                 [
                     *(sys.executable, "-m", "raftkv", "cluster", command),

@@ -11,6 +11,9 @@ import os
 from collections import defaultdict
 from pathlib import Path
 
+from raftkv.common.node_files import DATABASE
+from raftkv.common.own_files import entries, write_own_file
+
 TRACKING_WINDOW_S = 1.0
 """Write tracking starts this long before the node is killed. Older writes are assumed to be on disk."""
 
@@ -27,7 +30,7 @@ class UnsyncedWrites:
 
     def __init__(self, data_directory: Path) -> None:
         self.journal = data_directory.parent / "syncs.jsonl"
-        self.journal.write_bytes(b"")
+        write_own_file(self.journal, b"")
         # In the file log.watermark, the node notes its last synced write to the Raft log. It overwrites that file in
         # place without syncing it, so a power cut may undo the update. Save the content for `discard` to restore.
         self._watermark = data_directory / "log.watermark"
@@ -44,7 +47,8 @@ class UnsyncedWrites:
                 durable_bytes[record["inode"]] = max(durable_bytes[record["inode"]], record["size"])
         for database in databases:
             # Truncate only LevelDB's newest write-ahead log. LevelDB syncs its other files before relying on them.
-            if newest_log := max(database.glob("*.log"), key=lambda log: int(log.stem), default=None):
+            logs = [file for file in entries(database, DATABASE).files if file.suffix == ".log"]
+            if newest_log := max(logs, key=lambda log: int(log.stem), default=None):
                 log_stat = newest_log.stat()
                 os.truncate(newest_log, min(log_stat.st_size, durable_bytes[log_stat.st_ino]))
         if self._old_watermark is not None and self._watermark.exists():

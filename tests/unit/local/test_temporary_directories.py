@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.local import supervisor
+from raftkv.local.layout import Layout
 
 
 def test_only_directories_of_killed_supervisors_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -47,3 +48,14 @@ def test_the_private_directory_of_another_user_is_passed_over(tmp_path: Path, mo
         patch.setattr(os, "stat", refuse_inside)
         supervisor._remove_temporary_directories()
     assert foreign.exists()
+
+
+def test_a_users_cluster_whose_name_only_looks_temporary_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    chosen, killed = tmp_path / "raftkv-999999999-mybackup", tmp_path / "raftkv-999999999-abcd_123"
+    for directory, record in ((chosen, None), (killed, {"pid": 999999999})):
+        directory.mkdir()
+        (directory / "cluster.lock").touch()
+        Layout(directory, "127.0.0.1", ()).save(record)
+    supervisor._remove_temporary_directories()
+    assert list(tmp_path.iterdir()) == [chosen]

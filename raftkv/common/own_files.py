@@ -1,0 +1,200 @@
+"""Tells raftkv's files from the user's, and removes only raftkv's.
+
+Any directory that a user names may hold their own files, also inside our folders. So our files are recognized by the
+exact form of their names and removed one by one, and a folder is removed only if it is then empty. Everything else is
+*foreign*. raftkv creates no symbolic links, so a link is foreign too. It is followed only if it takes the place of a
+*fixed folder*, such as `snapshots`, which an operator may have put on another disk.
+
+`remove_tree` is the only recursive removal in raftkv. ruff bans `shutil.rmtree` everywhere else.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import shutil
+import stat
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from raftkv.common.private_files import owner_only_opener, restrict_permissions
+
+RANDOM_SUFFIX = "[a-z0-9_]{8}"
+"""The pattern of what `tempfile.mkdtemp` appends to a prefix."""
+_HEAD_BYTES = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class Names:
+    """The names that raftkv uses in one kind of directory, as regular expressions for whole names."""
+
+    files: str = "(?!)"
+    folders: Mapping[str, Names] = field(default_factory=dict)
+    """The names that raftkv uses in each folder. The first pattern that matches counts."""
+    fixed: tuple[str, ...] = ()
+    """The folders that may be links."""
+
+    def __or__(self, other: Names) -> Names:
+        return Names(f"{self.files}|{other.files}", {**self.folders, **other.folders}, self.fixed + other.fixed)
+
+    def has_file(self, name: str) -> bool:
+        """Return whether raftkv uses this name for a file."""
+        return re.fullmatch(self.files, name, re.ASCII) is not None
+
+    def inside(self, name: str) -> Names | None:
+        """Return the names within the folder `name`, or None if raftkv has no such folder."""
+        return next((names for pattern, names in self.folders.items() if re.fullmatch(pattern, name, re.ASCII)), None)
+
+
+@dataclass(frozen=True, slots=True)
+class Entries:
+    """The entries of one directory, in the order of their names."""
+
+    files: list[Path] = field(default_factory=list)
+    folders: dict[Path, Names] = field(default_factory=dict)
+    """They have our names, but may hold foreign files."""
+    foreign: list[Path] = field(default_factory=list)
+
+
+def entries(directory: Path, names: Names) -> Entries:
+    """Sort the entries of a directory into ours and the user's. One that is missing or closed to us has none."""
+    found = Entries()
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as listing:
+        for entry in sorted(listing, key=lambda entry: entry.name):
+            path = directory / entry.name
+            is_folder = entry.is_dir(follow_symlinks=entry.name in names.fixed)
+            if is_folder and (inner_names := names.inside(entry.name)):
+                found.folders[path] = inner_names
+            elif not is_folder and not entry.is_symlink() and names.has_file(entry.name):
+                found.files.append(path)
+            else:
+                found.foreign.append(path)
+    return found
+
+
+def own_files(directory: Path, names: Names) -> Iterator[Path]:
+    """Yield our files in a directory and in its folders."""
+    found = entries(directory, names)
+    yield from found.files
+    for folder, inner_names in found.folders.items():
+        yield from own_files(folder, inner_names)
+
+
+def foreign_paths(directory: Path, names: Names) -> Iterator[Path]:
+    """Yield the user's files and folders in a directory and in our folders within it."""
+    found = entries(directory, names)
+    yield from found.foreign
+    for folder, inner_names in found.folders.items():
+        yield from foreign_paths(folder, inner_names)
+
+
+def is_plain_file(path: Path) -> bool:
+    """Return whether `path` is a regular file, and not a link to one."""
+    try:
+        return stat.S_ISREG(path.lstat().st_mode)
+    except OSError:
+        return False
+
+
+def begins_with(path: Path, pattern: bytes) -> bool:
+    """Return whether `path` is a readable regular file whose beginning matches a regular expression."""
+    with contextlib.suppress(OSError):
+        if is_plain_file(path):
+            with path.open("rb") as file:
+                return re.match(pattern, file.read(_HEAD_BYTES), re.DOTALL) is not None
+    return False
+
+
+def remove_own_files(directory: Path, names: Names) -> None:
+    """Remove our files from a directory, and our folders if they are then empty. The directory itself stays.
+
+    What cannot be removed is left for the next cleanup. Removing needs no disk space.
+    """
+    with contextlib.suppress(OSError):
+        found = entries(directory, names)
+        for folder, inner_names in found.folders.items():
+            remove_own_files(folder, inner_names)
+            remove_if_empty(folder)
+        for file in found.files:
+            with contextlib.suppress(OSError):
+                file.unlink()
+
+
+def remove_folder(folder: Path, names: Names) -> None:
+    """Remove our files from one of our folders, and the folder if it is then empty. A link is left alone."""
+    if not folder.is_symlink():
+        remove_own_files(folder, names)
+        remove_if_empty(folder)
+
+
+def remove_if_empty(directory: Path) -> None:
+    """Remove a directory, unless it has entries or is a link."""
+    with contextlib.suppress(OSError):
+        directory.rmdir()
+
+
+def remove_tree(directory: Path) -> None:
+    """Remove a directory with all that it holds, as far as possible, and without following links.
+
+    Use this only for a temporary directory with a random name, or for a copy of our code.
+    """
+    shutil.rmtree(directory, ignore_errors=True)  # noqa: TID251
+
+
+def make_scratch_folder(folder: Path, names: Names) -> None:
+    """Create a folder for temporary files, or remove our earlier files from it.
+
+    Raises:
+        OSError: the folder cannot be created, or something in it still has one of our names.
+    """
+    remove_folder(folder, names)
+    try:
+        folder.mkdir(mode=0o700)
+    except FileExistsError:
+        if folder.is_symlink() or not folder.is_dir():
+            raise
+        for path in folder.iterdir():
+            if names.has_file(path.name):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path)) from None
+
+
+def own_file_opener(path: str | Path, flags: int) -> int:
+    """Open a file whose name raftkv has chosen. Pass this as the `opener` of `open`.
+
+    A link with that name is replaced, because writing through it would overwrite the user's file.
+    """
+    return os.open(path, _without_link(path, flags), 0o666)
+
+
+def private_file_opener(path: str | Path, flags: int) -> int:
+    """Like `own_file_opener`, but make the file accessible only to its owner, regardless of the umask."""
+    return owner_only_opener(os.fspath(path), _without_link(path, flags))
+
+
+def _without_link(path: str | Path, flags: int) -> int:
+    if Path(path).is_symlink():
+        Path(path).unlink(missing_ok=True)
+    return flags | os.O_NOFOLLOW
+
+
+def write_own_file(path: Path, data: bytes) -> None:
+    """Create or overwrite a file whose name raftkv has chosen."""
+    with open(path, "wb", opener=own_file_opener) as file:
+        file.write(data)
+
+
+def restrict_folder(folder: Path, names: Names, mask: int) -> None:
+    """Apply `restrict_permissions` to one of our folders. If it has foreign entries, restrict our files instead."""
+    found = entries(folder, names)
+    with contextlib.suppress(FileNotFoundError):  # a node that still runs here has removed the path
+        if not found.foreign:
+            restrict_permissions(folder, mask)
+            return
+        for file in found.files:
+            restrict_permissions(file, mask)
+        for inner_folder, inner_names in found.folders.items():
+            if any(own_files(inner_folder, inner_names)):
+                restrict_folder(inner_folder, inner_names, mask)

@@ -1,0 +1,132 @@
+"""Which files in a local cluster's directory are raftkv's: the check before the first start, and the removal.
+
+The directory may be a project or a home directory, so it may have a `code` or an `n1` of the user's. The module
+`layout` lists what raftkv puts there.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from raftkv.common import node_files
+from raftkv.common.own_files import Names, begins_with, entries, is_plain_file, remove_if_empty, remove_own_files
+from raftkv.common.stored_cluster import STATE_FILE, TLS_FOLDER
+from raftkv.local import node_code
+from raftkv.local.errors import FileInTheWay
+from raftkv.local.layout import LOCK_FILE, SUPERVISOR_LOG_FILE, UPGRADE_LOCK_FILE
+
+AUTHORITY_NAME = "raftkv throw-away authority"
+"""The beginning of the common name of every CA that raftkv creates."""
+
+NODE_FOLDER = Names(r"node\.log|syncs\.jsonl", {"data": node_files.DATA_DIRECTORY}, fixed=("data",))
+_ISSUED = Names(r"(raftkv-node|root)(-key)?\.pem")
+_AUTHORITY = Names(r"ca\.pem")
+_SOCKETS = Names(r"cluster(-[1-9][0-9]*)?\.sock")
+_NEW_STATE_FILE = f"{STATE_FILE}.new"
+_REMAINS = {LOCK_FILE: rb"\Z", _NEW_STATE_FILE: rb'\Z|\0|\{\n  "version": \d+,\n  "host": '}
+"""The files that an interrupted or failed start leaves without a state file, with the beginning of their content."""
+_REMAINS_OF_COMMAND = {UPGRADE_LOCK_FILE: rb"\Z", **node_code.ORIGIN_BEGINNINGS}
+# Versions up to 0.8.0 kept the log of a failed first start. Only these errors came before the lock file.
+_EARLY_ERRORS = rb"(Error: (--python|the node command|base_port)\b[^\n]*\n)*\Z"
+
+
+def check_first_use(directory: Path, node_names: Iterable[str], *, for_command: bool = False) -> None:
+    """Unless the directory has a cluster, make sure that a new one would overwrite or delete no file of the user's.
+
+    Args:
+        for_command: whether to include the files that only `raftkv cluster` writes, and `LocalCluster` does not.
+    Raises:
+        FileInTheWay: there is such a file.
+    """
+    if not (directory / STATE_FILE).is_file():  # `read_state_file` rejects a foreign one
+        for path in _in_the_way(directory, node_names, for_command):
+            raise FileInTheWay(path)
+
+
+def _in_the_way(directory: Path, node_names: Iterable[str], for_command: bool) -> Iterator[Path]:
+    remains, files, folders = _REMAINS, [directory / STATE_FILE], []
+    if for_command:
+        log_beginning = rb"\Z|Error: " if has_lock_file(directory) else _EARLY_ERRORS
+        remains = {**remains, **_REMAINS_OF_COMMAND, SUPERVISOR_LOG_FILE: log_beginning}
+        sockets = {directory / "cluster.sock", *entries(directory, _SOCKETS).files}
+        files += [path for path in sorted(sockets) if not (path.is_socket() and has_lock_file(directory))]
+        folders.append(directory / node_code.CODE_FOLDER)
+    files += [directory / name for name, start in remains.items() if not begins_with(directory / name, start)]
+    for folder in (directory / name for name in node_names):
+        folders += [folder, folder / "data"]
+        if not node_files.is_used_by_node(folder / "data"):
+            files += [folder / "node.log", folder / "syncs.jsonl"]
+        if path := node_files.file_in_the_way(folder / "data"):
+            files.append(path)
+    yield from (path for path in folders if os.path.lexists(path) and not path.is_dir())
+    yield from filter(os.path.lexists, files)
+
+
+def check_first_use_of_tls(directory: Path) -> None:
+    """Raise `FileInTheWay` if the cluster's certificates would take the place of the user's own."""
+    folder = directory / TLS_FOLDER
+    if os.path.lexists(folder) and not folder.is_dir():
+        raise FileInTheWay(folder)
+    if folder.is_dir() and not _has_our_authority(folder):
+        for path in sorted(folder.iterdir()):
+            if (_ISSUED | _AUTHORITY).has_file(path.name):
+                raise FileInTheWay(path)
+
+
+def _has_our_authority(folder: Path) -> bool:
+    """Return whether raftkv has written ca.pem, which comes first. An interrupted write leaves that file empty."""
+    with contextlib.suppress(OSError, ValueError):
+        if is_plain_file(folder / "ca.pem"):
+            text = (folder / "ca.pem").read_text()
+            return not text or AUTHORITY_NAME.encode() in base64.b64decode("".join(text.splitlines()[1:-1]))
+    return False
+
+
+def has_lock_file(directory: Path) -> bool:
+    """Return whether a cluster has been started in the directory, or has tried to start."""
+    return begins_with(directory / LOCK_FILE, rb"\Z")
+
+
+def nodes_with_data(directory: Path, node_names: Iterable[str]) -> list[str]:
+    """Return those of the nodes whose data directory has been used."""
+    return [name for name in node_names if node_files.is_used_by_node(directory / name / "data")]
+
+
+def remove_nodes(directory: Path, node_names: Iterable[str]) -> None:
+    """Remove the logs and the data of these nodes. The caller must hold the directory's lock, as for all removals."""
+    names = tuple(node_names)
+    remove_own_files(directory, Names(folders=dict.fromkeys(names, NODE_FOLDER), fixed=names))
+
+
+def remove_certificates(directory: Path, *, uses_tls: bool) -> None:
+    """Remove the certificates. A cluster without TLS may have ours from an earlier start, or the user's."""
+    folder = directory / TLS_FOLDER
+    if uses_tls or _has_our_authority(folder):
+        remove_own_files(folder, _ISSUED)
+        remove_own_files(folder, _AUTHORITY)  # last, because it shows whose the others are
+        remove_if_empty(folder)
+
+
+def remove_files_of_command(directory: Path) -> None:
+    """Remove what `raftkv cluster` has added: the copies of the code, the supervisor's log, and control sockets."""
+    node_code.remove_all(directory)
+    remove_own_files(directory, _SOCKETS)
+    _remove(directory, SUPERVISOR_LOG_FILE)
+
+
+def remove_state_and_locks(directory: Path, *lock_files: str) -> None:
+    """Remove the state file, and then the lock files that the caller holds.
+
+    Call this last. Until then, an interrupted removal can be repeated, and no other supervisor can start here.
+    """
+    _remove(directory, _NEW_STATE_FILE, STATE_FILE, *lock_files)
+
+
+def _remove(directory: Path, *names: str) -> None:
+    for name in names:
+        if is_plain_file(directory / name):
+            (directory / name).unlink(missing_ok=True)
