@@ -37,15 +37,21 @@ class PortInUse(LocalClusterError):
 
 
 class NodeExited(LocalClusterError):
-    """A node's process exited unexpectedly. `last_line` is the last line of its log."""
+    """A node's process exited unexpectedly. `last_line` is the last line of its log.
 
-    def __init__(self, name: str, exit_code: int, last_line: str, log: Path) -> None:
+    A failed first start removes the log. The message then has the last lines of `output` in place of the log's path.
+    """
+
+    def __init__(self, name: str, exit_code: int, last_line: str, log: Path, *, output: tuple[str, ...] = ()) -> None:
         self.name = name
         self.exit_code = exit_code
         self.last_line = last_line
         self.log = log
         exit_description = f"was killed by signal {-exit_code}" if exit_code < 0 else f"exited with code {exit_code}"
-        super().__init__(f"node {name} {exit_description}: {last_line or 'no output'} (log: {log})")
+        detail = output[-1] if output else f"{last_line or 'no output'} (log: {log})"
+        if len(output) > 1:
+            detail += "\n  ".join(("\nBefore that, it wrote:", *output[:-1]))
+        super().__init__(f"node {name} {exit_description}: {detail}")
 
 
 class FileInTheWay(LocalClusterError):

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import signal
 import subprocess
@@ -32,6 +33,7 @@ from raftkv.local.faults.channel import FaultChannel
 _POLL_S = 0.005  # polling interval while waiting for a process to exit or pause
 _PROC = Path("/proc")
 _HAS_PROC = _PROC.exists()
+_USAGE_LINES = ("Usage: raftkv node", "Try 'raftkv node")  # they precede an error in the settings, and add nothing
 
 
 class NodeProcess:
@@ -218,14 +220,23 @@ class NodeProcess:
 
     def last_line(self, length_max: int = 400) -> str:
         """Return the last line logged since the most recent start. After a crash, this usually gives the reason."""
+        lines = self._last_lines()
+        return lines[-1].strip()[:length_max] if lines else ""
+
+    def error_output(self, lines_max: int = 20) -> tuple[str, ...]:
+        """Return the error that has ended the process: the lines after its last log record, or else that record."""
+        lines = self._last_lines()
+        text = list(itertools.takewhile(lambda line: not line.startswith("{"), reversed(lines)))[::-1] or lines[-1:]
+        return tuple(line for line in text[-lines_max:] if not line.startswith(_USAGE_LINES)) or ("no output",)
+
+    def _last_lines(self) -> list[str]:
         try:
             with self.log.open("rb") as log:
                 log_size = log.seek(0, os.SEEK_END)
                 log.seek(max(self._log_offset, log_size - 16384))
-                lines = [line for line in log.read().decode("utf-8", "replace").splitlines() if line.strip()]
+                return [line for line in log.read().decode("utf-8", "replace").splitlines() if line.strip()]
         except OSError:
-            return ""
-        return lines[-1].strip()[:length_max] if lines else ""
+            return []
 
     def _open_lifeline(self) -> int | None:
         """Return the node's end of a new pipe, if this system needs one."""

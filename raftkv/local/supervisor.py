@@ -200,10 +200,14 @@ class AsyncLocalCluster:
             except BaseException as error:
                 has_port_conflict = is_new_cluster and isinstance(error, NodeExited) and self._has_port_conflict()
                 self.kill_now()
+                output = self._processes[error.name].error_output() if isinstance(error, NodeExited) else ()
                 self._release(remove=is_new_cluster)
                 # Retry with new ports only if another process took an automatically chosen port.
-                if not has_port_conflict or self._base_port or attempt == _PORT_ATTEMPTS:
-                    raise
+                if has_port_conflict and not self._base_port and attempt < _PORT_ATTEMPTS:
+                    continue
+                if isinstance(error, NodeExited) and not error.log.exists():
+                    raise NodeExited(error.name, error.exit_code, error.last_line, error.log, output=output) from None
+                raise
 
     async def close(self, *, grace_s: float | None = None) -> None:
         """Stop all nodes and release ports and files. Safe to call more than once.

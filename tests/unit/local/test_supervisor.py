@@ -345,3 +345,20 @@ def test_memory_is_measured_without_proc_and_without_a_command(tmp_path: Path, m
         assert node.rss_bytes() is not None
     finally:
         node.kill_now()
+
+
+@pytest.mark.parametrize("is_temporary", [True, False])
+async def test_a_failed_first_start_shows_the_error_and_names_no_removed_log(tmp_path, is_temporary):
+    text = '{"event": "starting"}\nthe cause\n' + "long " * 100 + "end"
+    command = (sys.executable, "-c", f"raise SystemExit({text!r})")
+    with pytest.raises(NodeExited, match=r"(?s)code 1: (long ){100}end\n.*the cause$") as failure:
+        await AsyncLocalCluster(1, directory=None if is_temporary else tmp_path, command=command).start()
+    assert "node.log" not in str(failure.value)
+
+
+async def test_a_later_start_that_fails_names_the_log(tmp_path):
+    async with AsyncLocalCluster(1, directory=tmp_path, command=STANDIN):
+        pass
+    with pytest.raises(NodeExited, match=r"damaged \(log: .*node\.log\)") as failure:
+        await AsyncLocalCluster(directory=tmp_path, command=STANDIN, environment={"STANDIN_FAIL": "damaged"}).start()
+    assert failure.value.log.exists()
