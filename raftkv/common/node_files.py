@@ -39,20 +39,19 @@ STORE = LOG_MARKERS | Names(
 )
 """The entries of a data directory that belong to one log, and so are moved or removed together."""
 
-_LOG_COPY = Names(r"log\.watermark(\.tmp)?", {"log": DATABASE, r"state-00\.tmp": DATABASE})
-RECOVERY_COPIES = Names(folders={_NUMBER: _LOG_COPY})
+LOG_COPY = Names(r"log\.watermark(\.tmp)?", {"log": DATABASE, r"state-00\.tmp": DATABASE})
+RECOVERY_COPIES = Names(folders={_NUMBER: LOG_COPY})
 """In the folder to which a recovery copies the logs that it reads."""
 
 # Versions up to 0.8.0 moved the folders of a discarded store into state-0.tmp, and then removed that.
-_DISCARDED = Names(folders={**STORE.folders, **TRANSFERS.folders, rf"state-(0{{1,4}}|{_NUMBER})\.tmp": DATABASE})
+_DISCARDED = Names(folders={**STORE.folders, **TRANSFERS.folders, rf"(state-0{{1,4}}|{STATE_NAME})\.tmp": DATABASE})
 COPY = (
     DATABASE
     | Names(rf"{_FILE_NUMBER}\.log\.whole|table|MANIFEST-0", {"state": DATABASE, "copies": RECOVERY_COPIES})
     | _DISCARDED
 )
 """In state-0.tmp to state-0000.tmp, which hold temporary copies of databases."""
-_COPY_NAME = r"state-0{1,4}\.tmp"
-SCRATCH = Names(folders={_COPY_NAME: COPY, rf"{STATE_NAME}\.tmp": DATABASE, "comparing": DATABASE})
+SCRATCH = Names(folders={r"state-0{1,4}\.tmp": COPY, rf"{STATE_NAME}\.tmp": DATABASE, "comparing": DATABASE})
 """The entries of a data directory that are of no use after the process that made them has ended."""
 
 _SMALL_FILES = Names(
@@ -65,8 +64,8 @@ SET_ASIDE = replace(_ONE_NODE | Names("lost|reported"), fixed=())
 _KEPT = Names(folders={EVIDENCE_NAME: SET_ASIDE, PRESERVED_NAME: SET_ASIDE})
 REPLACED = replace(_ONE_NODE | _KEPT, fixed=())
 """In replaced-…."""
-_STAGING = replace(_ONE_NODE | Names(folders={"copies": RECOVERY_COPIES}), fixed=())
-_OF_RESTORES = Names(folders={REPLACED_NAME: REPLACED, r"restore-unfinished\.old": REPLACED, STAGING_NAME: _STAGING})
+STAGING = replace(_ONE_NODE | Names(folders={"copies": RECOVERY_COPIES}), fixed=())
+_OF_RESTORES = Names(folders={REPLACED_NAME: REPLACED, r"restore-unfinished\.old": REPLACED, STAGING_NAME: STAGING})
 DATA_DIRECTORY = _ONE_NODE | _KEPT | _OF_RESTORES
 
 _EMPTY = rb"\Z"
@@ -134,7 +133,7 @@ def _with_our_names(data_dir: Path) -> Iterator[Path]:
     for folder, names in found.folders.items():
         if folder.name in STORE.fixed and os.access(folder, os.R_OK):
             yield from (path for path in sorted(folder.iterdir()) if _TAKEN_BY_LEVELDB.has_file(path.name))
-        elif names not in (COPY, _STAGING):  # these come before any sign, and no person picks their names
+        elif names not in (COPY, STAGING):  # these come before any sign, and no person picks their names
             yield from own_files(folder, names)
 
 

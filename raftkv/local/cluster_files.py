@@ -13,7 +13,15 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from raftkv.common import node_files
-from raftkv.common.own_files import Names, begins_with, entries, is_plain_file, remove_if_empty, remove_own_files
+from raftkv.common.own_files import (
+    RANDOM_SUFFIX,
+    Names,
+    begins_with,
+    entries,
+    is_plain_file,
+    remove_if_empty,
+    remove_own_files,
+)
 from raftkv.common.stored_cluster import STATE_FILE, TLS_FOLDER
 from raftkv.local import node_code
 from raftkv.local.errors import FileInTheWay
@@ -22,7 +30,11 @@ from raftkv.local.layout import LOCK_FILE, SUPERVISOR_LOG_FILE, UPGRADE_LOCK_FIL
 AUTHORITY_NAME = "raftkv throw-away authority"
 """The beginning of the common name of every CA that raftkv creates."""
 
-NODE_FOLDER = Names(r"node\.log|syncs\.jsonl", {"data": node_files.DATA_DIRECTORY}, fixed=("data",))
+NODE_FOLDER = Names(
+    r"node\.log|syncs\.jsonl",
+    {"data": node_files.DATA_DIRECTORY, rf"data\.restoring-{RANDOM_SUFFIX}": node_files.STAGING},
+    fixed=("data",),
+)
 _ISSUED = Names(r"(raftkv-node|root)(-key)?\.pem")
 _AUTHORITY = Names(r"ca\.pem")
 _SOCKETS = Names(r"cluster(-[1-9][0-9]*)?\.sock")

@@ -52,7 +52,7 @@ from raftkv.server.recovery.lost_writes import report_lost_writes
 from raftkv.server.settings.config import NodeConfig
 from raftkv.state.store import StateDamaged
 from raftkv.storage.ballast import make_room_to_start
-from raftkv.storage.data_dir import check_usable, remove_node, take_damage_note, umask_for
+from raftkv.storage.data_dir import check_first_use, check_usable, remove_node, take_damage_note, umask_for
 from raftkv.storage.errors import NodeFatal, StoreUnusable
 from raftkv.storage.etcd.etcd_dir import import_advice, refuse_etcd_dir
 from raftkv.storage.leveldb.engine import is_locked
@@ -104,6 +104,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
                 path=str(etcd_dir / "member"),
                 detail=f"this node serves its own data. To import etcd's instead, {import_advice(etcd_dir)}",
             )
+        check_first_use(config.data_dir)
         if make_room_to_start(config.data_dir):
             structlog.get_logger().error(
                 "ballast_released",

@@ -29,4 +29,6 @@ The *state* is the state machine's data. A node's data directory contains:
 
 `restoring_in_place` adds `restore-unfinished` while it moves files, so that no node starts. Its `recovered-from` names
 the directory that a recovery has read, until the first start.
+
+The directory may hold the user's files too. Add every new name to `raftkv.common.node_files`, which tells them apart.
 """

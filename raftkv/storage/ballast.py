@@ -9,35 +9,39 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import stat
 import sys
 from pathlib import Path
-from typing import Final
 
-from raftkv.storage.data_dir import BALLAST_NAME, SCRATCH_PATTERNS
+from raftkv.common.node_files import BALLAST_BYTES_MAX, BALLAST_STEP_BYTES, INCOMING, SCRATCH, SNAPSHOTS
+from raftkv.common.own_files import Names, own_file_opener, remove_own_files
+from raftkv.storage.data_dir import BALLAST_NAME
 from raftkv.storage.leveldb.engine import has_database, is_locked
-
-BALLAST_BYTES_MAX: Final = 64 << 20
-"""Enough for the smallest part of a defragmentation, however large the state is."""
-_STEP_BYTES: Final = 4 << 20
 
 
 def wanted_bytes(database_bytes: int, disk_bytes: int) -> int:
     """Return the right size of the ballast. Opening or rewriting a database takes at most its own size again."""
-    steps = (database_bytes + _STEP_BYTES // 4) // _STEP_BYTES + 1
-    return min(steps * _STEP_BYTES, BALLAST_BYTES_MAX, disk_bytes // 8)
+    steps = (database_bytes + BALLAST_STEP_BYTES // 4) // BALLAST_STEP_BYTES + 1
+    return min(steps * BALLAST_STEP_BYTES, BALLAST_BYTES_MAX, disk_bytes // 8)
 
 
 def size_bytes(data_dir: Path) -> int:
     """Return the size of the ballast, or 0 if there is none."""
     try:
-        return (data_dir / BALLAST_NAME).stat().st_size
+        status = (data_dir / BALLAST_NAME).lstat()
     except FileNotFoundError:
         return 0
+    return status.st_size if stat.S_ISREG(status.st_mode) else 0
+
+
+def remove(data_dir: Path) -> None:
+    """Delete the ballast, if there is one."""
+    remove_own_files(data_dir, Names(BALLAST_NAME))
 
 
 def resize(data_dir: Path, size: int) -> None:
     """Give the ballast this size, in allocated blocks. Raises `OSError` if the disk has no room."""
-    with (data_dir / BALLAST_NAME).open("ab", buffering=0) as file:
+    with open(data_dir / BALLAST_NAME, "ab", buffering=0, opener=own_file_opener) as file:
         if file.tell() >= size:
             file.truncate(size)
             return
@@ -62,16 +66,10 @@ def make_room_to_start(data_dir: Path) -> bool:
     with contextlib.suppress(OSError):  # opening the directory reports what is wrong with it
         if not has_database(data_dir / "log") or is_locked(data_dir / "log"):
             return False
-        _remove(data_dir, *SCRATCH_PATTERNS)
+        remove_own_files(data_dir, SCRATCH)
+        remove_own_files(data_dir / "snapshots", SNAPSHOTS)
         if shutil.disk_usage(data_dir).free < size_bytes(data_dir):
-            _remove(data_dir, BALLAST_NAME, "incoming/*")
+            remove(data_dir)
+            remove_own_files(data_dir / "incoming", INCOMING)
             return True
     return False
-
-
-def _remove(data_dir: Path, *patterns: str) -> None:
-    for path in [path for pattern in patterns for path in data_dir.glob(pattern)]:
-        if path.is_dir():
-            shutil.rmtree(path, ignore_errors=True)
-        else:
-            path.unlink(missing_ok=True)

@@ -3,22 +3,33 @@
 A *state directory* holds the state machine's database. The Raft log records which one is in use. At startup, any other
 state directory is an unfinished or obsolete *leftover*. Cleanup removes only state directories. In particular, it keeps
 a partly received snapshot, so that the snapshot's transfer can resume.
+
+The directory may hold the user's files too. `raftkv.common.node_files` has the names by which ours are recognized.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
-import re
-import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
+from raftkv.common.node_files import DATABASE, SCRATCH, STATE_NAME, STORE, TRANSFERS, file_in_the_way
+from raftkv.common.own_files import (
+    Names,
+    entries,
+    is_plain_file,
+    remove_if_empty,
+    remove_own_files,
+    restrict_folder,
+    write_own_file,
+)
 from raftkv.common.private_files import GROUP_MAY_READ_UMASK, OWNER_ONLY_UMASK, restrict_permissions
 from raftkv.storage import log_marker
 from raftkv.storage.checksum import crc32c
-from raftkv.storage.errors import READ_ONLY_ADVICE, StoreMissing, StoreUnusable
+from raftkv.storage.errors import READ_ONLY_ADVICE, StoreMissing, StoreOccupied, StoreUnusable
+from raftkv.storage.leveldb.folders import database_files, remove_database
 from raftkv.storage.watermark import Watermark
 
 GROWTH_NAME = "growth-samples"
@@ -29,8 +40,8 @@ DAMAGE_NOTE_NAME = "damaged"
 PEERS_NAME = "peer-addresses"
 UNCUT_NAME = "uncut-state"
 
-_STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
-"""A state directory. A name that ends with .tmp means that the directory is unfinished."""
+_STATES = Names(folders={rf"{STATE_NAME}(\.tmp)?": DATABASE})
+"""The state directories. A name that ends with .tmp means that the directory is unfinished."""
 
 COPY_NAME = "state-0.tmp"
 """The directory for a temporary copy of the state. It is named like an unfinished state directory, so that even
@@ -38,14 +49,6 @@ older versions of raftkv, which do not make such copies, remove it at startup.
 """
 
 BALLAST_NAME = "ballast"
-SCRATCH_PATTERNS = ("state-[0-9]*.tmp", "comparing", "snapshots/*.snap", "snapshots/*.tmp")
-"""Copies that are of no use after the process that made them has ended."""
-
-_NODE_FILE_PATTERN = re.compile(
-    rf"log|log\.watermark|{log_marker.NAME_PATTERN.pattern}|store(\.spare)?|snapshots|incoming|state-\d+(\.tmp)?"
-    rf"|{BALLAST_NAME}|{RECOVERED_FROM_NAME}|rejoining-[0-9a-f]+|{DAMAGE_NOTE_NAME}|{UNCUT_NAME}"
-)
-"""The name of a file or directory that a node writes. The docstring of `raftkv.storage` says what each one is."""
 
 
 def umask_for(data_dir: Path) -> int:
@@ -88,6 +91,13 @@ def check_usable(data_dir: Path) -> None:
         raise StoreUnusable(data_dir, "Read-only file system", READ_ONLY_ADVICE)
 
 
+def check_first_use(data_dir: Path) -> None:
+    """Raise `StoreOccupied` if no node has used `data_dir`, and a node would overwrite a user's file in it."""
+    if path := file_in_the_way(data_dir):
+        fault = "was not created by raftkv, and a node needs this name; nothing was changed"
+        raise StoreOccupied(path, fault, "move it, or choose another --data-dir")
+
+
 def make_private(data_dir: Path) -> None:
     """Create the data directory if it is missing, accessible only to its owner.
 
@@ -98,9 +108,12 @@ def make_private(data_dir: Path) -> None:
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (data_dir / "log").exists():
         _make_path_durable(data_dir.resolve())
-    for path in node_files(data_dir):
+    found, mask = entries(data_dir, STORE | TRANSFERS), umask_for(data_dir)
+    for file in found.files:
         with contextlib.suppress(FileNotFoundError):  # a node that still runs here has renamed its marker
-            restrict_permissions(path, umask_for(data_dir))
+            restrict_permissions(file, mask)
+    for folder, names in found.folders.items():
+        restrict_folder(folder, names, mask)
 
 
 def _make_path_durable(path: Path) -> None:
@@ -112,11 +125,6 @@ def _make_path_durable(path: Path) -> None:
             sync_directory(directory.parent)
 
 
-def node_files(data_dir: Path) -> list[Path]:
-    """Return the files and directories in `data_dir` that belong to a node, recognized by their names."""
-    return [path for path in data_dir.iterdir() if _NODE_FILE_PATTERN.fullmatch(path.name)]
-
-
 def remove_node(data_dir: Path) -> None:
     """Remove all of a node's files, so that another node can use the directory. Unrelated files are kept.
 
@@ -124,29 +132,24 @@ def remove_node(data_dir: Path) -> None:
     """
     # First remove all that would make a missing log look like damage.
     log_marker.remove_markers(data_dir)
-    watermark, trash = data_dir / "log.watermark", data_dir / COPY_NAME
+    remove_own_files(data_dir, SCRATCH | TRANSFERS)
+    watermark, found = data_dir / "log.watermark", entries(data_dir, STORE)
+    for file in found.files:
+        if file != watermark:
+            file.unlink()
     if owner := Watermark.owner(watermark):
         Watermark.create(watermark, *owner).close()
-    for path in node_files(data_dir):
-        if path != watermark and not path.is_dir():
-            path.unlink()
     sync_directory(data_dir)
-    # A database must go as a whole.
-    shutil.rmtree(trash, ignore_errors=True)
-    directories = [path for path in node_files(data_dir) if path.is_dir()]
-    trash.mkdir()
-    for path in directories:
-        path.rename(trash / path.name)
-    sync_directory(data_dir)
+    for database in found.folders:
+        remove_database(database)
     watermark.unlink(missing_ok=True)
-    shutil.rmtree(trash)
 
 
 def write_peers(data_dir: Path, addresses: Sequence[str]) -> None:
     """Note whom the node can ask if its databases are ever damaged. The node runs without this note, too."""
     unfinished, line = data_dir / f"{PEERS_NAME}.tmp", " ".join(addresses).encode()
     with contextlib.suppress(OSError):
-        unfinished.write_bytes(b"%b\n%08x" % (line, crc32c(line)))
+        write_own_file(unfinished, b"%b\n%08x" % (line, crc32c(line)))
         unfinished.replace(data_dir / PEERS_NAME)
 
 
@@ -162,11 +165,13 @@ def read_peers(data_dir: Path) -> list[str]:
 def note_damage_for_next_start(data_dir: Path, fault: str) -> None:
     """Note that the process ends because of damage. If the note is lost, the next process meets the damage again."""
     with contextlib.suppress(OSError):
-        (data_dir / DAMAGE_NOTE_NAME).write_text(fault, "utf-8", "replace")
+        write_own_file(data_dir / DAMAGE_NOTE_NAME, fault.encode(errors="replace"))
 
 
 def take_damage_note(data_dir: Path) -> str:
     """Return the fault that has ended the previous process, or "". Only one start gets it."""
+    if not is_plain_file(data_dir / DAMAGE_NOTE_NAME):
+        return ""
     try:
         fault = (data_dir / DAMAGE_NOTE_NAME).read_text("utf-8", "replace")
         (data_dir / DAMAGE_NOTE_NAME).unlink()
@@ -175,14 +180,22 @@ def take_damage_note(data_dir: Path) -> str:
     return fault or "damage has ended the previous process"  # a full disk may leave the note empty
 
 
+def state_directories(data_dir: Path) -> list[Path]:
+    """Return the finished state directories that have any of LevelDB's files, the oldest first."""
+    folders = entries(data_dir, Names(folders={STATE_NAME: DATABASE}, fixed=STORE.fixed)).folders
+    return sorted(filter(database_files, folders), key=lambda path: (len(path.name), path.name))
+
+
 def next_state_name(data_dir: Path) -> str:
     """Return a name for a new state directory, with a higher number than all existing ones."""
-    numbers = [int(match.group(1)) for path in data_dir.iterdir() if (match := _STATE_DIR_PATTERN.fullmatch(path.name))]
+    # The user's entries count too, because the new directory must not take the name of one.
+    names = [path.name for path in data_dir.iterdir() if _STATES.inside(path.name)]
+    numbers = [int(name.removeprefix("state-").removesuffix(".tmp")) for name in names]
     return f"state-{max(numbers, default=0) + 1}"
 
 
 def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
-    """Remove all state directories except `state_name`, and the note of a recovery. Return the directories' names.
+    """Remove the other states, the temporary copies, and the note of a recovery. Return the removed folders' names.
 
     The caller must have the Raft log open, which locks `data_dir`. The directories to remove must not be in use.
 
@@ -190,12 +203,12 @@ def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
         data_dir: the node's data directory.
         state_name: the name of the current state directory.
     """
-    (data_dir / RECOVERED_FROM_NAME).unlink(missing_ok=True)
-    removed = []
-    for path in sorted(data_dir.iterdir()):
-        if _STATE_DIR_PATTERN.fullmatch(path.name) and path.name != state_name:
-            # A snapshot worker process from the node's previous run may briefly keep writing to a .tmp directory, which
-            # makes the removal fail. The next startup finishes the cleanup.
-            shutil.rmtree(path, ignore_errors=path.suffix == ".tmp")
-            removed.append(path.name)
-    return removed
+    remove_own_files(data_dir, Names(RECOVERED_FROM_NAME))
+    leftovers = entries(data_dir, SCRATCH | Names(folders={STATE_NAME: DATABASE}, fixed=STORE.fixed)).folders
+    leftovers.pop(data_dir / state_name, None)
+    # A snapshot worker process from the node's previous run may briefly keep writing to a .tmp directory, which makes
+    # the removal fail. The next startup finishes the cleanup.
+    for folder, names in leftovers.items():
+        remove_own_files(folder, names)
+        remove_if_empty(folder)
+    return [folder.name for folder in leftovers if not folder.exists()]

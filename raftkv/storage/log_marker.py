@@ -9,13 +9,13 @@ The marker is renamed only after its batch is durable, so it needs no sync: a po
 from __future__ import annotations
 
 import contextlib
-import re
 import time
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
+from raftkv.common.node_files import LOG_MARKERS
+from raftkv.common.own_files import entries, write_own_file
 
-NAME_PATTERN = re.compile(r"log\.reached-(\d+)")
 INTERVAL_S = 0.1
 """The time between two renames under steady load, which keeps their cost away from most writes."""
 BURST = 50
@@ -24,7 +24,7 @@ BURST = 50
 
 def marked_batches(data_dir: Path) -> dict[Path, int]:
     """Return the markers with their batch numbers. A copy that was put back has brought a second one."""
-    return {path: int(match[1]) for path in data_dir.iterdir() if (match := NAME_PATTERN.fullmatch(path.name))}
+    return {path: int(path.name.rpartition("-")[2]) for path in entries(data_dir, LOG_MARKERS).files}
 
 
 def remove_markers(data_dir: Path) -> None:
@@ -58,5 +58,5 @@ class LogMarker:
             try:
                 self._path.replace(path)
             except FileNotFoundError:
-                path.touch()
+                write_own_file(path, b"")
             self._path = path

@@ -27,9 +27,10 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
+from raftkv.common.own_files import remove_tree
 from raftkv.raft.types import ConfState, HardState, Index, SnapshotMeta, Term
 from raftkv.storage import restoring_in_place
-from raftkv.storage.data_dir import check_reachable
+from raftkv.storage.data_dir import check_first_use, check_reachable
 from raftkv.storage.errors import StoreOccupied
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.log.opening import FIRST_STATE_NAME
@@ -171,7 +172,7 @@ def new_data_dir(target: Path, *, replace: bool = False) -> Iterator[NewDataDir]
             raise
     except BaseException:
         if staging_dir is not None:
-            shutil.rmtree(staging_dir, ignore_errors=True)
+            remove_tree(staging_dir)
         for parent in missing_parents:
             with contextlib.suppress(OSError):  # not created yet, or no longer empty
                 parent.rmdir()
@@ -196,6 +197,7 @@ def _check_vacant(target: Path, *, may_replace: bool) -> None:
         raise StoreOccupied(target, "is not a directory", advice)
     if restoring_in_place.has_node_data(target):
         if may_replace:
+            check_first_use(target)
             return
         advice += ", or add --replace to move its node's data aside"
     if names := sorted(path.name for path in target.iterdir() if not restoring_in_place.is_ignored(path)):

@@ -7,6 +7,8 @@
     DIR/recovered-from            which replaced-… directory the new files were recovered from, until a node runs
 
 The old data is not touched until the new files are complete. After an interruption, the same command runs again.
+
+A user's file is moved only if it lies in the folder of an old database, or has the name of a new file.
 """
 
 from __future__ import annotations
@@ -14,50 +16,69 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import re
-import shutil
 import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
-from raftkv.storage import store_identity
+from raftkv.common.node_files import (
+    EVIDENCE_NAME,
+    PRESERVED_NAME,
+    SCRATCH,
+    SET_ASIDE,
+    STAGING,
+    STAGING_NAME,
+    STORE,
+    TRANSFERS,
+)
+from raftkv.common.own_files import (
+    Names,
+    entries,
+    foreign_paths,
+    make_scratch_folder,
+    own_files,
+    remove_if_empty,
+    remove_tree,
+    write_own_file,
+)
+from raftkv.storage import ballast, store_identity
 from raftkv.storage.data_dir import (
-    BALLAST_NAME,
     GROWTH_NAME,
     LAST_BACKUP_NAME,
     RECOVERED_FROM_NAME,
     UNFINISHED_RESTORE_NAME,
-    node_files,
 )
 from raftkv.storage.errors import StoreLocked
 from raftkv.storage.leveldb.engine import is_locked
 from raftkv.storage.log_marker import marked_batches
 
 _STAGING_PREFIX = "raftkv-restoring-"  # such directories are deleted, so the name must not be one that a person picks
-_STAGING_PATTERN = re.compile(rf"{_STAGING_PREFIX}\w{{8}}")
+_STAGING = Names(folders={STAGING_NAME: STAGING})
 _MOVED_NAME = f"{UNFINISHED_RESTORE_NAME}.old"
-_ABOUT_OLD_DATA = (
-    "differs",
-    "rejoining",
-    "comparing",
-    "evidence-*",
-    "preserved-*",
-    f"{GROWTH_NAME}*",
-    LAST_BACKUP_NAME,
+_OLD_DATA = (
+    STORE
+    | SCRATCH
+    | TRANSFERS
+    | Names(
+        rf"differs|rejoining|{GROWTH_NAME}(\.tmp)?|{LAST_BACKUP_NAME}",
+        {EVIDENCE_NAME: SET_ASIDE, PRESERVED_NAME: SET_ASIDE},
+    )
+)
+_SIGNS_OF_USE = (
+    *("log.watermark", "log/CURRENT", "state-[0-9]*", "replaced-*", "evidence-*", "preserved-*", f"{GROWTH_NAME}*"),
+    *(UNFINISHED_RESTORE_NAME, LAST_BACKUP_NAME, "differs", "rejoining", "comparing"),
 )
 
 
 def is_ignored(path: Path) -> bool:
     """Return whether a directory counts as empty in spite of this entry."""
-    return path.name == "lost+found" or bool(_STAGING_PATTERN.fullmatch(path.name))
+    return path.name == "lost+found" or _STAGING.inside(path.name) is not None
 
 
 def has_node_data(target: Path) -> bool:
     """Return whether a node or an earlier restore has used the directory. A name such as `log` proves nothing."""
-    signs = ("log.watermark", "log/CURRENT", "state-[0-9]*", "replaced-*", UNFINISHED_RESTORE_NAME, *_ABOUT_OLD_DATA)
-    return any(any(target.glob(pattern)) for pattern in signs)
+    return any(any(target.glob(pattern)) for pattern in _SIGNS_OF_USE)
 
 
 @contextlib.contextmanager
@@ -78,14 +99,13 @@ def staging_inside(target: Path) -> Iterator[Path]:
         except OSError:
             pass  # NFS cannot lock a directory
         else:
-            for path in target.iterdir():
-                if _STAGING_PATTERN.fullmatch(path.name):  # from a run that was killed
-                    shutil.rmtree(path)
+            for path in entries(target, _STAGING).folders:  # from a run that was killed
+                remove_tree(path)
         if (moved := target / _MOVED_NAME).is_dir() and not moved.is_symlink():  # `recover` needs its source whole
-            _move(moved.iterdir(), moved, target)
-            moved.rmdir()
+            _move([path for path in moved.iterdir() if _is_old_data_name(path.name)], moved, target)
+            remove_if_empty(moved)
         staging_dir = Path(tempfile.mkdtemp(prefix=_STAGING_PREFIX, dir=target))
-        cleanup.callback(shutil.rmtree, staging_dir, ignore_errors=True)
+        cleanup.callback(remove_tree, staging_dir)
         yield staging_dir
 
 
@@ -93,11 +113,11 @@ def move_into(target: Path, staging_dir: Path) -> Path | None:
     """Durably replace the node's files in `target` with those of `staging_dir`. Return where the old ones are now."""
     _check_stopped(target)
     marker, replaced = target / UNFINISHED_RESTORE_NAME, None
-    marker.touch()
+    write_own_file(marker, b"")
     sync_directory(target)
-    (target / BALLAST_NAME).unlink(missing_ok=True)
-    if old_data := _old_data(target):
-        (moved := target / _MOVED_NAME).mkdir(mode=0o700)
+    ballast.remove(target)
+    if old_data := _old_data(target, staging_dir):
+        make_scratch_folder(moved := target / _MOVED_NAME, Names())
         owner = target.stat()
         with contextlib.suppress(PermissionError):  # `recover` gives its result the owner of its source
             os.chown(moved, owner.st_uid, owner.st_gid)
@@ -157,8 +177,20 @@ def _move(paths: Iterable[Path], source: Path, destination: Path) -> None:
     sync_directory(source)
 
 
-def _old_data(target: Path) -> list[Path]:
-    return [*node_files(target), *(path for pattern in _ABOUT_OLD_DATA for path in target.glob(pattern))]
+def _old_data(target: Path, staging_dir: Path) -> list[Path]:
+    """Return the entries that make way for the new files."""
+    found = entries(target, _OLD_DATA)
+    paths = set(found.files)
+    paths |= {path for new in staging_dir.iterdir() if os.path.lexists(path := target / new.name)}
+    for folder, names in found.folders.items():
+        is_ours_alone = not (folder.is_symlink() or any(foreign_paths(folder, names)))
+        if is_ours_alone or (folder.name not in TRANSFERS.fixed and any(own_files(folder, names))):
+            paths.add(folder)
+    return sorted(paths)
+
+
+def _is_old_data_name(name: str) -> bool:
+    return _OLD_DATA.has_file(name) or _OLD_DATA.inside(name) is not None
 
 
 def _check_stopped(target: Path) -> None:

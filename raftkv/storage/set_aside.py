@@ -11,7 +11,8 @@ starts with no data. The data directory DIR gets these entries:
     DIR/preserved-.../lost             which writes those are; see `raftkv.server.recovery.preserved`
     DIR/preserved-.../reported         exists once the cluster has been told of those writes
 
-`set_aside` only renames files, so it needs no disk space. If it is interrupted, the next start completes the move.
+`set_aside` only renames files, so it needs no disk space, unless a database is linked to another disk. If it is
+interrupted, the next start completes the move. The user's files and links stay where they are.
 
 The empty node then needs a snapshot. Most of its old state is usually still correct. So the node opens that state with
 `open_evidence`, compares it with the snapshot, and downloads only the parts that differ.
@@ -21,19 +22,32 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import secrets
-import shutil
 import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
+from raftkv.common.node_files import DATABASE, EVIDENCE_NAME, PRESERVED_NAME, SCRATCH, SET_ASIDE, STORE, TRANSFERS
+from raftkv.common.own_files import (
+    Names,
+    entries,
+    foreign_paths,
+    is_plain_file,
+    make_scratch_folder,
+    own_file_opener,
+    own_files,
+    remove_folder,
+    remove_own_files,
+    write_own_file,
+)
 from raftkv.raft.types import StoreId
-from raftkv.storage.data_dir import BALLAST_NAME, node_files
+from raftkv.storage import ballast
+from raftkv.storage.data_dir import state_directories
 from raftkv.storage.errors import StoreUnusable
 from raftkv.storage.leveldb.engine import is_locked
+from raftkv.storage.leveldb.folders import copy_database, move_database
 from raftkv.storage.state_store import StateStore
 
 EVIDENCE_MAX = 2  # each evidence directory is as large as the node's data
@@ -46,42 +60,36 @@ REJOINING_FILE = "rejoining"
 _SCRATCH_DIR = "comparing"  # the directory that `open_evidence` creates
 
 
+def _directories(data_dir: Path, pattern: str = f"{EVIDENCE_NAME}|{PRESERVED_NAME}") -> list[Path]:
+    """Return the directories with data that was set aside, by name. One that has only the user's files is theirs."""
+    folders = entries(data_dir, Names(folders={pattern: SET_ASIDE})).folders
+    return [path for path in folders if any(own_files(path, SET_ASIDE)) or not any(foreign_paths(path, SET_ASIDE))]
+
+
 def open_evidence(data_dir: Path) -> StateStore | None:
     """Open the most recently quarantined state for reading. Return None if it is missing or cannot be opened.
 
     LevelDB writes to any directory that it opens, but the evidence must not change. This function therefore opens a
     scratch copy, in which the immutable table files are hard links. `close_evidence` removes the copy.
     """
-    # Each `state-N` directory is a state database, and the highest N is the newest.
-    states = [
-        state
-        for evidence in sorted(
-            (*data_dir.glob("evidence-*"), *data_dir.glob("preserved-*")), key=lambda path: path.stat().st_mtime
-        )
-        for state in sorted(evidence.glob("state-*"), key=lambda path: (len(path.name), path.name))
-        if state.suffix != ".tmp"  # a .tmp directory is unfinished
-    ]
+    oldest_first = sorted(_directories(data_dir), key=lambda path: path.stat().st_mtime)
+    states = [state for directory in oldest_first for state in state_directories(directory)]
     if not states:
         return None
     scratch_dir = data_dir / _SCRATCH_DIR
-    shutil.rmtree(scratch_dir, ignore_errors=True)
-    scratch_dir.mkdir()
     try:
-        for path in states[-1].iterdir():
-            if path.suffix in (".ldb", ".sst"):  # a table file
-                os.link(path, scratch_dir / path.name)
-            else:
-                shutil.copyfile(path, scratch_dir / path.name)
+        make_scratch_folder(scratch_dir, DATABASE)
+        copy_database(states[-1], scratch_dir)
         return StateStore.open(scratch_dir, create=False)
     except (OSError, StoreUnusable):
-        shutil.rmtree(scratch_dir, ignore_errors=True)
+        remove_folder(scratch_dir, DATABASE)
         return None
 
 
 def close_evidence(state: StateStore) -> None:
     """Close the state from `open_evidence` and remove its scratch copy. The evidence itself is kept."""
     state.close()
-    shutil.rmtree(state.path, ignore_errors=True)
+    remove_folder(state.path, DATABASE)
 
 
 def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
@@ -100,7 +108,7 @@ def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
     elif "cause" in (read_facts(data_dir) or {}):
         return  # data that is to be preserved must not become evidence, which is deleted in time
     temp_path = data_dir / f"{_MARKER_FILE}.tmp"
-    with temp_path.open("w") as file:
+    with open(temp_path, "w", opener=own_file_opener) as file:
         json.dump(dict(facts), file)
         file.flush()
         sync_descriptor(file.fileno())
@@ -112,7 +120,7 @@ def read_facts(directory: Path) -> Mapping[str, Any] | None:
     """Return the facts of a marked data directory, or of data that was set aside. Return None if there is no marker."""
     try:
         facts: Mapping[str, Any] = json.loads((directory / _MARKER_FILE).read_bytes())
-    except FileNotFoundError:
+    except (FileNotFoundError, IsADirectoryError):
         return None
     return facts
 
@@ -123,7 +131,7 @@ def newest_facts(data_dir: Path) -> Mapping[str, Any]:
     Raises:
         OSError, ValueError: they cannot be read.
     """
-    markers = [*data_dir.glob(f"evidence-*/{_MARKER_FILE}"), *data_dir.glob(f"preserved-*/{_MARKER_FILE}")]
+    markers = [path / _MARKER_FILE for path in _directories(data_dir) if (path / _MARKER_FILE).is_file()]
     if not markers:
         return {}
     return read_facts(max(markers, key=lambda path: path.stat().st_mtime).parent) or {}
@@ -143,17 +151,21 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
             target = target.with_name(f"{target.name}-again")
     else:
         target = data_dir / f"evidence-{facts['term']}-{facts['index']}"
-        older_dirs = sorted(
-            (path for path in data_dir.glob("evidence-*") if path != target), key=lambda path: path.stat().st_mtime
-        )
+        others = [path for path in _directories(data_dir, EVIDENCE_NAME) if path != target]
+        older_dirs = sorted(others, key=lambda path: path.stat().st_mtime)
         for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:  # the 1 counts `target`
-            shutil.rmtree(old_dir)
-    (data_dir / BALLAST_NAME).unlink(missing_ok=True)
+            remove_folder(old_dir, SET_ASIDE)
+    ballast.remove(data_dir)
+    remove_own_files(data_dir, SCRATCH | TRANSFERS)
     target.mkdir(mode=0o700, exist_ok=True)
     sync_directory(data_dir)  # or a power cut could keep the moves and lose the directory
-    for path in node_files(data_dir):
-        path.rename(target / path.name)
-    (data_dir / REJOINING_FILE).touch()
+    found = entries(data_dir, STORE)
+    # A new log cannot be created beside the old watermark, even if that is reached through a link.
+    for file in found.files + [path for path in found.foreign if path.name == "log.watermark"]:
+        file.rename(target / file.name)
+    for database in found.folders:
+        move_database(database, target / database.name)
+    write_own_file(data_dir / REJOINING_FILE, b"")
     sync_directory(target)  # POSIX does not say which of its two directories makes a rename durable
     sync_directory(data_dir)
     # Move the marker last, so that an interrupted move is resumed on the next start.
@@ -173,9 +185,9 @@ def claim_successor(data_dir: Path, store: StoreId, *, is_empty: bool) -> StoreI
         is_empty: whether its log has no entries. If it has, an operator has put data there since the move.
     """
     unnamed, named = data_dir / REJOINING_FILE, _successor_marker(data_dir, store)
-    if is_empty and unnamed.exists():
+    if is_empty and is_plain_file(unnamed):
         unnamed.rename(named)  # if a power cut undoes this, the next start repeats it
-    unnamed.unlink(missing_ok=True)
+    remove_own_files(data_dir, Names(REJOINING_FILE))
     return store if named.exists() else 0
 
 
@@ -196,8 +208,8 @@ def unreported(data_dir: Path) -> list[Path]:
     """
     return [
         path
-        for path in sorted(data_dir.glob("preserved-*"))
-        if path.is_dir() and not (path / _REPORTED_FILE).exists() and _took_writes(path)
+        for path in _directories(data_dir, PRESERVED_NAME)
+        if not (path / _REPORTED_FILE).exists() and _took_writes(path)
     ]
 
 
@@ -211,7 +223,7 @@ def _took_writes(preserved: Path) -> bool:
 def damaged_copies(data_dir: Path) -> dict[Path, Mapping[str, Any]]:
     """Return the directories that were preserved because of damage, the oldest first, with their facts."""
     copies = {}
-    for path in sorted(data_dir.glob("preserved-*")):
+    for path in _directories(data_dir, PRESERVED_NAME):
         with contextlib.suppress(OSError, ValueError):
             if (facts := read_facts(path) or {}).get("cause") == DAMAGE:
                 copies[path] = facts
@@ -220,5 +232,5 @@ def damaged_copies(data_dir: Path) -> dict[Path, Mapping[str, Any]]:
 
 def mark_reported(preserved: Path) -> None:
     """Durably record that `preserved` needs no alarm any more."""
-    (preserved / _REPORTED_FILE).touch()
+    write_own_file(preserved / _REPORTED_FILE, b"")
     sync_directory(preserved)

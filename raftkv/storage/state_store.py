@@ -28,7 +28,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
@@ -38,6 +37,8 @@ from operator import itemgetter
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
+from raftkv.common.node_files import DATABASE
+from raftkv.common.own_files import remove_folder
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import (
@@ -386,7 +387,7 @@ class StateStore:
             self._readers_changed.wait_for(lambda: not self._readers)
         with self._maintenance_lock:
             self._engine.close()
-            shutil.rmtree(self.path, ignore_errors=True)  # leftovers are removed at the next start
+            remove_folder(self.path, DATABASE)  # leftovers are removed at the next start
 
     def _sync(self) -> None:
         self._engine.raise_if_poisoned()

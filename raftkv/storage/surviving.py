@@ -13,13 +13,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import re
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from raftkv.storage.data_dir import UNFINISHED_RESTORE_NAME, check_reachable
+from raftkv.common.node_files import DATABASE
+from raftkv.storage.data_dir import UNFINISHED_RESTORE_NAME, check_reachable, state_directories
 from raftkv.storage.errors import (
     CorruptRecord,
     StoreDamaged,
@@ -30,7 +30,8 @@ from raftkv.storage.errors import (
 )
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import Engine, error_text
-from raftkv.storage.leveldb.files import find_torn_write, repair_manifest
+from raftkv.storage.leveldb.files import find_torn_write, log_files, repair_manifest
+from raftkv.storage.leveldb.folders import DIAGNOSTIC_FILES, database_files
 from raftkv.storage.log import keys
 from raftkv.storage.log.keys import BadRecord, Identity
 from raftkv.storage.log.opening import watermark_path
@@ -39,9 +40,6 @@ from raftkv.storage.watermark import Watermark
 
 # The advice for the operator in error messages.
 RECOVERY_ADVICE = "nothing was changed; try another surviving directory, or a backup with `raftkv snapshot restore`"
-
-_NOT_COPIED = {"LOCK", "LOG", "LOG.old"}  # LevelDB's lock file and diagnostic logs
-_STATE_DIR_PATTERN = re.compile(r"state-(\d+)")  # does not match unfinished directories, which end with .tmp
 
 
 class Survivor:
@@ -54,7 +52,7 @@ class Survivor:
     def written_s(self) -> float:
         """Return the Unix time of the log's last write. This is an mtime, so it may be wrong in a copied directory."""
         # The *watermark* is a file beside the log that records the last synced write.
-        files = [*self._log_dir.glob("*.log"), watermark_path(self._log_dir)]
+        files = [*log_files(self._log_dir), watermark_path(self._log_dir)]
         return max(file.stat().st_mtime for file in (self._log_dir, *files) if file.exists())
 
     def log_bytes(self) -> int:
@@ -114,8 +112,7 @@ class Survivor:
 
     def _state_names(self) -> list[str]:
         """Return the names of the state directories, newest first."""
-        matches = [match for path in self.path.iterdir() if (match := _STATE_DIR_PATTERN.fullmatch(path.name))]
-        return [match.group() for match in sorted(matches, key=lambda match: -int(match.group(1)))]
+        return [path.name for path in reversed(state_directories(self.path))]
 
 
 @contextlib.contextmanager
@@ -184,7 +181,7 @@ def _read_identity(log: Path) -> Identity:
 def _copy_database(source: Path, target: Path) -> None:
     target.mkdir()
     for file in sorted(source.iterdir()):
-        if file.name in _NOT_COPIED or not file.is_file():
+        if file.name in DIAGNOSTIC_FILES or not DATABASE.has_file(file.name) or not file.is_file():
             continue
         try:
             shutil.copyfile(file, target / file.name)
@@ -195,4 +192,4 @@ def _copy_database(source: Path, target: Path) -> None:
 
 
 def _directory_bytes(directory: Path) -> int:
-    return sum(file.stat().st_size for file in directory.iterdir() if file.is_file())
+    return sum(file.stat().st_size for file in database_files(directory))

@@ -48,7 +48,8 @@ class Watermark:
     def create(cls, path: Path, cluster_id: int, node_id: int) -> Watermark:
         """Atomically create or replace the file, with batch number 0. The caller syncs the directory."""
         temp_path = path.with_name(f"{path.name}.tmp")
-        descriptor = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        temp_path.unlink(missing_ok=True)  # it may be a link, which must not be followed
+        descriptor = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o640)
         try:
             os.pwrite(descriptor, bytes(_FILE_BYTES), 0)
             watermark = cls(path, descriptor, cluster_id, node_id, batch=0)

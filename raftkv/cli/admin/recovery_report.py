@@ -9,9 +9,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 from datetime import datetime
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftkv.cli.printing.output import escaped
+from raftkv.common.node_files import REPLACED
+from raftkv.common.own_files import foreign_paths
 
 if TYPE_CHECKING:
     from raftkv.server.recovery.restore import Mended, Recovered, RestoreConfig
@@ -36,6 +39,7 @@ def report(recovered: Recovered) -> str:
             "",
             f"Created {config.data_dir}: node {config.name}, {membership}, at revision {recovered.restored.revision}.",
             *([f"  old data   moved to {recovered.restored.replaced}"] if recovered.restored.replaced else []),
+            *_indented(describe_moved_files(recovered.restored.replaced)),
             *_indented(_effects_on_clients(recovered)),
             "",
             "Next:",
@@ -114,6 +118,14 @@ def _effects_on_clients(recovered: Recovered) -> Iterator[str]:
         yield "clients    must be restarted, because the cluster id has changed"
     if survivor.alarms:
         yield f"alarms     {survivor.alarms}, still active; see `raftkv alarm list`, clear with `raftkv alarm disarm`"
+
+
+def describe_moved_files(replaced: Path | None) -> Iterator[str]:
+    """Say where the user's own files are that `--replace` has moved together with the old data."""
+    paths = list(foreign_paths(replaced, REPLACED)) if replaced else []
+    if paths:
+        yield "These files are not raftkv's, and were moved with the old data:"
+        yield from (f"  {path}" for path in paths)
 
 
 def _next_steps(survivor: OldClusterSummary, config: RestoreConfig) -> Iterator[str]:

@@ -138,7 +138,7 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
         from raftkv.server.recovery.restore import RestoreConfig
         from raftkv.server.recovery.restore import restore as restore_node
     from raftkv.cli.admin.backup_input import seekable_backup
-    from raftkv.cli.admin.recovery_report import describe_mending
+    from raftkv.cli.admin.recovery_report import describe_mending, describe_moved_files
     from raftkv.cli.printing.progress import progress
     from raftkv.cli.signals import exit_on_signals
     from raftkv.server.settings.config import parse_initial_cluster
@@ -161,6 +161,8 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
         click.echo("Warning: " + "\n".join(describe_mending(restored.mended)), err=True)
     if restored.replaced:
         click.echo(f"The previous data is in {restored.replaced}. Delete it once you no longer need it.")
+        for line in describe_moved_files(restored.replaced):
+            click.echo(line)
     if imported := restored.from_etcd:
         click.echo(f"Imported from etcd: {_contents(imported)}")
         if not config.bump_revision:

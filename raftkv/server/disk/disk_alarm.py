@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import os
 import re
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -20,6 +19,7 @@ import structlog
 
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv.common.conditions import CONDITIONS
+from raftkv.common.own_files import is_plain_file, write_own_file
 from raftkv.raft.room import Room, Space, Verdict
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoSpace, OutOfService, RequestError
@@ -54,7 +54,7 @@ class DiskAlarm:
         self._storage, self._room, self._propose, self._spawn = storage, room, propose, spawn
         self._is_leader, self._read_barrier = is_leader, read_barrier
         self._path = storage.directory / FILE_NAME
-        self._has_raised = os.path.lexists(self._path)
+        self._has_raised = is_plain_file(self._path)
         self._raises = 0  # tells `_end` whether the alarm was raised again meanwhile
         self._end_at = math.inf
         self._is_ending = False
@@ -177,6 +177,6 @@ class DiskAlarm:
 def _set_note(path: Path, exists: bool) -> None:
     with contextlib.suppress(OSError):  # after a restart, the alarm then waits for another node or an operator
         if exists:
-            path.touch()
-        else:
+            write_own_file(path, b"")
+        elif is_plain_file(path):
             path.unlink()

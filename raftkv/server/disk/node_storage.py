@@ -26,6 +26,8 @@ import structlog
 
 from raftkv._pb import raft_pb2
 from raftkv.common import journal
+from raftkv.common.node_files import DATABASE
+from raftkv.common.own_files import remove_folder, write_own_file
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
 from raftkv.server.disk.budget import DiskBudget
@@ -45,6 +47,7 @@ from raftkv.storage.data_dir import (
     note_damage_for_next_start,
     remove_leftovers,
     remove_node,
+    state_directories,
     write_peers,
 )
 from raftkv.storage.errors import DAMAGE_ADVICE, DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
@@ -112,7 +115,7 @@ def must_join(config: NodeConfig) -> bool:
     check_reachable(config.data_dir)  # before the node asks the cluster to add it
     log = config.data_dir / "log"
     if not has_database(log) and readable_owner(log) is None:  # a new log would take the state for a leftover
-        for state in config.data_dir.glob("state-*[0-9]"):
+        for state in state_directories(config.data_dir):
             if has_database(state):
                 raise StoreDamaged(log, f"is missing, but {state.name} exists", DAMAGED_STORE_ADVICE)
     is_joiner = bool(config.join or config.initial_cluster_state == "existing")
@@ -199,9 +202,10 @@ class NodeStorage:
                 self._check_state()
                 on_failure.pop_all()
         except StoreDamaged as error:
-            if not damage_in(error) or not (was_cut or uncut.exists()):
+            has_copy = uncut_state.exists(self.directory)
+            if not damage_in(error) or not (was_cut or has_copy):
                 raise
-            copy = f"{uncut} has the files as they were" if uncut.exists() else "no copy could be saved"
+            copy = f"{uncut} has the files as they were" if has_copy else "no copy could be saved"
             fault = f"{error.fault}; the writes after a gap in the state's files were discarded, and {copy}"
             raise StoreDamaged(error.path, fault, DAMAGE_ADVICE) from error
         uncut_state.drop(self.directory)
@@ -386,7 +390,7 @@ class NodeStorage:
 
     def remove_unused_state(self, name: str) -> None:
         """Delete the state of a received snapshot that was not installed. Callable from any thread."""
-        shutil.rmtree(self.directory / name, ignore_errors=True)
+        remove_folder(self.directory / name, DATABASE)
 
     def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
         """Make the next start move the data to another directory, and rejoin the cluster that `facts` describe."""
@@ -413,7 +417,7 @@ class NodeStorage:
     def write_growth(self, text: str) -> None:
         """Keep the samples of the data's growth for the next start. Callable from any thread."""
         unfinished_file = self.directory / f"{GROWTH_NAME}.tmp"
-        unfinished_file.write_text(text)
+        write_own_file(unfinished_file, text.encode())
         unfinished_file.replace(self.directory / GROWTH_NAME)
 
     def pins_max(self) -> int:

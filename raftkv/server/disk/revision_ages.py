@@ -8,6 +8,7 @@ import zlib
 from collections.abc import Sequence
 from pathlib import Path
 
+from raftkv.common.own_files import write_own_file
 from raftkv.server.settings.retention import RevisionAge
 
 _NAME = "revision-ages"
@@ -33,7 +34,7 @@ def save(data_dir: Path, store_id: int, ages: Sequence[RevisionAge]) -> None:
     body = b"".join(_AGE.pack(*each) for each in ages)
     unfinished = data_dir / f"{_NAME}.tmp"
     with contextlib.suppress(OSError):
-        unfinished.write_bytes(_checksum(store_id, body) + body)
+        write_own_file(unfinished, _checksum(store_id, body) + body)
         unfinished.replace(data_dir / _NAME)
 
 

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
+from raftkv.common.own_files import write_own_file
 from raftkv.storage.data_dir import LAST_BACKUP_NAME
 
 
@@ -29,7 +30,7 @@ class LastBackup:
         """Note that a backup has just been saved."""
         self.time = int(self._wall_clock())
         with contextlib.suppress(OSError):  # backups also work on a full disk
-            await asyncio.to_thread(self._path.write_text, f"{self.time}\n")
+            await asyncio.to_thread(write_own_file, self._path, b"%d\n" % self.time)
 
     def overdue(self) -> str:
         """Describe by how much --backup-max-age is exceeded, or return "" if it is not."""

@@ -13,7 +13,6 @@ change of the same key. The result may thus include revisions that the cluster h
 
 from __future__ import annotations
 
-import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -26,13 +25,17 @@ from google.protobuf import json_format
 
 from raftkv._pb.common_pb2 import Event
 from raftkv._pb.maintenance_pb2 import LostWrites
+from raftkv.common.node_files import COPY
+from raftkv.common.own_files import make_scratch_folder, remove_folder, write_own_file
 from raftkv.server.recovery.restore import RestoreFailed
 from raftkv.server.recovery.survivors import recover_state
 from raftkv.state.keys import CHANGE_ID, RECORD_HEAD, RECORD_PREFIX
 from raftkv.state.mvcc import Reader
 from raftkv.state.restoring import read_state_header
 from raftkv.state.store import StateDamaged
+from raftkv.storage.data_dir import state_directories
 from raftkv.storage.errors import NodeFatal, StoreUnusable
+from raftkv.storage.leveldb.folders import database_files
 from raftkv.storage.state_store import StateStore
 
 _LOSS_FILE = "lost"  # the result of the comparison, which cannot be repeated once the cluster has compacted
@@ -43,14 +46,13 @@ def open_preserved(directory: Path, scratch_dir: Path) -> Iterator[tuple[Reader,
     """Yield a reader of all that `directory` holds, and whether nothing of it was damaged.
 
     Args:
-        scratch_dir: a directory for the copy. It is emptied first, and removed at the end.
+        scratch_dir: a directory for the copy. An earlier copy is removed first, and this one at the end.
     Raises:
         RestoreFailed: the directory cannot be read, or there is no room for the copy.
     """
-    shutil.rmtree(scratch_dir, ignore_errors=True)
     try:
         try:
-            scratch_dir.mkdir(mode=0o700)
+            make_scratch_folder(scratch_dir, COPY)
             summary = recover_state([directory], scratch_dir, "state")
             state = StateStore.open(scratch_dir / "state", create=False)
         except StoreUnusable as error:  # its advice is meant for `raftkv recover`
@@ -61,13 +63,13 @@ def open_preserved(directory: Path, scratch_dir: Path) -> Iterator[tuple[Reader,
             header = read_state_header(state)
             yield Reader(view, header.revision, header.compact_revision), not summary.damage
     finally:
-        shutil.rmtree(scratch_dir, ignore_errors=True)
+        remove_folder(scratch_dir, COPY)
 
 
 def copy_bytes(directory: Path) -> int:
     """Return the space that `open_preserved` needs: the state, the log, and what the log adds to the state."""
-    files = (*directory.glob("state-*/*"), *directory.glob("log/*"), *directory.glob("log/*"))
-    return sum(path.stat().st_size for path in files)
+    databases = (*state_directories(directory), directory / "log", directory / "log")
+    return sum(file.stat().st_size for database in databases for file in database_files(database))
 
 
 def compare(preserved: Reader, cluster: Reader, is_stopped: Callable[[], bool] = bool) -> LostWrites:
@@ -107,7 +109,7 @@ def describe(loss: LostWrites) -> str:
 
 def save_loss(directory: Path, loss: LostWrites) -> None:
     """Keep the result of the comparison in the preserved directory."""
-    (directory / _LOSS_FILE).write_text(json_format.MessageToJson(loss, preserving_proto_field_name=True))
+    write_own_file(directory / _LOSS_FILE, json_format.MessageToJson(loss, preserving_proto_field_name=True).encode())
 
 
 def load_loss(directory: Path) -> LostWrites | None:

@@ -19,6 +19,8 @@ from pathlib import Path
 
 from raftkv._pb import raft_pb2
 from raftkv._pb.state_pb2 import MemberAttributes
+from raftkv.common.node_files import DATABASE, LOG_COPY, RECOVERY_COPIES
+from raftkv.common.own_files import remove_folder
 from raftkv.raft.types import ConfState, EntryKind
 from raftkv.replica import recovery
 from raftkv.replica.admission.history import History
@@ -159,7 +161,7 @@ def recover_state(
         _check_comparable(candidates)
         best = candidates[recovery.furthest([candidate.facts for candidate in candidates])]
         report = _rebuild_state(best, candidates, staging_dir / state_name, on_step)
-    shutil.rmtree(scratch_dir)
+    remove_folder(scratch_dir, RECOVERY_COPIES)
     return report
 
 
@@ -185,7 +187,7 @@ def _open_survivor(survivor: Survivor, scratch_dir: Path, stack: ExitStack) -> _
         except StoreDamaged as error:
             if (text := f"{error.path}: {error.fault}") not in candidate.damage:
                 candidate.damage.append(text)
-            shutil.rmtree(scratch_dir)
+            remove_folder(scratch_dir, LOG_COPY)
         else:
             stack.callback(candidate.log.close)
             break
@@ -236,7 +238,7 @@ def _rebuild_state(
         if log.first_index() > 1:
             raise
         notes.append(f"{error.path}: {error.fault}; it was rebuilt from the log, which was never compacted")
-    shutil.rmtree(target, ignore_errors=True)
+    remove_folder(target, DATABASE)
     StateStore.open(target, create=True).close()
     return _replay(best, candidates, target, target, notes)
 

@@ -28,7 +28,7 @@ from raftkv.storage import ballast
 from raftkv.storage.errors import NodeFatal, SnapshotFailed
 from raftkv.storage.set_aside import close_evidence, open_evidence
 from raftkv.storage.snapshots.assembly import LocalRecords
-from raftkv.storage.snapshots.received_file import received_bytes, remove_received
+from raftkv.storage.snapshots.received_file import received_bytes, received_files, remove_received
 
 
 class OnReceived(Protocol):
@@ -62,7 +62,7 @@ class SnapshotReceiver:
         self._keep_for_retry()  # a transfer that the end of the last process has interrupted
 
     def _keep_for_retry(self) -> None:
-        if any(self._storage.directory.glob("incoming/*")):
+        if received_files(self._storage.directory):
             self._storage.budget.keep_for_retry(self._remove_received)
 
     def _remove_received(self) -> None:

@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
+from raftkv.common.node_files import DATABASE
 from raftkv.storage.errors import (
     DAMAGE_ADVICE,
     DAMAGED_STORE_ADVICE,
@@ -292,7 +293,7 @@ class Engine:
         total = 0
         for file in list(os.scandir(self.path)):
             try:
-                total += file.stat().st_size if file.name.endswith(suffix) else 0
+                total += file.stat().st_size if file.name.endswith(suffix) and DATABASE.has_file(file.name) else 0
             except FileNotFoundError:  # LevelDB's own thread removes merged tables
                 continue
         return total

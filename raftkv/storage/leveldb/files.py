@@ -332,6 +332,12 @@ def manifest_of_tables(keys: Mapping[int, bytes], table_bytes: int) -> bytes:
     return _file_of_record(edit)
 
 
+def empty_manifest(log_number: int) -> bytes:
+    """Return a manifest without tables, which makes all logs before `log_number` obsolete."""
+    numbers = [_EDIT_LOG_NUMBER, log_number, _EDIT_NEXT_FILE, log_number + 1, _EDIT_LAST_SEQUENCE, 0]
+    return _file_of_record(b"".join(map(_varint, numbers)))
+
+
 def _varint(number: int) -> bytes:
     return bytes((number,)) if number < 0x80 else bytes((number & 0x7F | 0x80,)) + _varint(number >> 7)
 

@@ -14,10 +14,11 @@ See: LevelDB util/env_posix.cc, doc/table_format.md.
 from __future__ import annotations
 
 import atexit
-import shutil
 import struct
 from pathlib import Path
 
+from raftkv.common.node_files import COPY
+from raftkv.common.own_files import make_scratch_folder, remove_folder
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.files import link_or_copy, manifest_of_tables
 
@@ -36,9 +37,8 @@ def use_up_mappings(data_dir: Path) -> str:
     directory = data_dir / _DIRECTORY_NAME
     table = _EMPTY_BLOCK + _FOOTER
     keys = {number: number.to_bytes(2, "big") for number in range(1, _MAPPINGS_MAX + 1)}
-    shutil.rmtree(directory, ignore_errors=True)
     try:
-        directory.mkdir()
+        make_scratch_folder(directory, COPY)
         original = f"{directory}/table"
         Path(original).write_bytes(table)
         for number in keys:
@@ -53,5 +53,5 @@ def use_up_mappings(data_dir: Path) -> str:
     except (OSError, leveldb.Error) as error:
         return str(error)
     finally:
-        shutil.rmtree(directory, ignore_errors=True)
+        remove_folder(directory, COPY)
     return ""

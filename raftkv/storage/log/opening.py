@@ -11,13 +11,14 @@ synced. The *state* is the state machine's database.
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
+from raftkv.common.node_files import DATABASE
+from raftkv.common.own_files import make_scratch_folder, remove_folder
 from raftkv.raft.types import ConfState, Entry, SnapshotMeta, TermStart
 from raftkv.storage.errors import (
     DAMAGED_STORE_ADVICE,
@@ -35,9 +36,9 @@ from raftkv.storage.leveldb.files import (
     current_manifest,
     find_torn_write,
     lacks_edits,
-    link_or_copy,
     repair_manifest,
 )
+from raftkv.storage.leveldb.folders import DIAGNOSTIC_FILES, copy_database
 from raftkv.storage.log import keys
 from raftkv.storage.log.index import LogIndex
 from raftkv.storage.log.keys import BadRecord, Identity, Tail
@@ -233,20 +234,14 @@ def _is_complete_without(torn_write: TornWrite, path: Path, identity: Identity) 
 def _copy_without(torn_write: TornWrite, path: Path) -> Iterator[Engine]:
     """Open a temporary copy of the log in `path` that omits `torn_write`."""
     copy = path.with_name(_COPY_NAME)
-    shutil.rmtree(copy, ignore_errors=True)
     try:
-        copy.mkdir()
-        for file in path.iterdir():
-            if file == torn_write.file:
-                (copy / file.name).write_bytes(file.read_bytes()[: torn_write.offset])
-            elif file.suffix in (".ldb", ".sst"):
-                link_or_copy(file, copy / file.name)
-            elif file.name not in ("LOCK", "LOG", "LOG.old"):
-                shutil.copyfile(file, copy / file.name)
+        make_scratch_folder(copy, DATABASE)
+        copy_database(path, copy, without=(*DIAGNOSTIC_FILES, torn_write.file.name))
+        (copy / torn_write.file.name).write_bytes(torn_write.file.read_bytes()[: torn_write.offset])
         with closing(Engine.open(copy, EngineOptions(), create=False)) as engine:
             yield engine
     finally:
-        shutil.rmtree(copy, ignore_errors=True)
+        remove_folder(copy, DATABASE)
 
 
 def check_identity(engine: Engine, identity: Identity, *, create: bool) -> Identity | None:

@@ -26,6 +26,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv.common.own_files import write_own_file
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import ChunkRefused, CorruptRecord, SnapshotFailed
@@ -35,6 +36,7 @@ from raftkv.storage.snapshots.received_file import (
     BuildStateFunction,
     ReceivedFile,
     build_state,
+    received_files,
     validated_snapshot_id,
 )
 from raftkv.storage.state_store import StateStore
@@ -225,18 +227,19 @@ class AssembledSnapshot(ReceivedFile):
     def _reuse_blocks(self, directory: Path, block_list: bytes) -> None:
         """Copy the blocks that other unfinished transfers share with this one, and drop those transfers."""
         own_id = self._part_path.stem
-        other_ids = {path.stem for path in directory.iterdir()} - {own_id}
-        if other_ids:
+        other_files = [path for path in received_files(self._data_dir) if path.stem != own_id]
+        if other_files:
             _, blocks = decode_block_list(block_list, self._total_bytes)
             offsets = {block.digest: block.offset for block in blocks}
-            for other_id in other_ids:
+            for other_id in {path.stem for path in other_files}:
                 for digest, payload in _blocks_in(directory / f"{other_id}.part"):
                     if digest in offsets:
                         self.write_at(offsets[digest], pack_block(payload))
-                for path in directory.glob(f"{other_id}.*"):
-                    path.unlink()
+                for path in other_files:
+                    if path.stem == other_id:
+                        path.unlink()
         # If this transfer is not finished, a later one needs the block list to find the blocks in the .part file.
-        self._part_path.with_suffix(".list").write_bytes(block_list)
+        write_own_file(self._part_path.with_suffix(".list"), block_list)
 
 
 def _append_or_merge(wants: list[Want], want: Want) -> None:

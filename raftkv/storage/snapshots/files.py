@@ -35,6 +35,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor
+from raftkv.common.node_files import INCOMING, SNAPSHOTS
+from raftkv.common.own_files import entries, own_file_opener, remove_own_files, write_own_file
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
@@ -158,12 +160,11 @@ class SnapshotSpool:
     """The sender's directory of snapshots. It keeps only the newest."""
 
     def __init__(self, directory: Path) -> None:
-        """Create the directory, or remove what an earlier process has left in it."""
+        """Create the directory, or remove the snapshots that an earlier process has left in it."""
         self._directory = directory
         self._latest: SnapshotFile | None = None
         directory.mkdir(parents=True, exist_ok=True)
-        for path in directory.iterdir():
-            path.unlink()
+        remove_own_files(directory, SNAPSHOTS)
 
     def latest(self) -> SnapshotFile | None:
         """Return the newest snapshot, if there is one."""
@@ -197,7 +198,7 @@ class SnapshotSpool:
         except BaseException:
             temp_path.unlink(missing_ok=True)
             raise
-        for other_path in self._directory.iterdir():
+        for other_path in entries(self._directory, SNAPSHOTS).files:
             if other_path != path:
                 other_path.unlink()
         # This assignment may drop the last reference to the previous snapshot, which closes its file. The file must be
@@ -218,7 +219,7 @@ def write_file(path: Path, view: Records, meta: SnapshotMeta) -> tuple[int, byte
     Raises:
         OSError: the disk is full or fails.
     """
-    with io.BufferedWriter(WritebackFile(path, "w"), buffer_size=512 << 10) as file:
+    with io.BufferedWriter(WritebackFile(path, "w", opener=own_file_opener), buffer_size=512 << 10) as file:
         digest = write_snapshot(file, view, meta)
         return file.tell(), digest
 
@@ -253,7 +254,7 @@ class IncomingSnapshot(ReceivedFile):
         directory = data_dir / "incoming"
         try:
             directory.mkdir(parents=True, exist_ok=True)
-            for other_path in directory.iterdir():
+            for other_path in entries(directory, INCOMING).files:
                 if other_path.stem != name:
                     other_path.unlink()
             return cls(data_dir, name, meta, total)
@@ -326,7 +327,7 @@ class IncomingSnapshot(ReceivedFile):
         try:
             # Writing the progress after the sync ensures that it never overstates the durable data. The progress file
             # is not synced, so it may lag after a power loss.
-            self._progress_path.write_bytes(progress + struct.pack(">I", crc32c(progress)))
+            write_own_file(self._progress_path, progress + struct.pack(">I", crc32c(progress)))
         except OSError as error:
             self.discard()
             raise SnapshotFailed(f"{self._progress_path}: {error}") from error

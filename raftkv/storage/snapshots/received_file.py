@@ -11,13 +11,14 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shutil
 import weakref
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
+from raftkv.common.node_files import DATABASE, INCOMING
+from raftkv.common.own_files import entries, private_file_opener, remove_folder
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.data_dir import next_state_name
 from raftkv.storage.errors import SnapshotFailed, SyncFailed
@@ -51,7 +52,7 @@ class ReceivedFile:
         self._meta = meta  # as announced by the sender
         self._total_bytes = total  # size of the snapshot in bytes
         self._part_path = data_dir / "incoming" / f"{snapshot_id}.part"
-        self._descriptor = os.open(self._part_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._descriptor = private_file_opener(self._part_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
         self._close = weakref.finalize(self, os.close, self._descriptor)  # a second call does nothing
 
     def build_state_dir(self, builder: BuildStateFunction) -> str:
@@ -75,7 +76,7 @@ class ReceivedFile:
             if not self._part_path.name.endswith(f"-{digest[:8].hex()}.part"):
                 raise SnapshotFailed("the snapshot's digest is not the one that was announced")
         except (SnapshotFailed, OSError) as error:
-            shutil.rmtree(build_dir, ignore_errors=True)
+            remove_folder(build_dir, DATABASE)
             self.discard()
             if isinstance(error, OSError):
                 raise SnapshotFailed(f"{self._part_path}: {error}") from error
@@ -92,8 +93,9 @@ class ReceivedFile:
     def discard(self) -> None:
         """Close the file and remove it, along with the files that subclasses keep beside it to resume the transfer."""
         self.release()
-        for path in self._part_path.parent.glob(f"{self._part_path.stem}.*"):
-            path.unlink(missing_ok=True)
+        for path in received_files(self._data_dir):
+            if path.stem == self._part_path.stem:
+                path.unlink(missing_ok=True)
 
     def release(self) -> None:
         """Close the file but keep it on disk, so that the transfer can be resumed."""
@@ -126,12 +128,12 @@ def build_state(received_path: Path, directory: Path) -> tuple[SnapshotMeta, byt
 
     Args:
         received_path: the received file; unusable afterwards.
-        directory: where to build the state; an existing directory is replaced.
+        directory: where to build the state; an earlier database there is removed.
     Raises:
         SnapshotFailed: the snapshot is damaged.
         NodeFatal: the new state could not be written.
     """
-    shutil.rmtree(directory, ignore_errors=True)
+    remove_folder(directory, DATABASE)
     with received_path.open("r+b", buffering=1 << 20) as file:
         parser = SnapshotParser(file)
         store = StateStore.open(directory, create=True, options=BUILD_OPTIONS)
@@ -164,14 +166,19 @@ def validated_snapshot_id(snapshot_id: bytes, meta: SnapshotMeta, total: int) ->
     return snapshot_id.decode()
 
 
+def received_files(data_dir: Path) -> list[Path]:
+    """Return the files of unfinished transfers."""
+    return entries(data_dir / "incoming", INCOMING).files
+
+
 def received_bytes(data_dir: Path) -> int:
     """Return the space that unfinished transfers take. Their files are sparse, so their sizes do not tell."""
-    return sum(path.stat().st_blocks * 512 for path in data_dir.glob("incoming/*"))
+    return sum(path.stat().st_blocks * 512 for path in received_files(data_dir))
 
 
 def remove_received(data_dir: Path) -> None:
     """Delete the files of unfinished transfers. Their space is freed in the background."""
-    for path in list(data_dir.glob("incoming/*")):
+    for path in received_files(data_dir):
         with contextlib.suppress(OSError):  # the next transfer or start tries again
             descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
             try:

@@ -20,6 +20,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv.common.node_files import COPY
+from raftkv.common.own_files import make_scratch_folder, remove_folder
 from raftkv.storage.errors import NodeFatal, StoreDamaged
 from raftkv.storage.leveldb.engine import Engine
 from raftkv.storage.leveldb.files import Version, cut_manifest, log_files
@@ -48,15 +50,14 @@ class StateCopy:
         """
         Args:
             state: the database to copy. The caller must not write to it during this call.
-            directory: where to put the copy, on the file system of the state; an existing directory is replaced.
+            directory: where to put the copy, on the file system of the state; an earlier copy there is removed.
         Raises:
             OSError: the file system is full or has no hard links.
         """
         self._state = state
         self.source = state.path
         self.directory = directory
-        shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir()
+        make_scratch_folder(directory, COPY)
         # LevelDB's background thread may convert a log to a table and delete the log at any time. Link the logs before
         # holding the tables. This order loses nothing: if a log is deleted before it is linked, its table already
         # exists and will be held.
@@ -72,7 +73,7 @@ class StateCopy:
     def close(self) -> None:
         """Remove the copy, and the old tables of the state that were kept for it. This may block."""
         self._held_tables.close()
-        shutil.rmtree(self.directory, ignore_errors=True)
+        remove_folder(self.directory, COPY)
         # The state's next write raises a `NodeFatal` again. After an `OSError`, the next flush removes the tables.
         with contextlib.suppress(NodeFatal, OSError):
             self._state.remove_replaced()

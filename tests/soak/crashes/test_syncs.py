@@ -34,7 +34,9 @@ NEEDED = {
     "joining": ("storage/log/store.py use_format_for batch", "storage/snapshots/files.py _sync sync_descriptor"),
     "starting_anew": (
         "storage/data_dir.py remove_node sync_directory",
-        "storage/data_dir.py remove_node sync_directory 2",
+        "storage/leveldb/folders.py remove_database sync_directory",
+        "storage/leveldb/folders.py remove_database sync_directory 2",
+        "storage/leveldb/folders.py _write_durably sync_descriptor",
     ),
     "appending": (
         "storage/log/store.py append batch",
@@ -85,6 +87,10 @@ REASONS = {
     "storage/leveldb/engine.py open sync_directory": "needed after a kill and then a power cut; see test_interruptions",
     "storage/leveldb/files.py _truncate_logs sync_directory": "a discarded log must not return behind an emptied one",
     "storage/leveldb/files.py _truncate sync_descriptor": "a repair holds whatever LevelDB does next",
+    "storage/leveldb/folders.py move_database sync_directory": "the files must not outlast their new folder",
+    "storage/leveldb/folders.py move_database sync_directory 2": "the moves must be durable before the marker goes",
+    "storage/leveldb/folders.py move_database sync_directory 3": "a file system may need both directories synced",
+    "storage/leveldb/folders.py _write_durably sync_directory": "a file must be durable before what it replaces goes",
     "storage/log/opening.py write_empty_log batch": _ONE_TORN_WRITE,
     "storage/log/opening.py _verify_entries batch": _ONE_TORN_WRITE,
     "storage/log/store.py _purge batch": _ONE_TORN_WRITE,

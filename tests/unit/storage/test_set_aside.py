@@ -11,7 +11,7 @@ from raftkv.storage.set_aside import EVIDENCE_MAX, mark, mark_reported, read_fac
 
 def begin(data_dir: Path, text: str) -> None:
     (data_dir / "log").mkdir()
-    (data_dir / "log" / "data").write_text(text)
+    (data_dir / "log" / "000003.log").write_text(text)
     (data_dir / "state-4").mkdir()
     (data_dir / "store").write_text(text)
 
@@ -19,7 +19,7 @@ def begin(data_dir: Path, text: str) -> None:
 def test_without_a_mark_nothing_is_moved(tmp_path: Path) -> None:
     begin(tmp_path, "good")
     assert set_aside(tmp_path) is None
-    assert (tmp_path / "log" / "data").read_text() == "good"
+    assert (tmp_path / "log" / "000003.log").read_text() == "good"
 
 
 def test_all_that_the_node_wrote_is_moved_once_and_other_files_stay(tmp_path: Path) -> None:
@@ -29,7 +29,7 @@ def test_all_that_the_node_wrote_is_moved_once_and_other_files_stay(tmp_path: Pa
     moved = set_aside(tmp_path)
     assert moved is not None
     assert moved == (tmp_path / "evidence-3-40", {"term": 3, "index": 40, "own": "a"})
-    assert (moved[0] / "log" / "data").read_text() == "bad"
+    assert (moved[0] / "log" / "000003.log").read_text() == "bad"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["evidence-3-40", "notes", "rejoining"]
     assert set_aside(tmp_path) is None
 
@@ -73,7 +73,7 @@ def test_preserved_data_is_never_deleted_or_overwritten(tmp_path: Path, cause: s
         begin(tmp_path, "bad")
         mark(tmp_path, {"term": 1, "index": index})
         set_aside(tmp_path)
-    assert [(path / "log" / "data").read_text() for path in kept] == [str(number) for number in range(len(kept))]
+    assert [(path / "log" / "000003.log").read_text() for path in kept] == [str(number) for number in range(len(kept))]
 
 
 def test_preserving_that_was_cut_short_goes_on_into_the_same_directory(tmp_path: Path) -> None:

@@ -382,7 +382,7 @@ def test_closing_waits_for_one_part_of_a_compaction(tmp_path: Path) -> None:
 def test_leftovers_of_other_states_are_removed(tmp_path: Path) -> None:
     for name in ("state-1", "state-2", "state-7.tmp", "log", "incoming", "snapshots", "state-x"):
         (tmp_path / name).mkdir()
-        (tmp_path / name / "file").write_text("")
+        (tmp_path / name / "000003.log").write_text("")
     assert next_state_name(tmp_path) == "state-8"
     assert remove_leftovers(tmp_path, "state-2") == ["state-1", "state-7.tmp"]
     assert sorted(path.name for path in tmp_path.iterdir()) == ["incoming", "log", "snapshots", "state-2", "state-x"]

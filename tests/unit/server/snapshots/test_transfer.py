@@ -260,7 +260,7 @@ async def test_the_ballast_goes_only_if_the_snapshot_then_fits(tmp_path: Path, n
 
 
 async def test_a_transfer_that_a_crash_has_ended_waits_only_a_while(tmp_path: Path, node: Started) -> None:
-    part = tmp_path / "receiver" / "incoming" / "old.part"
+    part = tmp_path / "receiver" / "incoming" / f"{7:016x}-{2:016x}-{1:016x}.part"
     part.parent.mkdir(parents=True)
     part.write_bytes(b"half")
     receiver = await node({})

@@ -151,7 +151,7 @@ def test_a_crash_during_the_cure_loses_nothing(path, tmp_path, has_logged_write)
 
 
 def test_the_copies_of_a_state_and_of_evidence_are_safe(path, tmp_path):
-    shutil.copytree(path, evidence := tmp_path / "evidence-1" / "state-1")
+    shutil.copytree(path, evidence := tmp_path / "evidence-1-9" / "state-1")
     files = sorted(evidence.iterdir())
     state = open_evidence(tmp_path)
     assert merge_first_table(state) is None

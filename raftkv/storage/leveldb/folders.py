@@ -1,0 +1,90 @@
+"""Copies, moves and removes closed databases. A database's folder may hold the user's files too, and those stay."""
+
+from __future__ import annotations
+
+import errno
+import re
+import shutil
+from collections.abc import Collection
+from pathlib import Path
+
+from raftkv.common.file_sync import sync_descriptor, sync_directory
+from raftkv.common.node_files import DATABASE
+from raftkv.common.own_files import entries, own_file_opener, remove_if_empty, remove_own_files
+from raftkv.storage.leveldb.files import empty_manifest, link_or_copy
+
+DIAGNOSTIC_FILES = ("LOCK", "LOG", "LOG.old")
+"""The files of a database that hold no data."""
+_LAST_MANIFEST = "MANIFEST-000002"  # also left by an interrupted creation, so it does not count as lost data
+
+
+def database_files(path: Path) -> list[Path]:
+    """Return LevelDB's files in a folder. CURRENT comes last, because it makes the folder a database."""
+    return sorted(entries(path, DATABASE).files, key=lambda file: file.name == "CURRENT")
+
+
+def copy_database(source: Path, target: Path, *, without: Collection[str] = ()) -> None:
+    """Copy a database into the existing folder `target`. Its tables never change, so they are hard-linked."""
+    for file in database_files(source):
+        if file.name not in without:
+            copy = link_or_copy if file.suffix in (".ldb", ".sst") else shutil.copyfile
+            copy(file, target / file.name)
+
+
+def move_database(source: Path, target: Path) -> None:
+    """Move a database, or the rest of one whose move was interrupted. The caller syncs both parent directories.
+
+    The folder is renamed if it is ours alone. Otherwise it stays, and the files are moved one by one.
+    """
+    if not (source.is_symlink() or source.is_mount() or target.exists() or entries(source, DATABASE).foreign):
+        source.rename(target)
+    elif files := database_files(source):
+        target.mkdir(mode=0o700, exist_ok=True)
+        sync_directory(target.parent)
+        for file in files:
+            _move_file(file, target / file.name)
+        sync_directory(target)
+        sync_directory(source)
+    remove_if_empty(source)
+
+
+def _move_file(source: Path, target: Path) -> None:
+    try:
+        source.rename(target)
+    except OSError as error:
+        if error.errno != errno.EXDEV:  # the folder is on another disk
+            raise
+        _write_durably(target, source.read_bytes())
+        source.unlink()
+
+
+def remove_database(path: Path) -> None:
+    """Remove a database so that an interruption leaves the whole database, an empty one, or none, but no damage.
+
+    The database first gets a manifest that needs no other file. Its files can then go in any order.
+    """
+    if files := database_files(path):
+        numbers = [int(number) for file in files for number in re.findall("[0-9]+", file.name)]
+        unfinished = path / "000002.dbtmp"
+        manifest = empty_manifest(log_number=max([2, *numbers]) + 1)
+        _write_durably(path / _LAST_MANIFEST, manifest, unfinished)
+        _write_durably(path / "CURRENT", f"{_LAST_MANIFEST}\n".encode(), unfinished)
+        for file in database_files(path):
+            if file.name not in (_LAST_MANIFEST, "CURRENT"):
+                file.unlink()
+        sync_directory(path)
+        (path / "CURRENT").unlink()
+        sync_directory(path)
+        remove_own_files(path, DATABASE)
+    remove_if_empty(path)
+
+
+def _write_durably(path: Path, data: bytes, unfinished: Path | None = None) -> None:
+    """Write a file and sync it with its name. With a name for the `unfinished` file, the write is atomic."""
+    with open(unfinished or path, "wb", opener=own_file_opener) as file:
+        file.write(data)
+        file.flush()
+        sync_descriptor(file.fileno())
+    if unfinished:
+        unfinished.replace(path)
+    sync_directory(path.parent)

@@ -1,0 +1,35 @@
+"""`raftkv cluster` with real nodes, in a directory that is full of the user's files."""
+
+import pytest
+
+from tests.support.commands import Terminal
+from tests.support.planted import IN_CLUSTER_DIR, Planted
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+UP = ("cluster", "up", "--nodes=1", "--base-port=0", "--detach")
+
+
+def test_the_users_files_survive_a_failed_start_a_run_and_the_removal(terminal, tmp_path):
+    planted, config = Planted(terminal.directory, *IN_CLUSTER_DIR), tmp_path / "cluster.toml"
+    config.write_text("[node]\nelecton_ms = 500\n")
+    assert "--electon-ms" in terminal.run(*UP, "--tls", "--config", config, code=1)
+    planted.assert_alone()
+    terminal.run(*UP, "--tls")
+    terminal.run("put", "k", "v")
+    terminal.run("cluster", "power-cut", "n1")
+    terminal.run("cluster", "start")
+    terminal.run("cluster", "upgrade")
+    assert terminal.run("get", "k") == "k\nv\n"
+    planted.assert_intact()
+    assert "other files stay" in terminal.run("cluster", "down", "--remove")
+    planted.assert_alone()
+
+
+@pytest.mark.parametrize("release", ["first_release", "last_release"])
+def test_a_cluster_that_an_earlier_release_runs_is_removed_by_todays_rule(terminal, request, release):
+    code = request.getfixturevalue(release).directory
+    Terminal(terminal.directory, cwd=code, PYTHONPATH=str(code)).run(*UP)
+    planted = Planted(terminal.directory, "code/shop/app.py", "n1/notes.txt", "n1/data/snapshots/mine.backup")
+    terminal.run("cluster", "down", "--remove")
+    planted.assert_alone()

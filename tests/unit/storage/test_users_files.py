@@ -1,0 +1,208 @@
+"""A node removes its own leftovers, and leaves the user's files in its data directory as they are."""
+
+import errno
+import os
+import shutil
+from contextlib import closing
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.common.node_files import DATA_DIRECTORY, DATABASE
+from raftkv.common.own_files import foreign_paths, own_files, remove_own_files
+from raftkv.server.disk import revision_ages
+from raftkv.server.disk.node_storage import interrupted_join, must_join
+from raftkv.server.settings.config import NodeConfig
+from raftkv.storage import ballast, data_dir, set_aside, uncut_state
+from raftkv.storage.errors import StoreOccupied
+from raftkv.storage.state_store import StateStore
+from tests.support.planted import IN_DATA_DIR, INDEX_AND_TERM, Planted, leave
+from tests.support.survivors import started
+from tests.unit.storage.stores import image
+from tests.unit.storage.test_interruptions import before_each
+
+SCRATCH = (
+    *("state-0.tmp/000009.log.whole", "state-0.tmp/log/CURRENT", "state-0.tmp/state-1/LOCK", "state-00.tmp/CURRENT"),
+    *("state-000.tmp/table", "state-000.tmp/MANIFEST-0", "state-000.tmp/state/1000000.ldb", "state-0000.tmp/LOG.old"),
+    *("state-000.tmp/copies/0/log/LOG", "state-000.tmp/copies/0/log.watermark", "state-5.tmp/000001.dbtmp"),
+    *("comparing/MANIFEST-000004", f"snapshots/{INDEX_AND_TERM}.snap", f"snapshots/{INDEX_AND_TERM}.tmp"),
+)
+RECEIVED = tuple(f"incoming/{INDEX_AND_TERM}-{1:016x}.{suffix}" for suffix in ("part", "offset", "list"))
+NEEDED = (
+    *("log", "log/LOG", "log/2024.log", "log/CURRENT", "state-1", "state-1/LOCK", "state-2024/20240101.log", "store"),
+    *("store.spare", "store.tmp", "log.watermark", "log.reached-2024", "ballast", "damaged", "differs", "rejoining"),
+    *("last-backup", "peer-addresses", "growth-samples", "revision-ages.tmp", "disk-alarm", "recovered-from"),
+    *("snapshots", "incoming", f"snapshots/{INDEX_AND_TERM}.snap", "comparing/LOG", "evidence-2024-12/store"),
+)
+
+
+def start(directory):
+    """Do what a node's process does at its start, and return the last index of its log."""
+    data_dir.check_first_use(directory)
+    ballast.make_room_to_start(directory)
+    data_dir.take_damage_note(directory)
+    set_aside.set_aside(directory)
+    interrupted_join(directory)
+    must_join(NodeConfig(name="n1", data_dir=directory))
+    with started(directory, "n1") as storage:
+        return storage.log.last_index()
+
+
+def images_of_each_step(directory, target, action):
+    images = []
+    with pytest.MonkeyPatch.context() as patch:
+        steps = "unlink rmdir rename replace"
+        before_each(patch, steps, lambda *_: images.append(image(directory, target / str(len(images)))))
+        action(directory)
+    assert len(images) > 10
+    return images
+
+
+@pytest.mark.parametrize("name", NEEDED)
+def test_the_first_use_is_refused_if_a_file_has_a_name_that_the_node_needs(tmp_path, name):
+    planted = Planted(tmp_path, name)
+    with pytest.raises(StoreOccupied, match=f"^{tmp_path / name}: was not created by raftkv"):
+        start(tmp_path)
+    planted.assert_alone()
+
+
+@pytest.mark.parametrize("gone", ["log", "log state-1", "log* state-1", "log* state-1 store*"])
+def test_what_an_operator_has_left_of_a_node_is_not_in_the_way(tmp_path, gone):
+    start(tmp_path)
+    ballast.resize(tmp_path, ballast.wanted_bytes(0, 1 << 40))
+    (tmp_path / "last-backup").write_text("1798761600\n")
+    revision_ages.save(tmp_path, 1, [(60.0, 7)])
+    for path in [path for pattern in gone.split() for path in tmp_path.glob(pattern)]:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    data_dir.check_first_use(tmp_path)
+
+
+def test_a_directory_whose_files_are_all_damaged_is_still_a_nodes(tmp_path):
+    start(tmp_path)
+    for file in own_files(tmp_path, DATA_DIRECTORY):
+        file.write_bytes(b"\xff" * 40)
+    data_dir.check_first_use(tmp_path)
+
+
+def test_a_start_removes_leftovers_among_the_users_files(tmp_path):
+    planted = Planted(tmp_path, *IN_DATA_DIR)
+    start(tmp_path)
+    leftovers = leave(tmp_path, *SCRATCH, "state-2024/CURRENT", "state-4/000007.ldb", "uncut-state/CURRENT", "damaged2")
+    start(tmp_path)
+    planted.assert_intact()
+    assert [path.name for path in leftovers if path.exists()] == ["damaged2"]
+    assert not any((tmp_path / name).exists() for name in ("state-4", "state-5.tmp", "state-000.tmp/copies"))
+
+
+def test_a_full_disk_costs_only_our_files(tmp_path, monkeypatch):
+    planted = Planted(tmp_path, *IN_DATA_DIR)
+    start(tmp_path)
+    leftovers = leave(tmp_path, *SCRATCH, *RECEIVED, "ballast")
+    ballast.resize(tmp_path, 4096)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    assert ballast.make_room_to_start(tmp_path)
+    planted.assert_intact()
+    assert not any(path.exists() for path in leftovers)
+
+
+def test_no_link_with_one_of_our_names_is_followed(tmp_path):
+    outside, data = Planted(tmp_path / "outside", "file", "db/CURRENT", "db/000003.log"), tmp_path / "data"
+    start(data)
+    planted = Planted(data)
+    for name in ("state-7", "state-8.tmp", "state-0.tmp", "state-000.tmp", "comparing", "uncut-state", "evidence-1-1"):
+        planted.link(name, outside.root / "db")
+    for name in (f"snapshots/{INDEX_AND_TERM}.snap", "state-6/CURRENT"):
+        planted.link(name, outside.root / "file")
+    for name in ("ballast", "damaged", "differs.tmp", "peer-addresses.tmp", "revision-ages.tmp", "log.watermark.tmp"):
+        (data / name).symlink_to(outside.root / "file")
+    start(data)
+    ballast.resize(data, 4096)
+    data_dir.write_peers(data, ["127.0.0.1:1"])
+    data_dir.note_damage_for_next_start(data, "a fault")
+    revision_ages.save(data, 1, [])
+    uncut_state.save(data / "state-1")
+    set_aside.mark(data, {"term": 1, "index": 2})
+    start(data)
+    assert set_aside.open_evidence(data) is None
+    data_dir.remove_node(data)
+    outside.assert_alone()
+    planted.assert_intact()
+
+
+def test_a_node_starts_after_any_step_of_its_removal_among_the_users_files(tmp_path):
+    planted = Planted(tmp_path / "data", "log/app.log", "state-1/README", "snapshots/mine.snap", "state-0.tmp/mine")
+    for _ in range(2):  # the second start writes tables
+        start(planted.root)
+    images = images_of_each_step(planted.root, tmp_path, data_dir.remove_node)
+    planted.assert_alone()
+    for each in images:
+        assert start(each) == 0
+        assert len(list(foreign_paths(each, DATA_DIRECTORY))) == 4
+
+
+def test_data_is_set_aside_whole_after_any_step_and_without_the_users_files(tmp_path):
+    planted = Planted(tmp_path / "data", "log/app.log", "state-1/README", "snapshots/mine.snap")
+    start(planted.root)
+    files = {str(file.relative_to(planted.root)) for file in own_files(planted.root, DATA_DIRECTORY)}
+    files -= {"log/LOCK", "state-1/LOCK"}  # an image has none
+    set_aside.mark(planted.root, {"term": 1, "index": 2})
+    for each in images_of_each_step(planted.root, tmp_path, set_aside.set_aside):
+        start(each)
+        evidence = each / "evidence-1-2"
+        assert {str(file.relative_to(evidence)) for file in evidence.rglob("*") if file.is_file()} == {
+            *files,
+            "differs",
+        }
+    planted.assert_intact()
+
+
+def test_old_evidence_goes_without_the_users_files(tmp_path):
+    planted = Planted(tmp_path, *IN_DATA_DIR, "evidence-1-0/analysis.md", "evidence-1-0/log/dump.txt")
+    for index in range(set_aside.EVIDENCE_MAX + 1):
+        start(tmp_path)
+        set_aside.mark(tmp_path, {"term": 1, "index": index})
+        set_aside.set_aside(tmp_path)
+        set_aside.close_evidence(set_aside.open_evidence(tmp_path))
+    planted.assert_intact()
+    assert sorted(path.parent.name for path in tmp_path.glob("evidence-1-*/differs")) == [
+        "evidence-1-1",
+        "evidence-1-2",
+    ]
+    assert not [name for name in planted.others() if name.startswith(("evidence-1-0", "comparing"))]
+    assert set_aside.unreported(tmp_path) == []
+
+
+def test_a_log_on_another_disk_is_set_aside_and_begun_there_again(tmp_path, monkeypatch):
+    disk, planted, rename = Planted(tmp_path / "disk", "notes.txt"), Planted(tmp_path / "data"), Path.rename
+    planted.link("log", disk.root)
+    start(planted.root)
+    log = {file.name: file.read_bytes() for file in own_files(disk.root, DATABASE)}
+
+    def rename_within_a_disk(path, target):
+        if path.resolve().parent == disk.root:
+            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+        return rename(path, target)
+
+    monkeypatch.setattr(Path, "rename", rename_within_a_disk)
+    set_aside.mark(planted.root, {"term": 1, "index": 2})
+    evidence, _ = set_aside.set_aside(planted.root)
+    assert {file.name: file.read_bytes() for file in (evidence / "log").iterdir()} == log
+    disk.assert_alone()
+    start(planted.root)
+    assert "CURRENT" in disk.others()
+    remove_own_files(planted.root, DATA_DIRECTORY)
+    disk.assert_alone()
+    planted.assert_alone()
+
+
+def test_the_uncut_state_is_saved_and_dropped_among_the_users_files(tmp_path):
+    planted = Planted(tmp_path, *IN_DATA_DIR)
+    with closing(StateStore.open(tmp_path / "state-1", create=True)) as state:
+        state.write([(b"k", b"v")], ())
+    uncut_state.save(tmp_path / "state-1")
+    with closing(StateStore.open(tmp_path / "uncut-state", create=False)) as copy:
+        assert copy.get(b"k") == b"v"
+    uncut_state.drop(tmp_path)
+    planted.assert_intact()
+    assert all(name.startswith("state-1/") for name in planted.others())
