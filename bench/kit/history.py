@@ -11,7 +11,6 @@ import hashlib
 import math
 import random
 import re
-import shutil
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
@@ -20,8 +19,10 @@ from bench.kit.load import commit_all
 from bench.kit.options import Options
 from raftkv import AsyncClient, Delete, Put
 from raftkv.bench.callers import share_out
+from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.local import AsyncLocalCluster
-from raftkv.local.layout import STATE_FILE
+from raftkv.local.layout import STATE_FILE, Layout, nodes_from_port
+from raftkv.local.supervisor import remove_cluster
 
 # The keys that one use leaves, and how many of 100 uses are of this kind. {random} is like a lease's id.
 LOCKS = {
@@ -119,7 +120,8 @@ async def old_cluster(parent: Path, options: Options) -> AsyncIterator[tuple[Asy
     complete, recent = directory / "complete", math.ceil(len(steps) / 100)
     if not complete.exists():
         print(f"making the history in {directory}", flush=True)
-        shutil.rmtree(directory, ignore_errors=True)
+        if directory.exists():  # an earlier run was interrupted
+            remove_cluster(Layout(directory, "", nodes_from_port(0, MEMBERS_MAX)))
         async with started(directory, options) as (cluster, client):
             await pass_time(client, steps[:-recent])
             await settle(cluster)

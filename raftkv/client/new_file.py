@@ -3,7 +3,8 @@
 The data for FILE is first written to `FILE.part`. That file is locked with `flock` and has mode 0600. `finish` syncs
 the file and renames it to FILE. `discard` deletes the file.
 
-If the writing process is killed, the system releases the lock, and the next writer of FILE reuses `FILE.part`.
+If the writing process is killed, the system releases the lock, and the next writer of FILE reuses `FILE.part`. The user
+has not named that file, so it is reused only if it begins like one of ours.
 
 Windows has neither `flock` nor modes. There, an open file cannot be deleted or renamed, which serves as the lock, and
 the file has the permissions of its directory.
@@ -20,9 +21,12 @@ import threading
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
+from raftkv.common.own_files import begins_with
 
 _IS_WINDOWS = sys.platform.startswith("win")
 O_BINARY: int = getattr(os, "O_BINARY", 0)  # without it, Windows writes "\r\n" for "\n"
+# A backup, a snapshot of etcd, a key export, or the zeros that a power cut may leave of them.
+_OUR_BEGINNINGS = rb'rkvSNAP1|.{16}\xed\xda\x0c\xed|\{"key(_base64)?":"|\0*\Z'
 
 
 class NewFile:
@@ -37,7 +41,8 @@ class NewFile:
             replace: whether a file at `path` may be replaced. If `path` is a symbolic link, the file that it
                 points to is replaced.
         Raises:
-            FileExistsError: `path` exists and may not be replaced, or another process is writing it.
+            FileExistsError: `path` exists and may not be replaced, or another process is writing it, or
+                a file of the user's has the name of the `.part` file.
             OSError: the file cannot be created.
         """
         if os.path.lexists(path) and not replace:
@@ -110,10 +115,18 @@ def write_all(descriptor: int, data: bytes) -> None:
         unwritten = unwritten[os.write(descriptor, unwritten) :]
 
 
+def _check_ours(part: Path) -> None:
+    if not begins_with(part, _OUR_BEGINNINGS):
+        problem = "was not created by raftkv, which needs this name for the unfinished file; move it"
+        raise FileExistsError(errno.EEXIST, problem, str(part))
+
+
 def _open_on_windows(part: Path) -> int:
     """Create the `.part` file anew, and return its descriptor."""
     if part.is_dir():
         raise FileExistsError(errno.EEXIST, "already exists and is not a file", str(part))
+    if os.path.lexists(part):
+        _check_ours(part)
     with contextlib.suppress(FileNotFoundError, PermissionError):  # the latter if it is open
         part.unlink()
     try:
@@ -140,6 +153,9 @@ def _open_locked(part: Path) -> int:
                 raise FileExistsError(errno.EEXIST, "is being written by another process", str(part)) from None
             with contextlib.suppress(FileNotFoundError):  # another process has just finished or discarded the file
                 if os.path.samestat(os.fstat(descriptor), part.lstat()):
+                    final_path = part.with_suffix("")
+                    if not (final_path.exists() and final_path.samefile(part)):
+                        _check_ours(part)
                     if os.fstat(descriptor).st_nlink <= 1:
                         os.fchmod(descriptor, 0o600)
                         os.ftruncate(descriptor, 0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import sys
 import tempfile
@@ -32,7 +33,17 @@ def build(directory: Path) -> None:
         disk.truncate(4 << 30)
 
 
+def claim(directory: Path) -> None:
+    """Exit if the user has files with the guest's names. The mark says that they are those of an earlier run."""
+    mark = directory / "raftkv-guest"
+    for name in ("root", "system.img", "data.img", "console.log"):
+        if os.path.lexists(directory / name) and not mark.exists() and not (directory / "root/opt/raftkv").is_dir():
+            sys.exit(f"{directory / name} was not created by this script, which needs this name: move it")
+    mark.touch()
+
+
 def main(directory: Path) -> None:
+    claim(directory)
     announce("build")
     build(directory)
     guest = Guest(directory)

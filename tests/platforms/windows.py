@@ -217,7 +217,7 @@ def files():
     first.finish()
     assert path.read_bytes() == b"a\nb"
 
-    Path("new.part").write_bytes(b"left by a killed process")
+    Path("new.part").write_bytes(b"rkvSNAP1, left by a killed process")
     second = NewFile(path, replace=True)
     second.write(b"c")
     second.finish()

@@ -117,7 +117,7 @@ def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int 
         # A node that is cut off still gives backups, and those stale ones would displace the good ones.
         if error := _call_node(settings, RANGE, RangeRequest(key=b"health", count_only=True)):
             raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; nothing was saved")
-        with file_writer(directory.new_file, overwrite=True) as write:
+        with file_writer(directory.new_file, overwrite=not directory.new_file.is_symlink()) as write:
             _receive(settings, compact, write, directory.make_room)
         directory.keep(keep)
     return directory.new_file

@@ -19,15 +19,16 @@ from raftkv.cli.printing.output import format_size
 from raftkv.client.new_file import NewFile
 from raftkv.client.snapshot_check import SnapshotCheck
 from raftkv.common import journal
+from raftkv.common.own_files import is_plain_file
 
 FREE_BYTES: Final = 1 << 30
 """By default, backups leave this much free, or a third of a small disk. A node calls a disk with less `disk_low`."""
 _FREEING_S: Final = 40  # btrfs frees the space of a deleted file within 30 s, and ZFS within 5
-_NAME: Final = re.compile(r"\d{8}T\d{6}Z\.backup")
+_NAME: Final = re.compile(r"\d{8}T\d{6}Z\.backup", re.ASCII)
 
 
 class BackupDirectory:
-    """Files with other names are never touched."""
+    """Links, and files with other names, are never touched."""
 
     def __init__(self, path: Path, free_bytes_min: int | None) -> None:
         self._path = path
@@ -45,7 +46,7 @@ class BackupDirectory:
             except (BlockingIOError, FileExistsError):
                 raise click.ClickException(f"{self._path}: another backup is being saved there") from None
             for path in self._path.glob("*.part"):
-                if _NAME.fullmatch(path.stem):
+                if _NAME.fullmatch(path.stem) and is_plain_file(path):
                     path.unlink()
             yield
 
@@ -114,7 +115,7 @@ class BackupDirectory:
     def _backups(self) -> list[Path]:
         """Return the oldest first. Those from the future, which a wrong clock has named, come before all others."""
         now = _name_for_now()
-        paths = (path for path in self._path.iterdir() if _NAME.fullmatch(path.name) and path.is_file())
+        paths = (path for path in self._path.iterdir() if _NAME.fullmatch(path.name) and is_plain_file(path))
         return sorted(paths, key=lambda path: (path.name <= now, path.name))
 
 

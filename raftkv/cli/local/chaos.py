@@ -16,7 +16,8 @@ import math
 import os
 import shlex
 import shutil
-from collections.abc import AsyncIterator, Mapping, Sequence
+import tempfile
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -38,6 +39,7 @@ from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import run_until_signal
 from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.common.durations import format_duration
+from raftkv.common.own_files import begins_with
 from raftkv.common.randomness import RANDOM
 from raftkv.local.errors import ClusterNotRunning, LocalClusterError
 
@@ -161,7 +163,7 @@ def run(
             scenarios.load(name), **{key: value for key, value in overrides.items() if value}
         )
         scenarios.SCENARIO_DURATION.parse_checked("--duration", scenario.duration_s)  # raises if it is out of range
-        report_file = report_file or Path(f"chaos-{scenario.name}.html")
+        report_file = report_file or _default_report_file(scenario.name)
         for option, file in (("--report", report_file), ("--history", history_file)):
             if file is not None and not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
                 raise ChaosError(f"{option}: {file.absolute().parent} is not a writable directory")
@@ -293,6 +295,25 @@ def _show_verdict(verdict: Verdict) -> None:
     click.echo("\n" + output.style(verdict.headline, fg="green" if verdict.ok else "red", bold=True))
 
 
+def _default_report_file(scenario_name: str) -> Path:
+    """Return the report's path without --report. Only an earlier report may be overwritten there."""
+    path = Path(f"chaos-{scenario_name}.html")
+    if os.path.lexists(path) and not begins_with(path, rb"\Z|<!doctype html>.*<title>raftkv chaos: "):
+        raise ChaosError(f"{path} is not a report of raftkv; move it, or name another file with --report")
+    return path
+
+
+def _make_evidence_folder(folder: Path, node_names: Iterable[str]) -> Path:
+    """Return `folder` if it is new or has earlier evidence. Otherwise it is the user's, so make one beside it."""
+    has_links = folder.is_symlink() or any((folder / f"{name}.log").is_symlink() for name in node_names)
+    if os.path.lexists(folder) and (
+        has_links or not begins_with(folder / "history.jsonl", rb'\{"kind": "\w+", "key": ')
+    ):
+        return Path(tempfile.mkdtemp(prefix=f"{folder.name}-", dir=folder.parent))
+    folder.mkdir(exist_ok=True)
+    return folder
+
+
 def _save(report: ChaosReport, report_path: Path, history_file: Path | None, logs: Mapping[str, Path]) -> str:
     """Save the report. After a violation, also save the history and the logs. Return a message with the paths."""
     from raftkv.chaos.html_report import render
@@ -302,8 +323,7 @@ def _save(report: ChaosReport, report_path: Path, history_file: Path | None, log
         report.history.save(history_file)
     if report.verdict.ok:
         return f"report: {report_path}"
-    folder = report_path.with_name(f"{report_path.stem}-{report.seed}")
-    folder.mkdir(exist_ok=True)
+    folder = _make_evidence_folder(report_path.with_name(f"{report_path.stem}-{report.seed}"), logs)
     report.history.save(folder / "history.jsonl")
     for name, log in logs.items():
         shutil.copy(log, folder / f"{name}.log")

@@ -60,6 +60,9 @@ def test_only_the_newest_stay_and_other_files_are_left_alone(endpoint, tmp_path)
     killed, future = tmp_path / f"{dated(tmp_path, 9).name}.part", dated(tmp_path, 1, 9999)
     for path in (*foreign, killed, future, *(dated(tmp_path, day) for day in (1, 2, 3))):
         path.touch()
+    foreign |= {link := dated(tmp_path, 1, 2000), folder := tmp_path / f"{dated(tmp_path, 8).name}.part"}
+    link.symlink_to("0.backup")
+    folder.mkdir()
     script = ["sh", places.FOLDER / "raftkv-backup", tmp_path, "3"]
     path = f"{sysconfig.get_path('scripts')}:/usr/bin:/bin"
     subprocess.run(script, env=environment(RAFTKV_ENDPOINTS=endpoint, PATH=path), check=True)

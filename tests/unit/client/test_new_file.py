@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.client.new_file import NewFile
+from tests.support.planted import Planted
 
 
 def write(path: Path, data: bytes, *, replace: bool = False) -> None:
@@ -68,7 +69,7 @@ def test_a_file_system_without_links_does_as_well(tmp_path: Path, monkeypatch: p
 
 
 def test_the_part_file_of_a_killed_process_is_taken_over_and_not_that_of_a_running_one(tmp_path: Path) -> None:
-    (tmp_path / "file.part").write_bytes(b"left behind, and longer than the new one")
+    (tmp_path / "file.part").write_bytes(b"rkvSNAP1, left behind, and longer than the new one")
     running = NewFile(tmp_path / "file")
     with pytest.raises(FileExistsError, match="another process"):
         NewFile(tmp_path / "file")
@@ -76,6 +77,20 @@ def test_the_part_file_of_a_killed_process_is_taken_over_and_not_that_of_a_runni
     running.finish()
     assert (tmp_path / "file").read_bytes() == b"data"
     assert list(tmp_path.iterdir()) == [tmp_path / "file"]
+
+
+@pytest.mark.parametrize("start", [b"", bytes(600), bytes(16) + b"\xed\xda\x0c\xed\2", b'{"key":"a","value":"'])
+def test_every_kind_of_part_file_is_taken_over(tmp_path, start):
+    (tmp_path / "file.part").write_bytes(start)
+    write(tmp_path / "file", b"data")
+    assert list(tmp_path.iterdir()) == [tmp_path / "file"]
+
+
+def test_the_users_file_with_the_name_of_the_part_stays(tmp_path):
+    planted = Planted(tmp_path, "file.part")
+    with pytest.raises(FileExistsError, match=r"not created by raftkv.*file\.part"):
+        NewFile(tmp_path / "file", replace=True)
+    planted.assert_alone()
 
 
 def test_a_finished_file_that_still_has_its_part_name_is_not_emptied(tmp_path: Path) -> None:

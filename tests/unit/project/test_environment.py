@@ -11,6 +11,7 @@ import venv
 import pytest
 
 from tests.support import ROOT
+from tests.support.planted import Planted
 
 # Answers what scripts/environment asks: the version, the rank, the stamp, the base interpreter, and for an environment.
 FAKE_PYTHON = """#!/bin/sh
@@ -74,6 +75,18 @@ def test_an_environment_keeps_only_an_interpreter_that_was_named(tmp_path):
     assert made_with("a") == ["a"]
 
 
+@pytest.mark.parametrize("mark", ["", "raftkv-made", "raftkv-stamp", "install.log"])
+def test_only_an_environment_that_the_scripts_have_made_is_emptied(tmp_path, mark):
+    planted = Planted(tmp_path, ".venv/pyvenv.cfg", ".venv/lib/mine.py", f".venv/{mark or 'notes'}")
+    command = ["bash", "-c", '. "$0"; empty_own_folder .venv', ROOT / "scripts/environment"]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    if mark:
+        assert (done.returncode, os.listdir(tmp_path / ".venv")) == (0, ["raftkv-made"])  # noqa: PTH208
+    else:
+        assert (done.returncode, ".venv was not made by" in done.stderr) == (1, True)
+        planted.assert_alone()
+
+
 def test_only_the_tools_without_a_wheel_are_left_out(monkeypatch):
     def pip_install(*words):
         if is_possible := "absent" not in words and not {"-c", "only-older"} <= set(words):
@@ -90,6 +103,7 @@ def test_only_the_tools_without_a_wheel_are_left_out(monkeypatch):
 @pytest.mark.slow
 def test_missing_wheels_are_named_without_the_output_of_pip(tmp_path):
     venv.create(tmp_path / "venv", symlinks=True)  # outdated and activated: its own interpreter has to replace it
+    (tmp_path / "venv/raftkv-stamp").write_text("outdated")
     shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
     shutil.copytree(ROOT / "constraints", tmp_path / "constraints")
     (tmp_path / "pyproject.toml").write_text('[project]\nname = "raftkv"\ndependencies = ["grpcio", "protobuf"]')
