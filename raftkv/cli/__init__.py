@@ -18,7 +18,7 @@ from typing import Any, NoReturn
 import click
 
 from raftkv import __version__
-from raftkv.cli.common import environment
+from raftkv.cli.common import environment, several_clusters
 from raftkv.cli.common.errors import print_error, refuse_on_windows
 from raftkv.cli.common.options import SuggestingGroup, client_options, write_options
 from raftkv.common import journal, process_title, standard_streams
@@ -186,7 +186,8 @@ def run(arguments: list[str] | None = None) -> int:
     try:
         # click returns the exit code if the command sets one, and otherwise the command's return value.
         # On Windows, it would expand $, %, ~ and * in keys and values.
-        outcome: Any = cli.main(arguments, prog_name="raftkv", standalone_mode=False, windows_expand_args=False)
+        with several_clusters.watching():
+            outcome: Any = cli.main(arguments, prog_name="raftkv", standalone_mode=False, windows_expand_args=False)
         sys.stdout.flush()
         return outcome if isinstance(outcome, int) else 0
     except click.UsageError as error:

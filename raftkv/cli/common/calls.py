@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.cli.common.options import Settings
+from raftkv.cli.common.several_clusters import warn_if_several
 from raftkv.client.calls.single_call import call_once
 from raftkv.client.connections.addresses import resolve_endpoints
 from raftkv.client.connections.routing import RoutingPurpose
@@ -90,6 +91,7 @@ class NodeClient:
             [address], timeout=settings.timeout_s, discover="none", **settings.tls_and_login_arguments
         )
         self.pool = self._client._context.pool
+        self.cluster_id = 0  # from the latest response; 0 if there was none
 
     async def __aenter__(self) -> NodeClient:
         self.pool.ensure_open()
@@ -121,9 +123,11 @@ class NodeClient:
         """Make one call, by default with the command's timeout."""
         from raftkv.client.calls import one_node
 
-        return await one_node.call_endpoint(
+        response = await one_node.call_endpoint(
             self._client._context, self.endpoint, method, request, timeout_s or self._timeout_s
         )
+        self.cluster_id = response.header.cluster_id or self.cluster_id
+        return response
 
     async def status(self) -> StatusResponse:
         """Return the node's status."""
@@ -133,11 +137,16 @@ class NodeClient:
 def query_endpoints(
     settings: Settings, addresses: Sequence[str], query: Callable[[NodeClient], Awaitable[T]]
 ) -> list[tuple[str, T | RaftkvError]]:
-    """Run `query` concurrently for all addresses. Return (address, result or error) pairs."""
+    """Run `query` concurrently for all addresses. Return (address, result or error) pairs.
+
+    If the responses come from different clusters, this prints a warning.
+    """
+    nodes: dict[str, NodeClient] = {}
 
     async def result_or_error(address: str) -> tuple[str, T | RaftkvError]:
         try:
-            async with NodeClient(settings, address) as node:
+            node = nodes[address] = NodeClient(settings, address)
+            async with node:
                 return address, await query(node)
         except ConfigError:
             raise
@@ -147,4 +156,6 @@ def query_endpoints(
     async def query_all() -> list[tuple[str, T | RaftkvError]]:
         return await asyncio.gather(*map(result_or_error, addresses))
 
-    return run_coroutine(query_all())
+    results = run_coroutine(query_all())
+    warn_if_several({address: node.cluster_id for address, node in nodes.items()})
+    return results

@@ -18,6 +18,7 @@ from raftkv.cli.common.calls import create_client, run_coroutine
 from raftkv.cli.common.child import Child, lock_variables
 from raftkv.cli.common.options import Settings
 from raftkv.cli.common.ranges import argument_bytes
+from raftkv.cli.common.several_clusters import is_about_another_cluster
 from raftkv.cli.common.stderr_relay import StderrRelay, write_in_background
 from raftkv.cli.signals import Signals
 from raftkv.client import AsyncClient, AuthError, Closed, ConfigError, Get, Key, PermissionDenied, Put, RaftkvError
@@ -67,6 +68,7 @@ def run_on_schedule(
                 await runner.run_until_signal(client, argument_bytes(name), task_options, signals)
 
     log, handler = logging.getLogger("raftkv"), _Warnings(logging.WARNING)
+    handler.addFilter(lambda record: not is_about_another_cluster(record))  # every command has a warning for that
     log.addHandler(handler)
     try:
         run_coroutine(run())

@@ -28,6 +28,7 @@ from raftkv.cli.common.calls import create_client, run_coroutine
 from raftkv.cli.common.child import Child, lock_variables
 from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import Settings  # the options that all client commands share
+from raftkv.cli.common.several_clusters import is_about_another_cluster
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import Interrupted, Signals
@@ -101,6 +102,7 @@ async def _acquire(lock: Lock, signals: Signals, note_after_s: float | None) -> 
     acquire_task = asyncio.ensure_future(lock.acquire())
     logger, errors = logging.getLogger("raftkv"), logging.StreamHandler()
     errors.setLevel(logging.ERROR)
+    errors.addFilter(lambda record: not is_about_another_cluster(record))  # every command has a warning for that
     logger.addHandler(errors)  # the SDK names a key that will never leave the queue by itself
     acquire_task.add_done_callback(lambda _: logger.removeHandler(errors))
     if not await _wait_for_first(acquire_task, signals.first_signal, timeout_s=note_after_s):

@@ -444,7 +444,8 @@ class ClusterView(Generic[NodeT]):
 
     def _exclude(self, node: NodeT) -> None:
         text = "raftkv client: %s belongs to another cluster (%x, not %x); it will not be used"
-        LOG.error(text, node.address, node.cluster_id, self.cluster_id)
+        cluster_ids = {each.address: each.cluster_id for each in self.nodes}  # for the command line's warning
+        LOG.error(text, node.address, node.cluster_id, self.cluster_id, extra={"cluster_ids": cluster_ids})
         node.is_in_other_cluster = True
         self._effects.move_streams(node)
         if node.member_id:  # its responses have been used, so the term and the leader may be the other cluster's
