@@ -31,6 +31,14 @@ class NodeSpec:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class NodeSettings:
+    """Which settings the last `raftkv cluster up` took from the table `[node]` of its --config file."""
+
+    file: str = ""
+    names: tuple[str, ...] = ()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class StoredCluster:
     """What a client needs to know to reach a local cluster."""
 
@@ -39,6 +47,7 @@ class StoredCluster:
     nodes: tuple[NodeSpec, ...]
     tls: bool = False
     """Whether all ports have mutual TLS."""
+    settings: NodeSettings = dataclasses.field(default_factory=NodeSettings)
 
     @classmethod
     def read(cls, directory: Path) -> tuple[Self, dict[str, Any] | None]:
@@ -47,7 +56,9 @@ class StoredCluster:
         if content["version"] != STATE_FILE_VERSION:
             raise UnsupportedVersion(f"unsupported version {content['version']} (expected {STATE_FILE_VERSION})")
         nodes = tuple(NodeSpec(node["name"], node["client_port"], node["peer_port"]) for node in content["nodes"])
-        return cls(directory, content["host"], nodes, content.get("tls", False)), content["supervisor"]
+        config = content.get("config") or {}
+        settings = NodeSettings(config.get("file", ""), tuple(config.get("names", ())))
+        return cls(directory, content["host"], nodes, content.get("tls", False), settings), content["supervisor"]
 
     @classmethod
     def find_running(cls, directory: Path | None = None) -> Self | None:

@@ -33,6 +33,7 @@ from raftkv.common.stored_cluster import (
     STATE_FILE,
     STATE_FILE_VERSION,
     TLS_FOLDER,
+    NodeSettings,
     NodeSpec,
     StoredCluster,
     UnsupportedVersion,
@@ -126,6 +127,7 @@ class Layout(StoredCluster):
                 }
                 for node in self.nodes
             ],
+            **({"config": dataclasses.asdict(self.settings)} if self.settings.names else {}),
             "supervisor": supervisor,
         }
         target = self.directory / STATE_FILE
@@ -152,6 +154,8 @@ class Topology:
     arguments: tuple[str, ...] = ()
     """Extra arguments for every `raftkv node`."""
     tls: bool | None = None
+    settings: NodeSettings = dataclasses.field(default_factory=NodeSettings)
+    """Where `arguments` come from."""
 
     def with_options(self, nodes: int | None, base_port: int | None, tls: bool | None = None) -> Topology:
         """Return a copy with these settings overridden. Arguments that are None are ignored."""
@@ -188,7 +192,8 @@ def read_topology(path: Path) -> Topology:
             type_name = "a table" if expected_type is dict else expected_type.__name__
             raise LocalClusterError(f"{path}: {key}: {value!r} is not {type_name}")
     arguments: list[str] = []
-    for key, value in content.pop("node", {}).items():
+    table = content.pop("node", {})
+    for key, value in table.items():
         if key.replace("-", "_") in _SET_BY_SUPERVISOR:
             raise LocalClusterError(f"{path}: node.{key}: the supervisor sets it for each node; leave it out")
         flag = f"--{key.replace('_', '-')}"
@@ -196,7 +201,8 @@ def read_topology(path: Path) -> Topology:
             arguments += [flag] if value else []  # boolean flags take no value
         else:
             arguments += [flag, str(value)]
-    return Topology(**content, arguments=tuple(arguments))
+    settings = NodeSettings(str(path.absolute()), tuple(key for key, value in table.items() if value is not False))
+    return Topology(**content, arguments=tuple(arguments), settings=settings)
 
 
 def node_names(count: int) -> list[str]:
@@ -224,7 +230,7 @@ def read_state_file(directory: Path) -> tuple[Layout | None, dict[str, Any] | No
         raise LocalClusterError(f"{path}: {error}") from None
     except FileNotFoundError:
         return None, None
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise StateFileDamaged(path, str(error)) from error
 
 

@@ -35,7 +35,7 @@ from typing import TYPE_CHECKING, Any, Self
 from raftkv.common import supervisor_record, time_limits
 from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.common.own_files import RANDOM_SUFFIX, private_file_opener, remove_if_empty, remove_tree
-from raftkv.common.stored_cluster import STATE_FILE, NodeSpec
+from raftkv.common.stored_cluster import STATE_FILE, NodeSettings, NodeSpec
 from raftkv.local import cluster_files, ports
 from raftkv.local import layout as layouts
 from raftkv.local.errors import (
@@ -569,6 +569,10 @@ class AsyncLocalCluster:
         `socket` is the path of the control socket on which this process accepts commands.
         """
         self.layout.save(supervisor_record.of_this_process(socket))
+
+    def note_settings(self, settings: NodeSettings) -> None:
+        """Keep the names of the nodes' settings in the state file, from the next time that it is saved."""
+        self._layout = dataclasses.replace(self.layout, settings=settings)
 
     def new_process(self, name: str, command: Sequence[str]) -> NodeProcess:
         """Create, but do not start, a process that runs the named node with `command`."""

@@ -111,7 +111,8 @@ def cluster() -> None:
 @click.option(
     "--config",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
-    help="Read nodes, base_port, host and the nodes' settings from a TOML file (see cluster/local.toml).",
+    help="Read nodes, base_port, host and the nodes' settings from a TOML file (see cluster/local.toml). "
+    "The nodes' settings are not saved, so give the file at every start.",
 )
 @_python_option
 @_command_option
@@ -162,10 +163,11 @@ def up(
     names = layouts.node_names(topology.nodes or NODES_DEFAULT)
     check_directory(directory, names, tls=topology.tls, for_command=True)
     # Only a new cluster gets the default ports. An existing cluster keeps its saved ports.
-    if topology.base_port is None:
-        saved_layout, _ = layouts.read_state_file(directory)
-        if saved_layout is None:
-            topology = topology.with_options(nodes=None, base_port=layouts.DEFAULT_BASE_PORT)
+    saved_layout, _ = layouts.read_state_file(directory)
+    if topology.base_port is None and saved_layout is None:
+        topology = topology.with_options(nodes=None, base_port=layouts.DEFAULT_BASE_PORT)
+    if saved_layout and config is None and ready_fd is None and running_layout(directory) is None:
+        _print_dropped_settings(saved_layout)
     is_new_directory = not os.path.lexists(directory)
     layouts.create_directory(directory)
     try:
@@ -179,6 +181,23 @@ def up(
         if is_new_directory:
             remove_if_empty(directory)
         raise
+
+
+def _print_dropped_settings(layout: Layout) -> None:
+    if layout.settings.names:
+        click.echo(
+            f"Note: the [node] settings of the last start no longer apply: {', '.join(layout.settings.names)}. "
+            f"To keep them, stop the cluster and start it with `{_up_command(layout)}`",
+            err=True,
+        )
+
+
+def _up_command(layout: Layout) -> str:
+    """Return the command that starts the cluster with the settings of its last start."""
+    from raftkv.local.layout import command_text
+
+    option = f" --config {shell_word(layout.settings.file)}" if layout.settings.names else ""
+    return command_text("up", layout.directory) + option
 
 
 @cluster.command("serve-page", hidden=True)
@@ -230,6 +249,7 @@ async def _supervise(
         remove_failed_command(directory)
         report_start(str(error) or "the start was interrupted")
         raise
+    local_cluster.note_settings(topology.settings)
     layout = local_cluster.layout
     control = ControlServer(local_cluster)
     remove_data = False
@@ -257,7 +277,7 @@ async def _supervise(
                 down_command = command_text("down", directory)
                 click.echo(f"upgraded: the nodes now run under pid {control.successor}; `{down_command}` stops them")
             elif ready_fd is None:
-                restart_hint = f"stopped; `{command_text('up', directory)}` restarts with the data in {directory}"
+                restart_hint = f"stopped; `{_up_command(layout)}` restarts with the data in {directory}"
                 click.echo("stopped" if remove_data else restart_hint, err=True)
 
 
