@@ -68,6 +68,7 @@ def find_suspects(
     node: str,
     environment: Mapping[str, str],
     flag_of_variable: Callable[[str], str | None],
+    second_names: Mapping[str, str] | None = None,
 ) -> list[SuspectVariable]:
     """Return the variables that were probably meant as node settings but have no effect.
 
@@ -77,8 +78,10 @@ def find_suspects(
         node: the node's name.
         environment: the variables to check.
         flag_of_variable: returns the flag of etcd that an ETCD_* variable sets, or None.
+        second_names: the second spellings of flags, such as `listen_client_urls`, with their settings.
     """
     setting_by_bare_name = {name.upper(): name for name in settings}
+    spellings = {name.upper(): setting.upper() for name, setting in (second_names or {}).items()}
     would_start_alone = not {"initial_cluster", "join"} & set(given)  # as a new single-node cluster
     suspects = []
     for variable, value in sorted(environment.items()):
@@ -103,9 +106,12 @@ def find_suspects(
                 )
             continue
         suggestion = _closest_name(bare_name, setting_by_bare_name)
+        # Only a resemblance to a setting's own name stops a first start. A second spelling just corrects the hint.
+        may_block = suggestion is not None and setting_by_bare_name[suggestion] not in given
+        suggestion = spellings.get(_closest_name(bare_name, [*setting_by_bare_name, *spellings]) or "", suggestion)
         if would_start_alone and _is_member_list_with_node(value, node):
-            suggestion = "INITIAL_CLUSTER"
-        blocks_first_start = suggestion is not None and setting_by_bare_name[suggestion] not in given
+            suggestion, may_block = "INITIAL_CLUSTER", True
+        blocks_first_start = may_block and suggestion is not None and setting_by_bare_name[suggestion] not in given
         hint = f"; did you mean {PREFIX}{suggestion}?" if suggestion else "; `raftkv node --help` lists the settings"
         suspects.append(SuspectVariable(variable, f"{variable!r} is not a raftkv variable{hint}", blocks_first_start))
     return suspects

@@ -7,6 +7,7 @@ ETCD_* variable, its default.
 
 from __future__ import annotations
 
+import difflib
 import os
 import sys
 from dataclasses import MISSING, Field, fields
@@ -22,11 +23,15 @@ from raftkv.cli.common.options import Duration
 from raftkv.cli.node import etcd_settings
 from raftkv.common.user_text import read_toml
 from raftkv.server.errors import ConfigError
-from raftkv.server.settings.config import NodeConfig, check_https, did_you_mean_hint, parse_initial_cluster
+from raftkv.server.settings.config import NodeConfig, check_https, parse_initial_cluster
 
 _ENVIRONMENT_PREFIX = environment.PREFIX
 # The names of all settings that a user can set. A "hidden" field has only a flag, which --help omits.
 _SETTINGS = ("config", *(field.name for field in fields(NodeConfig) if not field.metadata.get("hidden")))
+_SECOND_NAMES = {
+    field.metadata["etcd"].replace("-", "_"): field.name for field in fields(NodeConfig) if "etcd" in field.metadata
+}
+"""The second spellings of flags, which are etcd's, with their settings. They are neither keys nor variables."""
 _ETCD_SETTINGS = "raftkv.etcd_settings"  # the key in `Context.meta`
 _ETCD_ELECTION_MS = 1000  # etcd's default
 
@@ -95,7 +100,8 @@ def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | N
     for key, value in content.items():
         name = key.replace("-", "_")
         if name not in fields_by_name:
-            suggestion = did_you_mean_hint(name, fields_by_name)  # a "did you mean" hint, or ""
+            closest = difflib.get_close_matches(name.lower(), [*fields_by_name, *_SECOND_NAMES], n=1, cutoff=0.5)
+            suggestion = f"; did you mean {_SECOND_NAMES.get(closest[0], closest[0])!r}?" if closest else ""
             raise click.UsageError(f"{path}: unknown key {key!r}{suggestion}", ctx)
         if name == "initial_cluster" and isinstance(value, dict):
             value = ",".join(f"{member}={address}" for member, address in value.items())
@@ -134,7 +140,7 @@ def _check_environment(ctx: click.Context, node_config: NodeConfig) -> list[str]
         name for name in _SETTINGS if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT)
     ]
     suspects = environment.find_suspects(
-        _SETTINGS, explicit_settings, node_config.name, os.environ, etcd_settings.flag_of_variable
+        _SETTINGS, explicit_settings, node_config.name, os.environ, etcd_settings.flag_of_variable, _SECOND_NAMES
     )
     if not (node_config.data_dir / "log").exists():  # the node has no data yet
         for suspect in suspects:
@@ -185,6 +191,7 @@ class _NodeCommand(click.Command):
                 node="",
                 environment=os.environ,
                 flag_of_variable=etcd_settings.flag_of_variable,
+                second_names=_SECOND_NAMES,
             )
             hints = [suspect.text for suspect in suspects]
             text = ". ".join(filter(None, [error.format_message().rstrip("."), *hints]))

@@ -194,3 +194,19 @@ def test_a_node_does_not_run_without_its_assertions(tmp_path: Path) -> None:
     assert "python -O" in done.stderr
     assert "Traceback" not in done.stderr
     assert not (tmp_path / "d").exists()
+
+
+@pytest.mark.parametrize(
+    "field", [each for each in fields(NodeConfig) if "etcd" in each.metadata], ids=lambda f: f.name
+)
+def test_the_second_spelling_of_a_flag_leads_to_its_own_key(monkeypatch, tmp_path, field):
+    told, spelling = [], field.metadata["etcd"]
+    monkeypatch.setattr(node, "run", lambda _, doubts, notes: told.extend(doubts) or 0)
+    (tmp_path / "node.toml").write_text(f'{spelling} = "1"')
+    assert f"did you mean {field.name!r}?" in call("--config", tmp_path / "node.toml").output
+    result = call("--name", "n1", "--data-dir", tmp_path, **{f"RAFTKV_{spelling.replace('-', '_').upper()}": "1"})
+    assert f"did you mean RAFTKV_{field.name.upper()}?" in result.output + "".join(told)
+
+
+def test_a_second_spelling_stops_no_start_that_used_to_work(started, tmp_path):
+    assert call("--name", "n1", "--data-dir", tmp_path, RAFTKV_SNAPSHOT_COUNT="5").exit_code == 0
