@@ -84,6 +84,7 @@ class LocalCluster:
             TopologyMismatch: the directory holds a cluster with a different node count or base port.
             NodeExited: a node exited during startup. The message includes the last line of its log.
             NotReady: the nodes did not agree on a leader in time.
+            LocalClusterError: a file in the directory has a name that a new cluster needs.
         """
         was_running = self._cluster._layout is not None  # only a started cluster has a layout
         try:

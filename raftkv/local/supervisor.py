@@ -570,10 +570,6 @@ class AsyncLocalCluster:
         """
         self.layout.save(supervisor_record.of_this_process(socket))
 
-    def note_settings(self, settings: NodeSettings) -> None:
-        """Keep the names of the nodes' settings in the state file, from the next time that it is saved."""
-        self._layout = dataclasses.replace(self.layout, settings=settings)
-
     def new_process(self, name: str, command: Sequence[str]) -> NodeProcess:
         """Create, but do not start, a process that runs the named node with `command`."""
         node = next(node for node in self.layout.nodes if node.name == name)
@@ -770,6 +766,11 @@ class AsyncLocalCluster:
     def _remove_from_state_file(self, layout: Layout) -> None:
         """Remove this supervisor's record from the state file."""
         layout.save(supervisor=None)
+
+
+def note_settings(cluster: AsyncLocalCluster, settings: NodeSettings) -> None:
+    """Keep the names of the nodes' settings in a running cluster's state file, from the next time that it is saved."""
+    cluster._layout = dataclasses.replace(cluster.layout, settings=settings)
 
 
 def check_directory(directory: Path, names: Sequence[str], *, tls: bool | None, for_command: bool = False) -> None:

@@ -24,7 +24,6 @@ from pathlib import Path
 from raftkv.common.file_sync import sync_directory
 from raftkv.common.node_files import (
     EVIDENCE_NAME,
-    PRESERVED_NAME,
     SCRATCH,
     SET_ASIDE,
     STAGING,
@@ -62,7 +61,7 @@ _OLD_DATA = (
     | TRANSFERS
     | Names(
         rf"differs|rejoining|{GROWTH_NAME}(\.tmp)?|{LAST_BACKUP_NAME}",
-        {EVIDENCE_NAME: SET_ASIDE, PRESERVED_NAME: SET_ASIDE},
+        {EVIDENCE_NAME: SET_ASIDE, "preserved-.*": SET_ASIDE},  # `recover` also finds one that was renamed
     )
 )
 _SIGNS_OF_USE = (

@@ -31,6 +31,7 @@ class _Warning(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self.addFilter(is_about_another_cluster)
+        self.cluster_ids: dict[str, int] = {}  # by address
         self.is_printed = False
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -40,12 +41,14 @@ class _Warning(logging.Handler):
             write_in_background(f"{text}\n".encode(errors="replace"))  # the event loop may be renewing a lock
 
     def text_once(self, cluster_ids: Mapping[str, int]) -> str:
-        clusters = dict.fromkeys(filter(None, cluster_ids.values()))
+        """Note the addresses' clusters. Return the warning if it has just become due, and otherwise ""."""
+        self.cluster_ids |= {address: cluster for address, cluster in cluster_ids.items() if cluster}
+        clusters = dict.fromkeys(self.cluster_ids.values())
         if len(clusters) < 2 or self.is_printed:
             return ""
         self.is_printed = True
         groups = (
-            f"{cluster:x} at {', '.join(address for address, each in cluster_ids.items() if each == cluster)}"
+            f"{cluster:x} at {', '.join(address for address, each in self.cluster_ids.items() if each == cluster)}"
             for cluster in clusters
         )
         text = f"Warning: the endpoints belong to different clusters ({'; '.join(groups)}), {_CAUSE}"
@@ -58,7 +61,7 @@ _WARNING = _Warning()
 @contextlib.contextmanager
 def watching() -> Iterator[None]:
     """Print the warning if a client of the SDK finds another cluster during the block, which is one command."""
-    _WARNING.is_printed = False
+    _WARNING.cluster_ids, _WARNING.is_printed = {}, False
     logging.getLogger("raftkv").addHandler(_WARNING)
     try:
         yield
@@ -67,6 +70,6 @@ def watching() -> Iterator[None]:
 
 
 def warn_if_several(cluster_ids: Mapping[str, int]) -> None:
-    """Print the warning if these addresses have different cluster IDs. An ID of 0 is unknown."""
+    """Print the warning if the command has now seen different cluster IDs. An ID of 0 is unknown."""
     if text := _WARNING.text_once(cluster_ids):
         click.echo(text, err=True)

@@ -224,7 +224,7 @@ async def _supervise(
     from raftkv.local.control import ControlServer
     from raftkv.local.layout import command_text
     from raftkv.local.node_code import stored_origin
-    from raftkv.local.supervisor import AsyncLocalCluster, remove_cluster, remove_failed_command
+    from raftkv.local.supervisor import AsyncLocalCluster, note_settings, remove_cluster, remove_failed_command
 
     report_start = _StartupReporter(ready_fd)  # does nothing in the foreground
     try:
@@ -249,7 +249,7 @@ async def _supervise(
         remove_failed_command(directory)
         report_start(str(error) or "the start was interrupted")
         raise
-    local_cluster.note_settings(topology.settings)
+    note_settings(local_cluster, topology.settings)
     layout = local_cluster.layout
     control = ControlServer(local_cluster)
     remove_data = False

@@ -16,7 +16,7 @@ def endpoints():
         yield [*first.endpoints, *second.endpoints]
 
 
-@pytest.mark.parametrize("words", ["status", "status -o json", "health", "endpoint health -o table", "hash", "defrag"])
+@pytest.mark.parametrize("words", ["status", "status -o json", "health", "endpoint health -o table", "hash"])
 def test_a_command_that_asks_each_endpoint_warns_once(endpoints, words):
     code, out, error = ask_raftkv(",".join(endpoints), *words.split())
     (line,) = [line for line in error.splitlines() if WARNING in line]

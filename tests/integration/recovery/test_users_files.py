@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.common.node_files import DATA_DIRECTORY
 from raftkv.common.own_files import remove_own_files
-from tests.integration.recovery.test_damage_and_rejoin import Site
+from tests.integration.recovery.damage import Site
 from tests.support.commands import call_raftkv
 from tests.support.nodes import Nodes, facts
 from tests.support.planted import IN_DATA_DIR, TEXT, Planted
@@ -54,7 +54,7 @@ def test_a_node_refuses_a_directory_in_which_it_would_overwrite_a_file(tmp_path)
 def test_a_restore_moves_only_the_files_in_the_old_databases_and_names_them(tmp_path, command):
     data = tmp_path / "n1"
     backup = data / "snapshots/new.backup"
-    moved = [name for name in IN_DATA_DIR if name.startswith(("log/", "state-1/"))]
+    moved = [name for name in IN_DATA_DIR if name.startswith(("log/", "state-1/", "preserved-"))]
     if command == "recover":
         moved.append("recovered-from/disk2/a.txt")
     planted = Planted(data, *(name for name in IN_DATA_DIR if name not in moved))

@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import Any
+
+import pytest
 
 from raftkv.raft.types import Entry, HardState
 from raftkv.storage.log.keys import Identity
@@ -70,3 +76,14 @@ def place(file: Path, wanted: bytes) -> int:
     offset = file.read_bytes().find(wanted)
     assert offset >= 0, f"{wanted!r} is not in {file}"
     return offset
+
+
+def before_each(patch: pytest.MonkeyPatch, names: str, action: Callable[..., object]) -> None:
+    """Call `action` with the name and the arguments of each call of these functions in `os`."""
+
+    def spy(name: str, real: Any, *args: Any, **kwargs: Any) -> Any:
+        action(name, *args)
+        return real(*args, **kwargs)
+
+    for name in names.split():
+        patch.setattr(os, name, partial(spy, name, getattr(os, name)))

@@ -5,9 +5,8 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,18 +22,7 @@ from raftkv.storage.set_aside import mark, set_aside
 from raftkv.storage.state_store import StateStore
 from tests.support.survivors import started
 from tests.unit.storage.numbered_writes import history, numbers, two_logs, write_numbers
-from tests.unit.storage.stores import cut, image, open_log
-
-
-def before_each(patch: pytest.MonkeyPatch, names: str, action: Callable[..., object]) -> None:
-    """Call `action` with the name and the arguments of each call of these functions in `os`."""
-
-    def spy(name: str, real: Any, *args: Any, **kwargs: Any) -> Any:
-        action(name, *args)
-        return real(*args, **kwargs)
-
-    for name in names.split():
-        patch.setattr(os, name, partial(spy, name, getattr(os, name)))
+from tests.unit.storage.stores import before_each, cut, image, open_log
 
 
 @pytest.mark.parametrize("database", ["log", "state-1"])

@@ -19,8 +19,7 @@ from raftkv.storage.errors import StoreOccupied
 from raftkv.storage.state_store import StateStore
 from tests.support.planted import IN_DATA_DIR, INDEX_AND_TERM, Planted, leave
 from tests.support.survivors import started
-from tests.unit.storage.stores import image
-from tests.unit.storage.test_interruptions import before_each
+from tests.unit.storage.stores import before_each, image
 
 SCRATCH = (
     *("state-0.tmp/000009.log.whole", "state-0.tmp/log/CURRENT", "state-0.tmp/state-1/LOCK", "state-00.tmp/CURRENT"),
