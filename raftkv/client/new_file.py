@@ -25,8 +25,8 @@ from raftkv.common.own_files import begins_with
 
 _IS_WINDOWS = sys.platform.startswith("win")
 O_BINARY: int = getattr(os, "O_BINARY", 0)  # without it, Windows writes "\r\n" for "\n"
-# A backup, a snapshot of etcd, a key export, or the zeros that a power cut may leave of them.
-_OUR_BEGINNINGS = rb'rkvSNAP1|.{16}\xed\xda\x0c\xed|\{"key(_base64)?":"|\0*\Z'
+# A backup, a snapshot of etcd, a key export, or nothing yet.
+_OUR_BEGINNINGS = rb'rkvSNAP1|.{16}\xed\xda\x0c\xed|\{"key(_base64)?":"|\Z'
 
 
 class NewFile:
@@ -116,7 +116,9 @@ def write_all(descriptor: int, data: bytes) -> None:
 
 
 def _check_ours(part: Path) -> None:
-    if not begins_with(part, _OUR_BEGINNINGS):
+    # A power cut may leave zeros. An unfinished download may begin with them too, but is seldom private.
+    has_lost_data = begins_with(part, rb"\0+\Z") and (_IS_WINDOWS or not part.stat().st_mode & 0o077)
+    if not (has_lost_data or begins_with(part, _OUR_BEGINNINGS)):
         problem = "was not created by raftkv, which needs this name for the unfinished file; move it"
         raise FileExistsError(errno.EEXIST, problem, str(part))
 

@@ -7,6 +7,7 @@ import that package, also removes data directories. A file whose name is missing
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -94,6 +95,7 @@ _TAKEN_BY_LEVELDB = Names(r"CURRENT|LOCK|LOG|LOG\.old|MANIFEST-\d+|\d+\.(log|ldb
 _NEEDED_FOLDERS = (*STORE.fixed, *TRANSFERS.fixed)
 _NEEDED_FILES = Names(r"(log\.watermark|store|differs)(\.tmp)?|store\.spare|rejoining")
 BALLAST_STEP_BYTES = 4 << 20
+BALLAST_DISK_SHARE = 8  # the ballast takes at most an eighth of a small disk
 BALLAST_BYTES_MAX = 64 << 20
 """Enough for the smallest part of a defragmentation, however large the state is."""
 
@@ -107,9 +109,14 @@ def is_used_by_node(data_dir: Path) -> bool:
         any(_has_content(file, _SIGNS) for file in found.files)
         or any(begins_with(folder / "differs", _FACTS) for folder in found.folders)
         or bool(kept)
-        or any(begins_with(folder / "CURRENT", rb"MANIFEST-\d{6,}\n\Z") for folder in databases)
+        or any(map(is_database, databases))
         or (is_plain_file(data_dir / "log.watermark") and _has_later_manifest(data_dir / "log"))
     )
+
+
+def is_database(folder: Path) -> bool:
+    """Return whether LevelDB has written the folder's file CURRENT."""
+    return begins_with(folder / "CURRENT", rb"MANIFEST-\d{6,}\n\Z")
 
 
 def _has_later_manifest(database: Path) -> bool:
@@ -117,10 +124,17 @@ def _has_later_manifest(database: Path) -> bool:
 
 
 def file_in_the_way(data_dir: Path) -> Path | None:
-    """If no node has used the directory yet, return a user's file that a node would overwrite or delete there."""
+    """If no node has used the directory yet, return a user's file that a node would overwrite or delete there.
+
+    Raises:
+        PermissionError: a file with one of our names cannot be read. It may be a node's that ran as another user.
+    """
     if is_used_by_node(data_dir):
         return None
-    return next((path for path in _with_our_names(data_dir) if not _is_left_by_node(path)), None)
+    paths = [path for path in _with_our_names(data_dir) if not _is_left_by_node(path)]
+    for path in filter(is_plain_file, paths):
+        path.open("rb").close()
+    return next(iter(paths), None)
 
 
 def _with_our_names(data_dir: Path) -> Iterator[Path]:
@@ -140,7 +154,8 @@ def _with_our_names(data_dir: Path) -> Iterator[Path]:
 def _is_left_by_node(path: Path) -> bool:
     if path.name == "ballast" and is_plain_file(path):
         size = path.stat().st_size
-        return 0 < size <= BALLAST_BYTES_MAX and size % BALLAST_STEP_BYTES == 0
+        is_our_size = size % BALLAST_STEP_BYTES == 0 or size == shutil.disk_usage(path).total // BALLAST_DISK_SHARE
+        return is_our_size and 0 < size <= BALLAST_BYTES_MAX
     return _has_content(path, _REMAINS)
 
 

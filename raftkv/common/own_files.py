@@ -2,7 +2,7 @@
 
 Any directory that a user names may hold their own files, also inside our folders. So our files are recognized by the
 exact form of their names and removed one by one, and a folder is removed only if it is then empty. Everything else is
-*foreign*. raftkv creates no symbolic links, so a link is foreign too. It is followed only if it takes the place of a
+*foreign*. A symbolic link is foreign too. It is followed only if it takes the place of a
 *fixed folder*, such as `snapshots`, which an operator may have put on another disk.
 
 `remove_tree` is the only recursive removal in raftkv. ruff bans `shutil.rmtree` everywhere else.
@@ -187,10 +187,10 @@ def write_own_file(path: Path, data: bytes) -> None:
 
 
 def restrict_folder(folder: Path, names: Names, mask: int) -> None:
-    """Apply `restrict_permissions` to one of our folders. If it has foreign entries, restrict our files instead."""
+    """Apply `restrict_permissions` to one of our folders. If the user shares it, restrict only our files in it."""
     found = entries(folder, names)
     with contextlib.suppress(FileNotFoundError):  # a node that still runs here has removed the path
-        if not found.foreign:
+        if not (found.foreign or folder.is_symlink()):
             restrict_permissions(folder, mask)
             return
         for file in found.files:

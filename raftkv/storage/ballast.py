@@ -13,7 +13,14 @@ import stat
 import sys
 from pathlib import Path
 
-from raftkv.common.node_files import BALLAST_BYTES_MAX, BALLAST_STEP_BYTES, INCOMING, SCRATCH, SNAPSHOTS
+from raftkv.common.node_files import (
+    BALLAST_BYTES_MAX,
+    BALLAST_DISK_SHARE,
+    BALLAST_STEP_BYTES,
+    INCOMING,
+    SCRATCH,
+    SNAPSHOTS,
+)
 from raftkv.common.own_files import Names, own_file_opener, remove_own_files
 from raftkv.storage.data_dir import BALLAST_NAME
 from raftkv.storage.leveldb.engine import has_database, is_locked
@@ -22,7 +29,7 @@ from raftkv.storage.leveldb.engine import has_database, is_locked
 def wanted_bytes(database_bytes: int, disk_bytes: int) -> int:
     """Return the right size of the ballast. Opening or rewriting a database takes at most its own size again."""
     steps = (database_bytes + BALLAST_STEP_BYTES // 4) // BALLAST_STEP_BYTES + 1
-    return min(steps * BALLAST_STEP_BYTES, BALLAST_BYTES_MAX, disk_bytes // 8)
+    return min(steps * BALLAST_STEP_BYTES, BALLAST_BYTES_MAX, disk_bytes // BALLAST_DISK_SHARE)
 
 
 def size_bytes(data_dir: Path) -> int:

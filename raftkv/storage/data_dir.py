@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Sequence
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
-from raftkv.common.node_files import DATABASE, SCRATCH, STATE_NAME, STORE, TRANSFERS, file_in_the_way
+from raftkv.common.node_files import DATABASE, SCRATCH, STATE_NAME, STORE, TRANSFERS, file_in_the_way, is_database
 from raftkv.common.own_files import (
     Names,
     entries,
@@ -93,7 +94,12 @@ def check_usable(data_dir: Path) -> None:
 
 def check_first_use(data_dir: Path) -> None:
     """Raise `StoreOccupied` if no node has used `data_dir`, and a node would overwrite a user's file in it."""
-    if path := file_in_the_way(data_dir):
+    try:
+        path = file_in_the_way(data_dir)
+    except PermissionError as error:
+        advice = "give the node's user read and write access to the data directory and all of the node's files"
+        raise StoreUnusable(Path(error.filename), "Permission denied", advice) from error
+    if path:
         fault = "was not created by raftkv, and a node needs this name; nothing was changed"
         raise StoreOccupied(path, fault, "move it, or choose another --data-dir")
 
@@ -183,7 +189,14 @@ def take_damage_note(data_dir: Path) -> str:
 def state_directories(data_dir: Path) -> list[Path]:
     """Return the finished state directories that have any of LevelDB's files, the oldest first."""
     folders = entries(data_dir, Names(folders={STATE_NAME: DATABASE}, fixed=STORE.fixed)).folders
-    return sorted(filter(database_files, folders), key=lambda path: (len(path.name), path.name))
+    states = {*filter(database_files, folders), *linked_states(data_dir)}
+    return sorted(states, key=lambda path: (len(path.name), path.name))
+
+
+def linked_states(data_dir: Path) -> list[Path]:
+    """Return the links by which an operator has put a state elsewhere. They are read and moved, but never emptied."""
+    links = [path for path in entries(data_dir, STORE).foreign if path.is_symlink()]
+    return [link for link in links if re.fullmatch(STATE_NAME, link.name) and is_database(link)]
 
 
 def next_state_name(data_dir: Path) -> str:
@@ -205,7 +218,8 @@ def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
     """
     remove_own_files(data_dir, Names(RECOVERED_FROM_NAME))
     leftovers = entries(data_dir, SCRATCH | Names(folders={STATE_NAME: DATABASE}, fixed=STORE.fixed)).folders
-    leftovers.pop(data_dir / state_name, None)
+    in_use = {os.path.realpath(data_dir / name) for name in ("log", state_name)}  # a link may give them a second name
+    leftovers = {folder: names for folder, names in leftovers.items() if os.path.realpath(folder) not in in_use}
     # A snapshot worker process from the node's previous run may briefly keep writing to a .tmp directory, which makes
     # the removal fail. The next startup finishes the cleanup.
     for folder, names in leftovers.items():

@@ -47,6 +47,7 @@ from raftkv.storage.data_dir import (
     LAST_BACKUP_NAME,
     RECOVERED_FROM_NAME,
     UNFINISHED_RESTORE_NAME,
+    linked_states,
 )
 from raftkv.storage.errors import StoreLocked
 from raftkv.storage.leveldb.engine import is_locked
@@ -179,7 +180,7 @@ def _move(paths: Iterable[Path], source: Path, destination: Path) -> None:
 def _old_data(target: Path, staging_dir: Path) -> list[Path]:
     """Return the entries that make way for the new files."""
     found = entries(target, _OLD_DATA)
-    paths = set(found.files)
+    paths = {*found.files, *linked_states(target)}
     paths |= {path for new in staging_dir.iterdir() if os.path.lexists(path := target / new.name)}
     for folder, names in found.folders.items():
         is_ours_alone = not (folder.is_symlink() or any(foreign_paths(folder, names)))

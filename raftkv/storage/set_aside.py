@@ -11,8 +11,8 @@ starts with no data. The data directory DIR gets these entries:
     DIR/preserved-.../lost             which writes those are; see `raftkv.server.recovery.preserved`
     DIR/preserved-.../reported         exists once the cluster has been told of those writes
 
-`set_aside` only renames files, so it needs no disk space, unless a database is linked to another disk. If it is
-interrupted, the next start completes the move. The user's files and links stay where they are.
+`set_aside` only renames files, except from a folder on another disk (see `move_database`). If it is interrupted, the
+next start completes the move. The user's files stay where they are.
 
 The empty node then needs a snapshot. Most of its old state is usually still correct. So the node opens that state with
 `open_evidence`, compares it with the snapshot, and downloads only the parts that differ.
@@ -44,10 +44,10 @@ from raftkv.common.own_files import (
 )
 from raftkv.raft.types import StoreId
 from raftkv.storage import ballast
-from raftkv.storage.data_dir import state_directories
+from raftkv.storage.data_dir import linked_states, state_directories
 from raftkv.storage.errors import StoreUnusable
 from raftkv.storage.leveldb.engine import is_locked
-from raftkv.storage.leveldb.folders import copy_database, move_database
+from raftkv.storage.leveldb.folders import copy_database, move_database, move_link
 from raftkv.storage.state_store import StateStore
 
 EVIDENCE_MAX = 2  # each evidence directory is as large as the node's data
@@ -163,6 +163,8 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
     # A new log cannot be created beside the old watermark, even if that is reached through a link.
     for file in found.files + [path for path in found.foreign if path.name == "log.watermark"]:
         file.rename(target / file.name)
+    for link in linked_states(data_dir):
+        move_link(link, target / link.name)
     for database in found.folders:
         move_database(database, target / database.name)
     write_own_file(data_dir / REJOINING_FILE, b"")

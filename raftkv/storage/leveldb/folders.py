@@ -34,9 +34,12 @@ def copy_database(source: Path, target: Path, *, without: Collection[str] = ()) 
 def move_database(source: Path, target: Path) -> None:
     """Move a database, or the rest of one whose move was interrupted. The caller syncs both parent directories.
 
-    The folder is renamed if it is ours alone. Otherwise it stays, and the files are moved one by one.
+    The folder is renamed if it is ours alone. Otherwise it stays, and the files are moved one by one. But if it is a
+    link to another disk, and this disk has no room for the files, the link is moved instead.
     """
-    if not (source.is_symlink() or source.is_mount() or target.exists() or entries(source, DATABASE).foreign):
+    if source.is_symlink() and (target.is_symlink() or not (target.exists() or _has_room(source, target.parent))):
+        move_link(source, target)
+    elif not (source.is_symlink() or source.is_mount() or target.exists() or entries(source, DATABASE).foreign):
         source.rename(target)
     elif files := database_files(source):
         target.mkdir(mode=0o700, exist_ok=True)
@@ -46,6 +49,20 @@ def move_database(source: Path, target: Path) -> None:
         sync_directory(target)
         sync_directory(source)
     remove_if_empty(source)
+
+
+def _has_room(database: Path, destination: Path) -> bool:
+    """Return whether the files can be renamed, or copied with as much room left."""
+    size_bytes = sum(file.stat().st_size for file in database_files(database))
+    return database.stat().st_dev == destination.stat().st_dev or shutil.disk_usage(destination).free > 2 * size_bytes
+
+
+def move_link(source: Path, target: Path) -> None:
+    """Move a link to another folder. A relative link would lead nowhere from there, so the new one is absolute."""
+    if not target.is_symlink():
+        target.symlink_to(source.resolve())
+        sync_directory(target.parent)
+    source.unlink()
 
 
 def _move_file(source: Path, target: Path) -> None:

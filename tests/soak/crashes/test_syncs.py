@@ -90,6 +90,7 @@ REASONS = {
     "storage/leveldb/folders.py move_database sync_directory": "the files must not outlast their new folder",
     "storage/leveldb/folders.py move_database sync_directory 2": "the moves must be durable before the marker goes",
     "storage/leveldb/folders.py move_database sync_directory 3": "a file system may need both directories synced",
+    "storage/leveldb/folders.py move_link sync_directory": "the new link must be durable before the old one goes",
     "storage/leveldb/folders.py _write_durably sync_directory": "a file must be durable before what it replaces goes",
     "storage/log/opening.py write_empty_log batch": _ONE_TORN_WRITE,
     "storage/log/opening.py _verify_entries batch": _ONE_TORN_WRITE,

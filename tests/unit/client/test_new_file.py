@@ -82,6 +82,7 @@ def test_the_part_file_of_a_killed_process_is_taken_over_and_not_that_of_a_runni
 @pytest.mark.parametrize("start", [b"", bytes(600), bytes(16) + b"\xed\xda\x0c\xed\2", b'{"key":"a","value":"'])
 def test_every_kind_of_part_file_is_taken_over(tmp_path, start):
     (tmp_path / "file.part").write_bytes(start)
+    (tmp_path / "file.part").chmod(0o600)
     write(tmp_path / "file", b"data")
     assert list(tmp_path.iterdir()) == [tmp_path / "file"]
 
@@ -91,6 +92,9 @@ def test_the_users_file_with_the_name_of_the_part_stays(tmp_path):
     with pytest.raises(FileExistsError, match=r"not created by raftkv.*file\.part"):
         NewFile(tmp_path / "file", replace=True)
     planted.assert_alone()
+    (tmp_path / "file.part").write_bytes(bytes(1 << 15))  # as a download allocates it
+    with pytest.raises(FileExistsError):
+        NewFile(tmp_path / "file")
 
 
 def test_a_finished_file_that_still_has_its_part_name_is_not_emptied(tmp_path: Path) -> None:

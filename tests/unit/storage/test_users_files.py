@@ -15,7 +15,8 @@ from raftkv.server.disk import revision_ages
 from raftkv.server.disk.node_storage import interrupted_join, must_join
 from raftkv.server.settings.config import NodeConfig
 from raftkv.storage import ballast, data_dir, set_aside, uncut_state
-from raftkv.storage.errors import StoreOccupied
+from raftkv.storage.errors import StoreOccupied, StoreUnusable
+from raftkv.storage.leveldb import folders
 from raftkv.storage.state_store import StateStore
 from tests.support.planted import IN_DATA_DIR, INDEX_AND_TERM, Planted, leave
 from tests.support.survivors import started
@@ -205,3 +206,45 @@ def test_the_uncut_state_is_saved_and_dropped_among_the_users_files(tmp_path):
     uncut_state.drop(tmp_path)
     planted.assert_intact()
     assert all(name.startswith("state-1/") for name in planted.others())
+
+
+def test_a_nodes_files_that_cannot_be_read_are_not_called_the_users(tmp_path, monkeypatch):
+    start(tmp_path)
+
+    def refuse(path, *_, **__):  # modes do not stop root, who may run this test
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path))
+
+    shutil.rmtree(tmp_path / "log")  # stands for a folder that is closed to this user
+    monkeypatch.setattr(Path, "open", refuse)
+    with pytest.raises(StoreUnusable, match="Permission denied; give the node's user"):
+        data_dir.check_first_use(tmp_path)
+
+
+def test_a_second_name_of_the_current_state_is_no_leftover(tmp_path):
+    (file,) = leave(tmp_path, "state-2/CURRENT")
+    (tmp_path / "state-1").symlink_to("state-2")
+    for current in ("state-1", "state-2"):
+        assert data_dir.remove_leftovers(tmp_path, current) == []
+    assert file.exists()
+
+
+def test_links_to_the_data_are_set_aside_if_the_data_cannot_be(tmp_path, monkeypatch):
+    data = tmp_path / "data"
+    start(data)
+    for name, folder in {"log": "log", "state-2": "state-1"}.items():
+        (data / folder).rename(tmp_path / name)
+        (data / name).symlink_to(f"../{name}")
+    monkeypatch.setattr(folders, "_has_room", lambda *_: False)
+    set_aside.mark(data, {"term": 1, "index": 2})
+    evidence, _ = set_aside.set_aside(data)
+    assert sorted(path.name for path in data.iterdir()) == ["evidence-1-2", "rejoining"]
+    assert data_dir.state_directories(evidence) == [evidence / "state-2"]
+    assert (evidence / "log/CURRENT").exists()
+
+
+def test_a_linked_folder_keeps_its_permissions(tmp_path):
+    (shared := tmp_path / "shared").mkdir()
+    shared.chmod(0o1777)
+    Planted(tmp_path / "data").link("snapshots", shared)
+    start(tmp_path / "data")
+    assert shared.stat().st_mode & 0o7777 == 0o1777
