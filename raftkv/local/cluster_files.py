@@ -42,8 +42,10 @@ _NEW_STATE_FILE = f"{STATE_FILE}.new"
 _REMAINS = {LOCK_FILE: rb"\Z", _NEW_STATE_FILE: rb'\Z|\0|\{\n  "version": \d+,\n  "host": '}
 """The files that an interrupted or failed start leaves without a state file, with the beginning of their content."""
 _REMAINS_OF_COMMAND = {UPGRADE_LOCK_FILE: rb"\Z", **node_code.ORIGIN_BEGINNINGS}
-# Versions up to 0.8.0 kept the log of a failed first start. Only these errors came before the lock file.
-_EARLY_ERRORS = rb"(Error: (--python|the node command|base_port)\b[^\n]*\n)*\Z"
+# Versions up to 0.8.0 kept the supervisor's log of a failed first start. These errors came before the lock file.
+_EARLY_ERRORS = (
+    rb"\Z|Usage: raftkv cluster|Traceback .*/raftkv/__main__\.py|(.*\n)?Error: (--python|the node command|base_port)\b"
+)
 
 
 def check_first_use(directory: Path, node_names: Iterable[str], *, for_command: bool = False) -> None:
@@ -62,7 +64,7 @@ def check_first_use(directory: Path, node_names: Iterable[str], *, for_command: 
 def _in_the_way(directory: Path, node_names: Iterable[str], for_command: bool) -> Iterator[Path]:
     remains, files, folders = _REMAINS, [directory / STATE_FILE], []
     if for_command:
-        log_beginning = rb"\Z|Error: " if has_lock_file(directory) else _EARLY_ERRORS
+        log_beginning = _EARLY_ERRORS + (rb"|(.*\n)?Error: " if has_lock_file(directory) else b"")
         remains = {**remains, **_REMAINS_OF_COMMAND, SUPERVISOR_LOG_FILE: log_beginning}
         sockets = {directory / "cluster.sock", *entries(directory, _SOCKETS).files}
         files += [path for path in sorted(sockets) if not (path.is_socket() and has_lock_file(directory))]
@@ -70,7 +72,8 @@ def _in_the_way(directory: Path, node_names: Iterable[str], for_command: bool) -
     files += [directory / name for name, start in remains.items() if not begins_with(directory / name, start)]
     for folder in (directory / name for name in node_names):
         folders += [folder, folder / "data"]
-        if not node_files.is_used_by_node(folder / "data"):
+        is_our_log = has_lock_file(directory) and begins_with(folder / "node.log", rb'\Z|.*"event": ?"')
+        if not (is_our_log or node_files.is_used_by_node(folder / "data")):
             files += [folder / "node.log", folder / "syncs.jsonl"]
         if path := node_files.file_in_the_way(folder / "data"):
             files.append(path)

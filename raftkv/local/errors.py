@@ -1,4 +1,4 @@
-"""Exceptions raised by local clusters. Each message suggests a fix where possible.
+"""Exceptions raised by local clusters. Each message is a single line and suggests a fix where possible.
 
 A *local cluster* runs all its nodes on this machine. Its *supervisor* is the process that starts and controls the
 nodes. An *upgrade* restarts the nodes one at a time with another version of raftkv.
@@ -50,7 +50,7 @@ class NodeExited(LocalClusterError):
         exit_description = f"was killed by signal {-exit_code}" if exit_code < 0 else f"exited with code {exit_code}"
         detail = output[-1] if output else f"{last_line or 'no output'} (log: {log})"
         if len(output) > 1:
-            detail += "\n  ".join(("\nBefore that, it wrote:", *output[:-1]))
+            detail += f" (earlier output: {' | '.join(line.strip() for line in output[:-1])})"
         super().__init__(f"node {name} {exit_description}: {detail}")
 
 

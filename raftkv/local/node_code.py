@@ -43,6 +43,7 @@ ORIGIN_BEGINNINGS = {f"{CODE_FOLDER}/{_ORIGIN_FILE}{suffix}": rb'\{"python": ".*
 """The paths of the files that hold the origin, each with the beginning of its content."""
 _ORIGINS = Names(r"origin\.json(\.new)?")
 _COPIES = Names(folders={rf"\d+\.\d+[\w.+!-]*-[0-9a-f]{{12}}|new-{RANDOM_SUFFIX}": Names()})
+_PACKAGE = Names(r"\w+\.py|py\.typed", {r"\w+": Names()})
 _MAIN_SCRIPT = "from raftkv.__main__ import main\n\nmain()\n"
 # This script runs in another interpreter, and prints the version and location of that interpreter's raftkv.
 _VERSION_SCRIPT = "import raftkv; print(raftkv.__version__); print(raftkv.__file__)"
@@ -118,10 +119,11 @@ def _is_copy(path: Path) -> bool:
     if begins_with(script, re.escape(_MAIN_SCRIPT.encode()) + rb"\Z"):
         return True
     # A name such as new-features may be the user's, and may even hold a checkout of raftkv.
-    if path.name.startswith("new-") and script.name in names and not begins_with(script, rb"\0*\Z"):
+    package, is_unfinished = path / "raftkv", path.name.startswith("new-")
+    if script.name in names and not begins_with(script, rb"\0*\Z") and (is_unfinished or package.name not in names):
         return False
-    is_checkout = any(os.path.lexists(path / "raftkv" / name) for name in (".git", "pyproject.toml"))
-    return names <= {"raftkv", "__main__.py", "__pycache__"} and not is_checkout
+    has_other_files = bool(entries(package, _PACKAGE).foreign)
+    return names <= {"raftkv", "__main__.py", "__pycache__"} and not has_other_files and not package.is_file()
 
 
 def stored_origin(directory: Path) -> CodeOrigin:

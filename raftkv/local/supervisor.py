@@ -45,6 +45,7 @@ from raftkv.local.errors import (
     LocalClusterError,
     NodeExited,
     NotReady,
+    StateFileDamaged,
     TopologyMismatch,
     UnknownNode,
 )
@@ -781,11 +782,15 @@ def check_directory(directory: Path, names: Sequence[str], *, tls: bool | None, 
         tls: the requested setting, or None for the saved one.
         for_command: whether `raftkv cluster up` starts the cluster, which writes further files.
     """
-    with contextlib.suppress(PermissionError):  # `create_directory` says what is wrong with the directory
+    if not os.path.isdir(directory) or not os.access(directory, os.W_OK | os.X_OK):  # noqa: PTH112 - it never raises
+        return  # `create_directory` creates it, or says what is wrong with it
+    try:
         cluster_files.check_first_use(directory, names, for_command=for_command)
-        saved_layout = layouts.read_state_file(directory)[0] if directory.is_dir() else None
+        saved_layout, _ = layouts.read_state_file(directory)
         if tls and not (saved_layout and saved_layout.tls):
             cluster_files.check_first_use_of_tls(directory)
+    except PermissionError as error:
+        raise LocalClusterError(f"{error.filename}: {error.strerror}; nothing was changed") from error
 
 
 def remove_failed_command(directory: Path) -> None:
@@ -841,7 +846,9 @@ def take_lock(directory: Path, file: str = layouts.LOCK_FILE) -> int:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(descriptor)
-            _, supervisor = layouts.read_state_file(directory)
+            supervisor = None
+            with contextlib.suppress(StateFileDamaged):
+                _, supervisor = layouts.read_state_file(directory)
             raise ClusterRunning(directory, supervisor["pid"] if supervisor else None) from None
         # `remove_cluster` may have deleted the file since it was opened. A lock on a deleted file is useless, so retry.
         with contextlib.suppress(FileNotFoundError):

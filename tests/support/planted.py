@@ -23,6 +23,7 @@ IN_CLUSTER_DIR = (
     *("README.md", "cluster.toml", "cluster-notes.sock", "cluster.json.bak", "supervisor.log.1", "n9/node.log"),
     *("code/notes.txt", "code/shop/app.py", "code/shop/.git/HEAD", "code/raftkv/__main__.py", "code/1.2.0/app.py"),
     *("code/new-features/app.py", "code/new-checkout/raftkv/pyproject.toml", "code/new-launcher/__main__.py"),
+    *("code/new-projects/raftkv/notes.txt", "code/1.0-abcdef123456/__main__.py"),
     *("code/1.2.0-0123456789ab/app.py", "cluster-tls/mine.pem", "n1/notes.txt", "n1/node.log.1", "n1/old/node.log"),
     *(f"n1/data/{name}" for name in IN_DATA_DIR),
 )

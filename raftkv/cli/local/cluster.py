@@ -194,10 +194,22 @@ def _print_dropped_settings(layout: Layout) -> None:
 
 def _up_command(layout: Layout) -> str:
     """Return the command that starts the cluster with the settings of its last start."""
-    from raftkv.local.layout import command_text
+    from raftkv.local.errors import LocalClusterError
+    from raftkv.local.layout import command_text, read_topology
 
-    option = f" --config {shell_word(layout.settings.file)}" if layout.settings.names else ""
-    return command_text("up", layout.directory) + option
+    words = [command_text("up", layout.directory)]
+    if layout.settings.names:
+        words += ["--config", shell_word(layout.settings.file)]
+        with contextlib.suppress(LocalClusterError):  # options may have overridden the file
+            topology, count, port = (
+                read_topology(Path(layout.settings.file)),
+                len(layout.nodes),
+                layout.nodes[0].client_port,
+            )
+            words += [] if topology.nodes in (None, count) else [f"--nodes {count}"]
+            words += [] if topology.base_port in (None, 0, port) else [f"--base-port {port}"]
+            words += [] if topology.tls in (None, layout.tls) else ["--tls" if layout.tls else "--no-tls"]
+    return " ".join(words)
 
 
 @cluster.command("serve-page", hidden=True)
@@ -305,6 +317,8 @@ def _detach(directory: Path, topology: Topology, config: Path | None, extra_opti
     from raftkv.cli.local.detached import start_supervisor
     from raftkv.local import layout as layouts
     from raftkv.local.control import fetch_status
+    from raftkv.local.log_tail import tail
+    from raftkv.local.supervisor import remove_failed_command
 
     options = [] if topology.nodes is None else ["--nodes", str(topology.nodes)]
     options += [] if topology.base_port is None else ["--base-port", str(topology.base_port)]
@@ -318,9 +332,14 @@ def _detach(directory: Path, topology: Topology, config: Path | None, extra_opti
         supervisor.terminate()
         supervisor.wait()
         raise
-    log_path = directory / layouts.SUPERVISOR_LOG_FILE
-    error = json.loads(report)["error"] if report else f"the supervisor exited during startup; see {log_path}"
-    if error is not None:
+    if not report:
+        supervisor.wait()
+        log_path = directory / layouts.SUPERVISOR_LOG_FILE
+        last_line = "".join(tail(log_path, 1, follow=False)) or "no output"
+        remove_failed_command(directory)
+        detail = f"see {log_path}" if log_path.exists() else last_line
+        raise click.ClickException(f"the supervisor exited during startup; {detail}")
+    if (error := json.loads(report)["error"]) is not None:
         supervisor.wait()
         raise click.ClickException(error)
     layout, _ = layouts.read_state_file(directory)
@@ -608,8 +627,10 @@ def down(directory: Path | None, remove: bool) -> None:
         click.echo(f"stopped; the data stays in {directory}")
         return
     _stop_and_remove(directory)
-    has_other_files = directory.is_dir() and any(directory.iterdir())
-    click.echo(f"removed the cluster from {directory}; other files stay" if has_other_files else f"removed {directory}")
+    if directory.is_dir():
+        click.echo(f"removed the cluster from {directory}{'; other files stay' if any(directory.iterdir()) else ''}")
+    else:
+        click.echo(f"removed {directory}")
 
 
 def _stop_and_remove(directory: Path) -> None:

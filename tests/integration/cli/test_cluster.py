@@ -190,16 +190,17 @@ def test_the_demo_ends_clean_on_ctrl_c(terminal: Terminal, tmp_path: Path) -> No
 
 def test_a_start_without_the_config_file_names_the_settings_that_it_drops(terminal, tmp_path):
     config = tmp_path / "my cluster.toml"
-    config.write_text("nodes = 1\nbase_port = 0\n[node]\nmax_request_bytes = 5000000\nrejoin = false\n")
+    config.write_text("nodes = 3\nbase_port = 1\n[node]\nmax_request_bytes = 5000000\nrejoin = false\n")
 
     def notice_of_start(*words):
         errors = run_raftkv(*words, "--detach", env=terminal.environment, code=0).stderr
         terminal.call("cluster", "down")
         return "".join(line for line in errors.splitlines() if "[node]" in line)
 
-    assert not notice_of_start("cluster", "up", "--config", config)
+    assert not notice_of_start("cluster", "up", "--config", config, "-n1", "--base-port=0")
     terminal.run("cluster", "up", "--detach", "--command=false", code=1)  # a start that fails drops nothing
     notice = notice_of_start("cluster", "up")
     assert "no longer apply: max_request_bytes. " in notice
     assert not notice_of_start("cluster", "up")
-    assert shlex.split(notice.split("`")[1]) == ["raftkv", "cluster", "up", "--config", str(config)]
+    assert not notice_of_start(*shlex.split(notice.split("`")[1])[1:])
+    assert notice_of_start("cluster", "up") == notice

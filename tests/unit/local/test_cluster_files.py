@@ -1,7 +1,10 @@
 """A local cluster deletes and overwrites only its own files. The nodes are stand-ins, or never start."""
 
+import fcntl
+import os
 import socket
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -12,7 +15,7 @@ from raftkv.local.control import ControlServer
 from raftkv.local.layout import Layout, nodes_from_port
 from raftkv.local.node_code import CodeOrigin
 from raftkv.local.supervisor import check_directory, remove_cluster
-from tests.support.commands import call_raftkv
+from tests.support.commands import call_raftkv, run_raftkv
 from tests.support.planted import IN_CLUSTER_DIR, Planted, leave
 
 STANDIN = (sys.executable, str(Path(__file__).with_name("standin.py")))
@@ -56,6 +59,8 @@ def test_an_empty_lock_file_does_not_make_the_users_logs_ours(tmp_path):
         {"supervisor.log": "Error: --python: /opt/python cannot be run\n"},
         {"supervisor.log": "", "cluster.lock": "", "upgrade.lock": "", "cluster.json.new": ""},
         {"cluster.lock": "", "cluster-tls/ca.pem": ""},
+        {"supervisor.log": "Usage: raftkv cluster up [OPTIONS]\n"},
+        {"cluster.lock": "", "n1/node.log": '{"ts":"2027-01-01T15:26:35Z","level":"info","event":"node_started"}\n'},
     ],
 )
 def test_what_a_failed_first_start_has_left_is_not_in_the_way(tmp_path, files):
@@ -126,6 +131,15 @@ async def test_links_are_followed_only_in_the_place_of_fixed_folders(tmp_path):
     remove_cluster(layout)
     disk.assert_alone()
     planted.assert_alone()
+
+
+def test_a_supervisor_that_ends_before_it_reports_leaves_its_error_and_no_log(tmp_path):
+    # As from the shell's <(…), which the supervisor does not inherit. Its own descriptors have lower numbers.
+    with tempfile.TemporaryFile() as file, os.fdopen(fcntl.fcntl(file, fcntl.F_DUPFD, 200), "rb") as config:
+        words = ("--config", f"/dev/fd/{config.fileno()}", "--base-port=0", "--detach", "--dir", tmp_path)
+        error = run_raftkv("cluster", "up", *words, pass_fds=[number := config.fileno()], code=1).stderr
+    assert f"/dev/fd/{number}" in error
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_only_copies_of_the_code_are_removed(tmp_path):

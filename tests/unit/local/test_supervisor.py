@@ -351,7 +351,7 @@ def test_memory_is_measured_without_proc_and_without_a_command(tmp_path: Path, m
 async def test_a_failed_first_start_shows_the_error_and_names_no_removed_log(tmp_path, is_temporary):
     text = '{"event": "starting"}\nthe cause\n' + "long " * 100 + "end"
     command = (sys.executable, "-c", f"raise SystemExit({text!r})")
-    with pytest.raises(NodeExited, match=r"(?s)code 1: (long ){100}end\n.*the cause$") as failure:
+    with pytest.raises(NodeExited, match=r"code 1: (long ){100}end \(earlier output: the cause\)$") as failure:
         await AsyncLocalCluster(1, directory=None if is_temporary else tmp_path, command=command).start()
     assert "node.log" not in str(failure.value)
 
