@@ -47,6 +47,8 @@ MERGE_EDGES_BYTES = 44 << 20
 """How far a merge can reach beyond its range. The table at each end has 2 MiB, and overlaps up to ten in the next
 level."""
 
+_is_database_file = re.compile(DATABASE.files).fullmatch
+
 # Directories that are open in this process.
 _open_paths: set[Path] = set()
 
@@ -293,7 +295,7 @@ class Engine:
         total = 0
         for file in list(os.scandir(self.path)):
             try:
-                total += file.stat().st_size if file.name.endswith(suffix) and DATABASE.has_file(file.name) else 0
+                total += file.stat().st_size if file.name.endswith(suffix) and _is_database_file(file.name) else 0
             except FileNotFoundError:  # LevelDB's own thread removes merged tables
                 continue
         return total
