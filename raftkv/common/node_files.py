@@ -107,11 +107,16 @@ def is_used_by_node(data_dir: Path) -> bool:
     databases = entries(data_dir, STORE).folders
     return (
         any(_has_content(file, _SIGNS) for file in found.files)
-        or any(begins_with(folder / "differs", _FACTS) for folder in found.folders)
+        or any(map(has_facts, found.folders))
         or bool(kept)
         or any(map(is_database, databases))
         or (is_plain_file(data_dir / "log.watermark") and _has_later_manifest(data_dir / "log"))
     )
+
+
+def has_facts(folder: Path) -> bool:
+    """Return whether a node has noted in the folder why it has set its data aside there."""
+    return begins_with(folder / "differs", _FACTS)
 
 
 def is_database(folder: Path) -> bool:

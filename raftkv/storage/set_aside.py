@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import secrets
 import time
 from collections.abc import Mapping
@@ -29,7 +30,16 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
-from raftkv.common.node_files import DATABASE, EVIDENCE_NAME, PRESERVED_NAME, SCRATCH, SET_ASIDE, STORE, TRANSFERS
+from raftkv.common.node_files import (
+    DATABASE,
+    EVIDENCE_NAME,
+    PRESERVED_NAME,
+    SCRATCH,
+    SET_ASIDE,
+    STORE,
+    TRANSFERS,
+    has_facts,
+)
 from raftkv.common.own_files import (
     Names,
     entries,
@@ -55,15 +65,21 @@ LOST_WRITES = "lost-writes"  # a cause: the node had committed entries that its 
 OTHER_HISTORY = "history"  # a cause: the data stems from another bootstrap, restore or recovery than the cluster's
 DAMAGE = "damage"  # a cause: the node could not run, and a majority has confirmed that it is not needed
 _MARKER_FILE = "differs"  # the file that `mark` writes
+_ANY_PRESERVED = "preserved-.*"
 _REPORTED_FILE = "reported"
 REJOINING_FILE = "rejoining"
 _SCRATCH_DIR = "comparing"  # the directory that `open_evidence` creates
 
 
-def _directories(data_dir: Path, pattern: str = f"{EVIDENCE_NAME}|{PRESERVED_NAME}") -> list[Path]:
-    """Return the directories with data that was set aside, by name. One that has only the user's files is theirs."""
-    folders = entries(data_dir, Names(folders={pattern: SET_ASIDE})).folders
-    return [path for path in folders if any(own_files(path, SET_ASIDE)) or not any(foreign_paths(path, SET_ASIDE))]
+def _directories(data_dir: Path, pattern: str = f"{EVIDENCE_NAME}|{_ANY_PRESERVED}") -> list[Path]:
+    """Return the directories with data that was set aside, by name."""
+    return list(filter(_is_ours, entries(data_dir, Names(folders={pattern: SET_ASIDE})).folders))
+
+
+def _is_ours(directory: Path) -> bool:
+    if not re.fullmatch(f"{EVIDENCE_NAME}|{PRESERVED_NAME}", directory.name):
+        return has_facts(directory)  # an operator may have renamed it, which must not hide a loss
+    return any(own_files(directory, SET_ASIDE)) or not any(foreign_paths(directory, SET_ASIDE))
 
 
 def open_evidence(data_dir: Path) -> StateStore | None:
@@ -210,7 +226,7 @@ def unreported(data_dir: Path) -> list[Path]:
     """
     return [
         path
-        for path in _directories(data_dir, PRESERVED_NAME)
+        for path in _directories(data_dir, _ANY_PRESERVED)
         if not (path / _REPORTED_FILE).exists() and _took_writes(path)
     ]
 
@@ -225,7 +241,7 @@ def _took_writes(preserved: Path) -> bool:
 def damaged_copies(data_dir: Path) -> dict[Path, Mapping[str, Any]]:
     """Return the directories that were preserved because of damage, the oldest first, with their facts."""
     copies = {}
-    for path in _directories(data_dir, PRESERVED_NAME):
+    for path in _directories(data_dir, _ANY_PRESERVED):
         with contextlib.suppress(OSError, ValueError):
             if (facts := read_facts(path) or {}).get("cause") == DAMAGE:
                 copies[path] = facts
