@@ -16,6 +16,7 @@ import raftkv
 
 # For the parameters without a default. Any other gets its own name.
 ARGUMENTS: dict[str, Any] = {
+    "shards": 2,
     **dict.fromkeys(("count", "parties", "rate", "limit", "every", "per", "size", "seconds", "permits", "share"), 2),
     **dict.fromkeys(("work", "function", "load", "job"), print),
     "type": dict,
