@@ -53,12 +53,13 @@ def test_one_damaged_file_needs_no_person(site, pattern, harm):
 
 # The node ends as if killed, at the given one of its renames, removals, new directories and syncs.
 CRASHING = """
-import os, shutil, sys  # shutil must see the real functions
+import os, sys
 steps_left = int(sys.argv.pop(1))
 def crashing(function):
     def call(*args, **options):
         global steps_left
-        if "dir_fd" not in options and (steps_left := steps_left - 1) < 0:  # not for each file of a tree
+        is_scratch_file = function.__name__ == "unlink" and ".tmp/" in str(args[0])  # a start removes a thousand
+        if not is_scratch_file and (steps_left := steps_left - 1) < 0:
             os._exit(9)
         return function(*args, **options)
     return call
