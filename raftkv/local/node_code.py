@@ -122,6 +122,9 @@ def _is_copy(path: Path) -> bool:
     package, is_unfinished = path / "raftkv", path.name.startswith("new-")
     if script.name in names and not begins_with(script, rb"\0*\Z") and (is_unfinished or package.name not in names):
         return False
+    # An unfinished copy has the private mode of a temporary directory, or at least the start of a package.
+    if is_unfinished and path.stat().st_mode & 0o077 and not (package / "__init__.py").exists():
+        return False
     has_other_files = bool(entries(package, _PACKAGE).foreign)
     return names <= {"raftkv", "__main__.py", "__pycache__"} and not has_other_files and not package.is_file()
 

@@ -37,6 +37,7 @@ from raftkv.common.own_files import (
     foreign_paths,
     make_scratch_folder,
     own_files,
+    remove_folder,
     remove_if_empty,
     remove_tree,
     write_own_file,
@@ -53,7 +54,7 @@ from raftkv.storage.errors import StoreLocked
 from raftkv.storage.leveldb.engine import is_locked
 from raftkv.storage.log_marker import marked_batches
 
-_STAGING_PREFIX = "raftkv-restoring-"  # such directories are deleted, so the name must not be one that a person picks
+_STAGING_PREFIX = "raftkv-restoring-"
 _STAGING = Names(folders={STAGING_NAME: STAGING})
 _MOVED_NAME = f"{UNFINISHED_RESTORE_NAME}.old"
 _OLD_DATA = (
@@ -100,7 +101,7 @@ def staging_inside(target: Path) -> Iterator[Path]:
             pass  # NFS cannot lock a directory
         else:
             for path in entries(target, _STAGING).folders:  # from a run that was killed
-                remove_tree(path)
+                remove_folder(path, STAGING)
         if (moved := target / _MOVED_NAME).is_dir() and not moved.is_symlink():  # `recover` needs its source whole
             _move([path for path in moved.iterdir() if _is_old_data_name(path.name)], moved, target)
             remove_if_empty(moved)

@@ -15,7 +15,7 @@ IN_DATA_DIR = (
     *(f"snapshots/{INDEX_AND_TERM}.snap.bak", "incoming/mail.part", "incoming/mail.list", "incoming/orders/1.csv"),
     *("comparing/a.txt", "uncut-state/a.txt", "evidence-2024-12/photo.jpg", "evidence-for-audit/differs"),
     *("evidence-1.pdf", "preserved-recipes/differs", "preserved-recipes/state-1/CURRENT", "replaced-parts/list.txt"),
-    *("damaged/goods.txt", "recovered-from/disk2/a.txt", "log.reached-5/a.txt", "raftkv-restoring-OLD_DATA/a.txt"),
+    *("damaged/goods.txt", "recovered-from/disk2/a.txt", "log.reached-5/a.txt", "raftkv-restoring-old_data/a.txt"),
 )
 """None of these has a name that a node needs."""
 
@@ -23,7 +23,11 @@ IN_CLUSTER_DIR = (
     *("README.md", "cluster.toml", "cluster-notes.sock", "cluster.json.bak", "supervisor.log.1", "n9/node.log"),
     *("code/notes.txt", "code/shop/app.py", "code/shop/.git/HEAD", "code/raftkv/__main__.py", "code/1.2.0/app.py"),
     *("code/new-features/app.py", "code/new-checkout/raftkv/pyproject.toml", "code/new-launcher/__main__.py"),
-    *("code/new-projects/raftkv/notes.txt", "code/1.0-abcdef123456/__main__.py"),
+    *(
+        "code/new-packages/raftkv/notes/todo.txt",
+        "code/new-projects/raftkv/notes.txt",
+        "code/1.0-abcdef123456/__main__.py",
+    ),
     *("code/1.2.0-0123456789ab/app.py", "cluster-tls/mine.pem", "n1/notes.txt", "n1/node.log.1", "n1/old/node.log"),
     *(f"n1/data/{name}" for name in IN_DATA_DIR),
 )
