@@ -95,7 +95,7 @@ def open_evidence(data_dir: Path) -> StateStore | None:
     scratch_dir = data_dir / _SCRATCH_DIR
     try:
         make_scratch_folder(scratch_dir, DATABASE)
-        copy_database(states[-1], scratch_dir)
+        copy_database(states[-1], scratch_dir, must_link=True)  # no room is reserved for a second state
         return StateStore.open(scratch_dir, create=False)
     except (OSError, StoreUnusable):
         remove_folder(scratch_dir, DATABASE)

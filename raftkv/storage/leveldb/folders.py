@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import re
 import shutil
 from collections.abc import Collection
@@ -23,11 +24,15 @@ def database_files(path: Path) -> list[Path]:
     return sorted(entries(path, DATABASE).files, key=lambda file: file.name == "CURRENT")
 
 
-def copy_database(source: Path, target: Path, *, without: Collection[str] = ()) -> None:
-    """Copy a database into the existing folder `target`. Its tables never change, so they are hard-linked."""
+def copy_database(source: Path, target: Path, *, without: Collection[str] = (), must_link: bool = False) -> None:
+    """Copy a database into the existing folder `target`. Its tables never change, so they are hard-linked.
+
+    Where that is impossible, the tables are copied too, or with `must_link`, OSError is raised.
+    """
+    copy_table = os.link if must_link else link_or_copy
     for file in database_files(source):
         if file.name not in without:
-            copy = link_or_copy if file.suffix in (".ldb", ".sst") else shutil.copyfile
+            copy = copy_table if file.suffix in (".ldb", ".sst") else shutil.copyfile
             copy(file, target / file.name)
 
 

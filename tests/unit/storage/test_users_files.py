@@ -248,3 +248,16 @@ def test_a_linked_folder_keeps_its_permissions(tmp_path):
     Planted(tmp_path / "data").link("snapshots", shared)
     start(tmp_path / "data")
     assert shared.stat().st_mode & 0o7777 == 0o1777
+
+
+def test_evidence_on_another_disk_is_not_copied_for_a_comparison(tmp_path, monkeypatch):
+    with closing(StateStore.open(tmp_path / "evidence-1-2/state-1", create=True)) as state:
+        state.write([(b"k", b"v")], ())
+        state.compact_prefixes([b"k"])  # writes a table
+
+    def refuse(*_):
+        raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    monkeypatch.setattr(os, "link", refuse)
+    assert set_aside.open_evidence(tmp_path) is None
+    assert not (tmp_path / "comparing").exists()
