@@ -5,7 +5,7 @@ exact form of their names and removed one by one, and a folder is removed only i
 *foreign*. A symbolic link is foreign too. It is followed only if it takes the place of a
 *fixed folder*, such as `snapshots`, which an operator may have put on another disk.
 
-`remove_tree` is the only recursive removal in raftkv. ruff bans `shutil.rmtree` everywhere else.
+Apart from `tempfile`'s own cleanup, only `remove_tree` removes a whole tree. ruff bans `shutil.rmtree` everywhere else.
 """
 
 from __future__ import annotations
@@ -121,6 +121,12 @@ def remove_own_files(directory: Path, names: Names) -> None:
         for file in found.files:
             with contextlib.suppress(OSError):
                 file.unlink()
+
+
+def remove_own_file(path: Path) -> None:
+    """Remove a file whose name raftkv has chosen, if it exists. A link or a folder with that name stays."""
+    if is_plain_file(path):
+        path.unlink(missing_ok=True)
 
 
 def remove_folder(folder: Path, names: Names) -> None:

@@ -20,6 +20,7 @@ from raftkv.common.own_files import (
     entries,
     is_plain_file,
     remove_if_empty,
+    remove_own_file,
     remove_own_files,
 )
 from raftkv.common.stored_cluster import STATE_FILE, TLS_FOLDER
@@ -130,7 +131,7 @@ def remove_files_of_command(directory: Path) -> None:
     """Remove what `raftkv cluster` has added: the copies of the code, the supervisor's log, and control sockets."""
     node_code.remove_all(directory)
     remove_own_files(directory, _SOCKETS)
-    _remove(directory, SUPERVISOR_LOG_FILE)
+    remove_own_file(directory / SUPERVISOR_LOG_FILE)
 
 
 def remove_state_and_locks(directory: Path, *lock_files: str) -> None:
@@ -138,10 +139,5 @@ def remove_state_and_locks(directory: Path, *lock_files: str) -> None:
 
     Call this last. Until then, an interrupted removal can be repeated, and no other supervisor can start here.
     """
-    _remove(directory, _NEW_STATE_FILE, STATE_FILE, *lock_files)
-
-
-def _remove(directory: Path, *names: str) -> None:
-    for name in names:
-        if is_plain_file(directory / name):
-            (directory / name).unlink(missing_ok=True)
+    for name in (_NEW_STATE_FILE, STATE_FILE, *lock_files):
+        remove_own_file(directory / name)

@@ -21,7 +21,7 @@ from raftkv.common.node_files import (
     SCRATCH,
     SNAPSHOTS,
 )
-from raftkv.common.own_files import Names, own_file_opener, remove_own_files
+from raftkv.common.own_files import own_file_opener, remove_own_file, remove_own_files
 from raftkv.storage.data_dir import BALLAST_NAME
 from raftkv.storage.leveldb.engine import has_database, is_locked
 
@@ -43,7 +43,7 @@ def size_bytes(data_dir: Path) -> int:
 
 def remove(data_dir: Path) -> None:
     """Delete the ballast, if there is one."""
-    remove_own_files(data_dir, Names(BALLAST_NAME))
+    remove_own_file(data_dir / BALLAST_NAME)
 
 
 def resize(data_dir: Path, size: int) -> None:

@@ -22,6 +22,7 @@ from raftkv.common.own_files import (
     entries,
     is_plain_file,
     remove_if_empty,
+    remove_own_file,
     remove_own_files,
     restrict_folder,
     write_own_file,
@@ -216,7 +217,7 @@ def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
         data_dir: the node's data directory.
         state_name: the name of the current state directory.
     """
-    remove_own_files(data_dir, Names(RECOVERED_FROM_NAME))
+    remove_own_file(data_dir / RECOVERED_FROM_NAME)
     leftovers = entries(data_dir, SCRATCH | Names(folders={STATE_NAME: DATABASE}, fixed=STORE.fixed)).folders
     in_use = {os.path.realpath(data_dir / name) for name in ("log", state_name)}  # a link may give them a second name
     leftovers = {folder: names for folder, names in leftovers.items() if os.path.realpath(folder) not in in_use}

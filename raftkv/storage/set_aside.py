@@ -49,6 +49,7 @@ from raftkv.common.own_files import (
     own_file_opener,
     own_files,
     remove_folder,
+    remove_own_file,
     remove_own_files,
     write_own_file,
 )
@@ -205,7 +206,7 @@ def claim_successor(data_dir: Path, store: StoreId, *, is_empty: bool) -> StoreI
     unnamed, named = data_dir / REJOINING_FILE, _successor_marker(data_dir, store)
     if is_empty and is_plain_file(unnamed):
         unnamed.rename(named)  # if a power cut undoes this, the next start repeats it
-    remove_own_files(data_dir, Names(REJOINING_FILE))
+    remove_own_file(unnamed)
     return store if named.exists() else 0
 
 

@@ -19,7 +19,7 @@ import structlog
 
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv.common.conditions import CONDITIONS
-from raftkv.common.own_files import is_plain_file, write_own_file
+from raftkv.common.own_files import is_plain_file, remove_own_file, write_own_file
 from raftkv.raft.room import Room, Space, Verdict
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoSpace, OutOfService, RequestError
@@ -178,5 +178,5 @@ def _set_note(path: Path, exists: bool) -> None:
     with contextlib.suppress(OSError):  # after a restart, the alarm then waits for another node or an operator
         if exists:
             write_own_file(path, b"")
-        elif is_plain_file(path):
-            path.unlink()
+        else:
+            remove_own_file(path)
