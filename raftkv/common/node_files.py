@@ -125,6 +125,7 @@ def is_database(folder: Path) -> bool:
 
 
 def _has_later_manifest(database: Path) -> bool:
+    """Return whether LevelDB has got beyond its first manifest. Unlike the other signs, a name survives damage."""
     return any(file.name > "MANIFEST-000001" for file in entries(database, DATABASE).files)
 
 
@@ -138,7 +139,7 @@ def file_in_the_way(data_dir: Path) -> Path | None:
         return None
     paths = [path for path in _with_our_names(data_dir) if not _is_left_by_node(path)]
     for path in filter(is_plain_file, paths):
-        path.open("rb").close()
+        path.open("rb").close()  # only to raise PermissionError
     return next(iter(paths), None)
 
 

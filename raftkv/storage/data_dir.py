@@ -1,7 +1,7 @@
 """The *data directory*, a node's folder: file permissions, naming of state directories, and cleanup.
 
 A *state directory* holds the state machine's database. The Raft log records which one is in use. At startup, any other
-state directory is an unfinished or obsolete *leftover*. Cleanup removes only state directories. In particular, it keeps
+state directory is an unfinished or obsolete *leftover*. Cleanup removes those and temporary copies. It keeps
 a partly received snapshot, so that the snapshot's transfer can resume.
 
 The directory may hold the user's files too. `raftkv.common.node_files` has the names by which ours are recognized.

@@ -201,11 +201,8 @@ def _up_command(layout: Layout) -> str:
     if layout.settings.names:
         words += ["--config", shell_word(layout.settings.file)]
         with contextlib.suppress(LocalClusterError):  # options may have overridden the file
-            topology, count, port = (
-                read_topology(Path(layout.settings.file)),
-                len(layout.nodes),
-                layout.nodes[0].client_port,
-            )
+            topology = read_topology(Path(layout.settings.file))
+            count, port = len(layout.nodes), layout.nodes[0].client_port
             words += [] if topology.nodes in (None, count) else [f"--nodes {count}"]
             words += [] if topology.base_port in (None, 0, port) else [f"--base-port {port}"]
             words += [] if topology.tls in (None, layout.tls) else ["--tls" if layout.tls else "--no-tls"]

@@ -7,7 +7,6 @@ ETCD_* variable, its default.
 
 from __future__ import annotations
 
-import difflib
 import os
 import sys
 from dataclasses import MISSING, Field, fields
@@ -23,7 +22,7 @@ from raftkv.cli.common.options import Duration
 from raftkv.cli.node import etcd_settings
 from raftkv.common.user_text import read_toml
 from raftkv.server.errors import ConfigError
-from raftkv.server.settings.config import NodeConfig, check_https, parse_initial_cluster
+from raftkv.server.settings.config import NodeConfig, check_https, did_you_mean_hint, parse_initial_cluster
 
 _ENVIRONMENT_PREFIX = environment.PREFIX
 # The names of all settings that a user can set. A "hidden" field has only a flag, which --help omits.
@@ -100,8 +99,7 @@ def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | N
     for key, value in content.items():
         name = key.replace("-", "_")
         if name not in fields_by_name:
-            closest = difflib.get_close_matches(name.lower(), [*fields_by_name, *_SECOND_NAMES], n=1, cutoff=0.5)
-            suggestion = f"; did you mean {_SECOND_NAMES.get(closest[0], closest[0])!r}?" if closest else ""
+            suggestion = did_you_mean_hint(name, fields_by_name, _SECOND_NAMES)
             raise click.UsageError(f"{path}: unknown key {key!r}{suggestion}", ctx)
         if name == "initial_cluster" and isinstance(value, dict):
             value = ",".join(f"{member}={address}" for member, address in value.items())

@@ -612,10 +612,14 @@ def parse_initial_cluster(text: str) -> dict[str, str]:
     return _parse_members(members, "initial_cluster")
 
 
-def did_you_mean_hint(word: str, known: Iterable[str]) -> str:
-    """Return the hint `; did you mean 'x'?` for the closest match in `known`, or "" if nothing is similar."""
-    matches = difflib.get_close_matches(word, list(known), n=1, cutoff=0.5)
-    return f"; did you mean {matches[0]!r}?" if matches else ""
+def did_you_mean_hint(word: str, known: Iterable[str], aliases: Mapping[str, str] | None = None) -> str:
+    """Return the hint `; did you mean 'x'?` for the closest match in `known`, or "" if nothing is similar.
+
+    If one of `aliases` is closer, the hint has the name for which that stands.
+    """
+    names = {name: name for name in known} | dict(aliases or {})
+    matches = difflib.get_close_matches(word, names, n=1, cutoff=0.5)
+    return f"; did you mean {names[matches[0]]!r}?" if matches else ""
 
 
 def _check_bounds(config: NodeConfig) -> None:
