@@ -456,6 +456,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
 
     async def __aenter__(self) -> Self:
         self._context.pool.ensure_open()
+        if self._root is None:
+            self._context.pool.shutdown.is_client_in_block = True
         return self
 
     async def __aexit__(
@@ -465,6 +467,11 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({','.join(self.endpoints)!r})"
+
+
+def is_shutting_down(client: AsyncClient) -> bool:
+    """Return whether the program has recently cancelled all tasks, including those of `client`."""
+    return client._context.pool.shutdown.is_under_way()
 
 
 def settings_from_url(url: str) -> dict[str, Any]:

@@ -65,21 +65,22 @@ class NodeCall:
     ) -> AsyncGenerator[ResponseT, None]:
         """Call a server-streaming method. After the first response, the call is never retried."""
         has_response = False
-        while True:
-            with Attempt(self._context.pool, self.endpoint) as attempt:
-                start = self.endpoint.server_stream(method)
-                call = start(request, timeout=self.remaining_s(), metadata=attempt.metadata)
-                try:
-                    responses = aiter(call)
-                    while (response := await next_within_deadline(responses)) is not None:
-                        has_response = True
-                        attempt.answered()
-                        yield response
-                    return
-                except grpc.aio.AioRpcError as error:
-                    await self.after_failure(attempt, method.name, error, may_retry=not has_response)
-                finally:
-                    call.cancel()
+        async with self._context.pool.shutdown.streaming():
+            while True:
+                with Attempt(self._context.pool, self.endpoint) as attempt:
+                    start = self.endpoint.server_stream(method)
+                    call = start(request, timeout=self.remaining_s(), metadata=attempt.metadata)
+                    try:
+                        responses = aiter(call)
+                        while (response := await next_within_deadline(responses)) is not None:
+                            has_response = True
+                            attempt.answered()
+                            yield response
+                        return
+                    except grpc.aio.AioRpcError as error:
+                        await self.after_failure(attempt, method.name, error, may_retry=not has_response)
+                    finally:
+                        call.cancel()
 
 
 @cancel_on_caller_deadline
@@ -94,12 +95,13 @@ async def prepare_stream(context: ClientContext, endpoint: Endpoint | None, time
     timeouts = timeout_from(timeout, context.timeout)  # `timeouts.total` limits a call with all its retries
     setup_limit_s = context.timeout.total if timeouts.total is None else timeouts.total
     setup_deadline = None if setup_limit_s is None else started_at + setup_limit_s
-    await context.pool.login.ensure_logged_in(setup_deadline)
-    if endpoint is None:
-        # Any node can serve the stream, so route it like a serializable (possibly stale) read.
-        endpoint = await context.pool.pick(
-            RoutingPurpose.STALE_READ, deadline=setup_deadline, connect_s=timeouts.connect
-        )
+    async with context.pool.shutdown:
+        await context.pool.login.ensure_logged_in(setup_deadline)
+        if endpoint is None:
+            # Any node can serve the stream, so route it like a serializable (possibly stale) read.
+            endpoint = await context.pool.pick(
+                RoutingPurpose.STALE_READ, deadline=setup_deadline, connect_s=timeouts.connect
+            )
     # If the stream has a timeout, the setup and the stream share one deadline.
     return NodeCall(context, endpoint, None if timeouts.total is None else setup_deadline)
 
@@ -119,29 +121,30 @@ async def call_endpoint(
     call = NodeCall(context, endpoint, deadline)
     pool.counters.calls += 1
     try:
-        if method.path != STATUS.path:  # a login may need a quorum, and the status must not
-            await pool.login.ensure_logged_in(deadline)
-        while True:
-            with Attempt(pool, endpoint) as attempt:
-                # gRPC's `wait_for_ready` is left off, so the call fails as soon as connecting has failed.
-                sent = endpoint.unary(method)(request, timeout=call.remaining_s(), metadata=attempt.metadata)
-                cancellations = cancellation_count()
-                if method.path in _READS and context.retry is not None:
-                    endpoint.pinned_reads[sent] = True
-                probe = asyncio.get_running_loop().call_later(PATIENCE_MAX_S / 4, pool.monitor.probe, endpoint)
-                try:
-                    response = await sent
-                except grpc.aio.AioRpcError as error:
-                    await call.after_failure(attempt, method.name, error)
-                except asyncio.CancelledError:
-                    if cancellation_count() > cancellations or not endpoint.has_cancelled(sent):
-                        raise
-                else:
-                    attempt.answered(response.header)
-                    return response
-                finally:
-                    probe.cancel()
-                    endpoint.pinned_reads.pop(sent, None)
+        async with pool.shutdown:
+            if method.path != STATUS.path:  # a login may need a quorum, and the status must not
+                await pool.login.ensure_logged_in(deadline)
+            while True:
+                with Attempt(pool, endpoint) as attempt:
+                    # gRPC's `wait_for_ready` is left off, so the call fails as soon as connecting has failed.
+                    sent = endpoint.unary(method)(request, timeout=call.remaining_s(), metadata=attempt.metadata)
+                    cancellations = cancellation_count()
+                    if method.path in _READS and context.retry is not None:
+                        endpoint.pinned_reads[sent] = True
+                    probe = asyncio.get_running_loop().call_later(PATIENCE_MAX_S / 4, pool.monitor.probe, endpoint)
+                    try:
+                        response = await sent
+                    except grpc.aio.AioRpcError as error:
+                        await call.after_failure(attempt, method.name, error)
+                    except asyncio.CancelledError:
+                        if cancellation_count() > cancellations or not endpoint.has_cancelled(sent):
+                            raise
+                    else:
+                        attempt.answered(response.header)
+                        return response
+                    finally:
+                        probe.cancel()
+                        endpoint.pinned_reads.pop(sent, None)
     except RaftkvError as error:
         count_failure(pool, error, limit_s=None)
         raise

@@ -82,7 +82,7 @@ class Endpoint(Node):
         super().__init__(address, Breaker(breaker, self.clock, partial(on_breaker, self)))
         self.proxy: Final = proxy_for(address)
         self.uses_builtin_rpc: Final = isinstance(channel, Channel)
-        self.use(cast("grpc.aio.Channel", channel))  # `Channel` implements the parts that the SDK uses
+        self.use(channel)
         self.unary_calls_in_flight = 0
         self.lateness: Final = Lateness(partial(self._report_late, on_late))  # of those calls
         self.open_streams: dict[Cancellable, bool] = {}  # True if the stream relies on probes to notice a failure
@@ -94,9 +94,9 @@ class Endpoint(Node):
         self.bypass_dialed_at = -math.inf  # unless that bypass has worked
         self.connect_error = ""  # why the channel could not connect; set by `fetch_connect_error`
 
-    def use(self, channel: grpc.aio.Channel) -> None:
+    def use(self, channel: Channel | grpc.aio.Channel) -> None:
         """Send new calls over this channel."""
-        self.channel = channel
+        self.channel = channel = cast("grpc.aio.Channel", channel)  # `Channel` implements the parts that the SDK uses
         self._get_state: Callable[..., ChannelState] = (
             cast("Channel", channel).get_state if self.uses_builtin_rpc else partial(_state_of, channel)
         )

@@ -102,9 +102,11 @@ class LeaderSearch:
         others = [each for each in pool.view.nodes if each is not leader and each not in self._asked]
         if others := [each for each in others if each.is_usable() and not (each.suspect or each.is_learner)]:
             self._asked.add(endpoint := RANDOM.choice(others))
-            await pool.budget.spend()
-            await self._has_leader(endpoint)
-            self._asked.discard(endpoint)
+            try:
+                await pool.budget.spend()
+                await self._has_leader(endpoint)
+            finally:
+                self._asked.discard(endpoint)
 
     async def end_holds(self) -> None:
         """End a hold on writes if etcd's leader still works: it may be draining, or unreachable only for us."""

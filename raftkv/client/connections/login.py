@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, Protocol, TypeAlias
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, Protocol, TypeAlias
 
+from raftkv.client.connections.tasks import Tasks
 from raftkv.client.errors import DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
@@ -31,9 +33,9 @@ class LoginPool(Protocol):
     """What `Login` uses of the pool."""
 
     closed: bool
+    tasks: Tasks
 
     def ensure_open(self) -> object: ...
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], None]: ...
 
 
 class Login:
@@ -135,8 +137,8 @@ class Login:
     def _start(self) -> asyncio.Event:
         if (done_event := self._done_event) is None:
             done_event = self._done_event = asyncio.Event()
-            self._pool.spawn(self._log_in(done_event), "login")  # an eager task may end here already
-        return done_event
+            self._pool.tasks.spawn(partial(self._log_in, done_event), "login", restarts=True)
+        return done_event  # an eager task may have cleared the attribute already
 
     async def _log_in(self, done_event: asyncio.Event) -> None:
         assert self._authenticate is not None
@@ -150,9 +152,8 @@ class Login:
             self.metadata = ((TOKEN_HEADER, token),) if token else ()
             self.is_required, self._last_login_error = False, None
             self._on_login()
-        finally:
-            self._done_event, self.retry_after_s = None, 0.0
-            done_event.set()
+        self._done_event, self.retry_after_s = None, 0.0
+        done_event.set()
 
     def timeout_error(self) -> DeadlineExceeded:
         """Return the error for a call that timed out while waiting for the login."""

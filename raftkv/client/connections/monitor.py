@@ -7,8 +7,9 @@ import contextlib
 import logging
 import math
 import re
-from collections.abc import Callable, Coroutine
-from typing import Any, Final, Protocol
+from collections.abc import Callable
+from functools import partial
+from typing import Final, Protocol
 
 from raftkv.client.connections import timing
 from raftkv.client.connections.endpoint import Endpoint
@@ -17,6 +18,7 @@ from raftkv.client.connections.health import Health
 from raftkv.client.connections.leader_search import LeaderSearch, SearchPool
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
+from raftkv.client.connections.tasks import Tasks
 from raftkv.client.connections.watchdog import Watchdog, WatchdogPool
 from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
@@ -33,9 +35,9 @@ class MonitorPool(SearchPool, WatchdogPool, Protocol):
     """What `ClusterMonitor` uses of the pool."""
 
     closed: bool
+    tasks: Tasks
     settings: PoolSettings
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], None]: ...
     def wake_waiters(self) -> None: ...
     def on_connection_changed(self, endpoint: Endpoint) -> None: ...
     def on_leader_seen(self, event: LeaderSeen) -> None: ...
@@ -59,10 +61,10 @@ class ClusterMonitor:
             self.dial_all()
         else:
             (first := RANDOM.choice(pool.view.nodes)).connectivity(connect=True)
-            pool.spawn(self._dial_after(first), "spare connections")
+            pool.tasks.spawn(partial(self._dial_after, first), "spare connections")
         for endpoint in pool.view.nodes:
             self.start_monitoring(endpoint)
-        pool.spawn(self._search.end_holds(), "held writes")
+        pool.tasks.spawn(self._search.end_holds, "held writes")
 
     def dial_all(self) -> None:
         """Dial every endpoint that is not connected, unless it is backing off."""
@@ -72,7 +74,7 @@ class ClusterMonitor:
 
     def start_monitoring(self, endpoint: Endpoint) -> None:
         """Start the tasks of one endpoint."""
-        self._cancels[endpoint] = self._pool.spawn(self._stay_connected(endpoint), endpoint.address)
+        self._cancels[endpoint] = self._pool.tasks.spawn(partial(self._stay_connected, endpoint), endpoint.address)
 
     def stop_monitoring(self, endpoint: Endpoint) -> None:
         """End the tasks and the streams of an endpoint that is no longer used."""
@@ -88,7 +90,7 @@ class ClusterMonitor:
         """If the node is taken for the leader, have another node confirm that or name the successor."""
         pool = self._pool
         if endpoint.member_id == pool.view.leader_id and endpoint in self._watchdogs and not pool.closed:
-            pool.spawn(self._search.await_successor(), "successor")
+            pool.tasks.spawn(self._search.await_successor, "successor")
 
     def open_bypass(self, endpoint: Endpoint) -> None:
         """Dial `endpoint.bypass`, unless it exists. It lasts until either connection fails."""
@@ -96,7 +98,7 @@ class ClusterMonitor:
             endpoint.connection.carries_bulk = False  # after a failure, only new bulk justifies another dial
             endpoint.bypass_dialed_at = endpoint.clock()
             bypass = endpoint.bypass = self._pool.new_endpoint(endpoint.address)
-            self._cancels[bypass] = self._pool.spawn(self._keep_bypass(endpoint, bypass), "bypass")
+            self._cancels[bypass] = self._pool.tasks.spawn(partial(self._keep_bypass, endpoint, bypass), "bypass")
 
     # --- effects ----------------------------------------------------------------------------------------------------
 
@@ -165,7 +167,7 @@ class ClusterMonitor:
             watchdog = await self._watch(endpoint, redials=0)
             while (fresh := watchdog.replacement) is not None:
                 LOG.info("raftkv client: a new connection to %s does better than the old one", endpoint.label)
-                pool.spawn(_drain(endpoint.channel), "drain")
+                pool.tasks.spawn(partial(_drain, endpoint.channel), "drain")
                 endpoint.use(fresh.channel)
                 endpoint.cancel_streams(and_pinned=True)
                 pool.view.on_connected(endpoint, fresh.round_trip_s)

@@ -20,6 +20,10 @@ class Budget:
         self._per_s = per_s
         self._full_at = 0.0
 
+    def refill(self) -> None:
+        """Make the bucket full."""
+        self._full_at = 0.0
+
     async def spend(self, *, is_vital: bool = False) -> None:
         """Wait for a token. The last third is reserved for vital work, on which a lease may depend."""
         clock, cost_s = asyncio.get_running_loop().time, 1 / self._per_s()

@@ -1,8 +1,8 @@
 """`Pool`, which owns a client's endpoints and background tasks.
 
-One task group holds all background tasks, including those that monitor the nodes. The group starts with the first call,
-in that call's event loop, and runs until `close`. If a task fails, the other tasks are cancelled and every later call
-raises an error.
+The background tasks, including those that monitor the nodes, start with the first call, in that call's event loop, and
+run until `close`. If a task fails, the other tasks are cancelled and every later call raises an error. If the program
+cancels them, the pool's `shutdown` starts them again for as long as they are needed.
 
 What the client knows about the cluster is in the pool's `view`, which the `monitor` keeps up to date.
 
@@ -17,11 +17,10 @@ The client's `ConnectionState` changes as follows:
 from __future__ import annotations
 
 import asyncio
-import contextvars
 import enum
 import logging
 import os
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import astuple, dataclass, replace
 from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar
@@ -38,6 +37,8 @@ from raftkv.client.connections.outages import Outages
 from raftkv.client.connections.pacing import Budget
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
+from raftkv.client.connections.shutdown import CLOSE_WAIT_S, Shutdown
+from raftkv.client.connections.tasks import Tasks
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.common import time_limits
@@ -50,9 +51,6 @@ LOG: Final = logging.getLogger("raftkv")
 T = TypeVar("T")
 Authenticate: TypeAlias = Callable[["Pool"], Awaitable[str]]
 """Asks the cluster for a token. Returns "" if none is needed."""
-
-# How long `close` waits for tasks from `spawn_awaited_by_close`. A task that revokes a lease needs up to 2 s.
-CLOSE_WAIT_S: Final = 2.5
 
 # The pid of the process that has used grpc.aio. gRPC's threads do not survive a fork, so calls in a forked child would
 # hang. The client raises an error instead.
@@ -131,11 +129,11 @@ class Pool:
         # `close` awaits these callbacks once new calls are rejected, and before it cancels the background tasks.
         self.disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
         self.change_callbacks: list[Callable[[], None]] = []  # called whenever the view changes
-        self._awaited_by_close: set[asyncio.Future[None]] = set()  # one for each unfinished `spawn_awaited_by_close`
-        self._group: asyncio.TaskGroup | None = None
-        # Arguments of `_spawn` for tasks that were requested before the task group exists.
-        self._to_spawn: list[tuple[Coroutine[Any, Any, None], str, asyncio.Future[None]]] = []
-        self._background_task: asyncio.Task[None] | None = None  # runs `_group`
+        self.shutdown: Shutdown = Shutdown(self)
+        self.tasks: Tasks = Tasks(
+            on_failure=self._on_task_failed, on_interrupted=self.shutdown.begin, on_change=self.shutdown.review
+        )
+        self._closed_text = "this client is closed"
         self._failure: BaseException | None = None  # the error of a failed background task
         self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
         self._listeners: list[Callable[[ConnectionState], None]] = []  # called with each new `state`
@@ -187,7 +185,7 @@ class Pool:
     def _raise_if_unusable(self, loop: asyncio.AbstractEventLoop) -> None:
         pid = os.getpid()
         if self.closed:
-            raise Closed("this client is closed")
+            raise Closed(self._closed_text)
         if self._pid not in (0, pid):
             raise Closed(
                 f"this client belongs to process {self._pid} and this process ({pid}) was forked from it; connections "
@@ -213,23 +211,21 @@ class Pool:
         self._rpc_tls = None if self.settings.tls is None else self.settings.tls.secured()
         self.loop = loop
         self.view.set_nodes([self.new_endpoint(address) for address in self.addresses])
-        self.monitor.start()
-        self._background_task = loop.create_task(self._run(), name="raftkv-client")
+        self.shutdown.start()
 
     def new_endpoint(self, address: str) -> Endpoint:
         """Return an endpoint with the pool's settings. It gets no calls before `set_endpoints` includes it."""
-        assert self.loop is not None
+        channel, on_breaker, on_late = self._new_channel(address), self._breaker_changed, self.monitor.on_late
+        return Endpoint(address, channel, breaker=self.settings.breaker, on_breaker=on_breaker, on_late=on_late)
+
+    def _new_channel(self, address: str) -> Channel | grpc.aio.Channel:
         settings = self.settings
         server_name = self.server_names.get(address, None if settings.tls is None else settings.tls.server_name)
-        channel: Channel | grpc.aio.Channel
         if settings.uses_grpcio:
-            channel = grpc_channel(address, settings, settings.tls and replace(settings.tls, server_name=server_name))
-        else:
-            limits = replace(LIMITS, keepalive_s=settings.keepalive_s)
-            rpc_tls = self._rpc_tls and replace(self._rpc_tls, server_name=server_name)
-            channel = Channel(address, limits, rpc_tls, proxy_for(address), partial(self.budget.spend, is_vital=True))
-        on_breaker, on_late = self._breaker_changed, self.monitor.on_late
-        return Endpoint(address, channel, breaker=settings.breaker, on_breaker=on_breaker, on_late=on_late)
+            return grpc_channel(address, settings, settings.tls and replace(settings.tls, server_name=server_name))
+        limits = replace(LIMITS, keepalive_s=settings.keepalive_s)
+        rpc_tls = self._rpc_tls and replace(self._rpc_tls, server_name=server_name)
+        return Channel(address, limits, rpc_tls, proxy_for(address), partial(self.budget.spend, is_vital=True))
 
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
         """Use these endpoints from now on. The caller closes the channels of those that it has left out."""
@@ -241,63 +237,50 @@ class Pool:
         for endpoint in added:
             self.monitor.start_monitoring(endpoint)
 
-    async def _run(self) -> None:
-        """Run the task group until it is cancelled or a background task fails."""
-        try:
-            async with asyncio.TaskGroup() as group:
-                self._group = group
-                for coroutine, name, cancel_request in self._to_spawn:
-                    self._spawn(coroutine, name, cancel_request)
-                self._to_spawn.clear()
-                group.create_task(self.members.run(), name="raftkv-client members")
-        except Exception as failure:
-            self._failure = failure
-            LOG.exception("raftkv client: background work failed")
-            self.wake_waiters()
+    def start_tasks(self) -> None:
+        """Connect, and start the background tasks. Only `shutdown` calls this."""
+        self.monitor.start()
+        self.tasks.spawn(self.members.run, "members")
+        self.tasks.start()
+        if self.state is ConnectionState.CONNECTED:  # `stop_tasks` is no outage, so it has not changed the state
+            self.tasks.spawn(self._expect_connection, "reconnection")
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Callable[[], None]:
-        """Run `coroutine` in the background until it ends or the client is closed. Returns a function that cancels it.
+    async def _expect_connection(self) -> None:
+        await self.wait_until(self.view.any_ready, CLOSE_WAIT_S)
+        self._suspend_if_disconnected()
 
-        The coroutine must not raise: if it does, the whole client fails.
-        """
-        assert self.loop is not None, "spawn() must be called after ensure_open()"
-        cancel_request = self.loop.create_future()
-        if self._group is None:
-            self._to_spawn.append((coroutine, name, cancel_request))
-        else:
-            self._spawn(coroutine, name, cancel_request)
+    def stop_tasks(self) -> None:
+        """Disconnect, and stop the background tasks. Leases, sessions and waiting calls remain for `start_tasks`."""
+        old_channels = [endpoint.channel for endpoint in self.endpoints]
+        for endpoint in self.endpoints:
+            endpoint.use(self._new_channel(endpoint.address))
+        self.tasks.stop(*(partial(channel.close, None) for channel in old_channels))
+        for endpoint in self.endpoints:
+            self.view.on_disconnected(endpoint)
+        self.budget.refill()  # a release must not wait for its dial
 
-        def cancel() -> None:
-            if not cancel_request.done():
-                cancel_request.set_result(None)
+    def give_up(self) -> None:
+        """Close without waiting, because the program is ending and the cluster does not answer."""
+        if self.closed:
+            return
+        if self.tasks.is_started:
+            self.stop_tasks()
+        for callback in self.close_start_callbacks:
+            callback()
+        self.closed = True
+        self._closed_text += ", because the program has cancelled all tasks and the cluster did not answer after that"
+        self._close_tasks()
+        self._set_state(ConnectionState.LOST)
 
-        return cancel
+    def _on_task_failed(self, failure: Exception) -> None:
+        self._failure = self._failure or failure
+        LOG.error("raftkv client: background work failed", exc_info=failure)
+        self._close_tasks()
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str, cancel_request: asyncio.Future[None]) -> None:
-        assert self._group is not None
-        # Use an empty context. The task serves all callers, so it must not inherit one caller's tracing span.
-        task = self._group.create_task(coroutine, name=f"raftkv-client {name}", context=contextvars.Context())
-        cancel_request.add_done_callback(lambda _: task.cancel())
-        task.add_done_callback(lambda _: None if cancel_request.done() else cancel_request.cancel())
-
-    def spawn_awaited_by_close(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
-        """Run a coroutine like `spawn`, but make `close` wait up to `CLOSE_WAIT_S` for it to finish.
-
-        Meant for requests that should reach the cluster even if the client is closed meanwhile.
-        """
-        assert self.loop is not None, "spawn_awaited_by_close() must be called after ensure_open()"
-        done = self.loop.create_future()
-        self._awaited_by_close.add(done)
-
-        async def run() -> None:
-            try:
-                await coroutine
-            finally:
-                self._awaited_by_close.discard(done)
-                if not done.done():
-                    done.set_result(None)
-
-        self.spawn(run(), name)
+    def _close_tasks(self) -> None:
+        self.login.close()
+        self.wake_waiters()
+        self.tasks.close()
 
     async def close(self, grace_s: float = 0.0) -> None:
         """Wait for the `spawn_awaited_by_close` tasks, then reject new calls, cancel all tasks, and disconnect.
@@ -305,6 +288,7 @@ class Pool:
         Calls in flight get `grace_s` to finish before their connections are closed.
         """
         if self.closed:
+            await self.shutdown.settle()
             return
         if self.loop is None or self._pid != os.getpid():
             self.closed = True
@@ -314,8 +298,11 @@ class Pool:
         if self._failure is None:
             for callback in self.close_start_callbacks:
                 callback()
-        if self._awaited_by_close and self._failure is None:
-            await asyncio.wait(self._awaited_by_close, timeout=CLOSE_WAIT_S)
+        try:
+            if self.tasks.awaited_by_close:
+                await asyncio.wait(self.tasks.awaited_by_close, timeout=CLOSE_WAIT_S)
+        finally:
+            self.shutdown.is_client_in_block = False
         await self._shut_down(grace_s)
 
     def reopen(self) -> None:
@@ -330,17 +317,16 @@ class Pool:
         )
 
     async def _shut_down(self, grace_s: float) -> None:
-        if self.closed:  # another task closed the pool in the meantime
+        if self.closed:  # another task or `give_up` has closed the pool in the meantime
+            await self.shutdown.settle()
             return
         self.closed = True
-        for callback in self.disconnect_callbacks:
-            await callback()
-        self.login.close()
-        self.wake_waiters()
-        if self._background_task is not None:
-            self._background_task.cancel()
-            # Unlike a plain await, `wait` raises CancelledError only if the current task is cancelled.
-            await asyncio.wait([self._background_task])
+        try:
+            for callback in self.disconnect_callbacks:
+                await callback()
+        finally:
+            self._close_tasks()
+        await self.shutdown.close()
         for endpoint in self.endpoints:
             await endpoint.channel.close(grace_s or None)
         self._set_state(ConnectionState.LOST)
@@ -397,8 +383,9 @@ class Pool:
         """Wait until any endpoint is connected, and log in. Raise DeadlineExceeded on timeout."""
         now = self.ensure_open().time()
         deadline = None if timeout_s is None else now + timeout_s
-        await self.pick(RoutingPurpose.STALE_READ, deadline=deadline)
-        await self.login.ensure_logged_in(deadline)
+        async with self.shutdown:
+            await self.pick(RoutingPurpose.STALE_READ, deadline=deadline)
+            await self.login.ensure_logged_in(deadline)
 
     def stats(self) -> ClientStats:
         """Return the current counters."""
@@ -425,8 +412,11 @@ class Pool:
         else:
             LOG.info("raftkv client: lost the connection to %s", endpoint.label)
             self.members.check_soon()
-            if not any(each.is_ready() for each in self.endpoints):
-                self._set_state(ConnectionState.SUSPENDED)
+            self._suspend_if_disconnected()
+
+    def _suspend_if_disconnected(self) -> None:
+        if not any(each.is_ready() for each in self.endpoints):
+            self._set_state(ConnectionState.SUSPENDED)
 
     def on_leader_seen(self, event: LeaderSeen) -> None:
         """Count a new leader, and tell the user's hooks."""

@@ -21,6 +21,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 from raftkv.client import callbacks
+from raftkv.client.connections.shutdown import Shutdown
 from raftkv.client.coordination.decorating import check_function, check_result
 from raftkv.client.coordination.holds import Hold, Holds
 from raftkv.client.coordination.keepalive import REVOKED_REASON
@@ -107,10 +108,6 @@ class Acquisition(abc.ABC):
         Return True if the deletion was seen. Return False if the wait ended early and the key may still exist.
         """
 
-    @abc.abstractmethod
-    def _start_key_watch(self) -> None:
-        """Run `_watch_key` in the background, and set `_stop_key_watch` to a function that cancels it."""
-
     # --- state ------------------------------------------------------------------------------------------------------
 
     @property
@@ -166,6 +163,10 @@ class Acquisition(abc.ABC):
         loop, third_s = asyncio.get_running_loop(), self.lease.ttl_s / 3
         self._first_third_ends_at = loop.time() + third_s
         self._stop_key_watch = loop.call_later(min(third_s, WATCH_DELAY_MAX_S), self._start_key_watch).cancel
+
+    def _start_key_watch(self) -> None:
+        tasks = self.lease._context.pool.tasks
+        self._stop_key_watch = tasks.spawn(self._watch_key, f"lock {self.lease.id:x}", restarts=True)
 
     async def _watch_key(self) -> None:
         """Mark the lock lost when its key is deleted."""
@@ -238,7 +239,7 @@ class Acquisition(abc.ABC):
         A failed release is only logged, because the client finishes it in the background.
         """
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
-            self.abandon()  # this task must not wait any longer
+            await self.abandon_at_block_end()
             return
         # Wait for the release even after KeyboardInterrupt or SystemExit. The event loop may be about to stop, so a
         # background release might never run.
@@ -256,6 +257,15 @@ class Acquisition(abc.ABC):
         if self.state is not LockState.LOST:
             self._stop_holding()
         self.lease.abandon()
+
+    def begin_block(self) -> None:
+        """Note that the end of a block will release the lock. Until then, a shutdown does not stop its monitoring."""
+        self.lease._is_in_block = True
+
+    async def abandon_at_block_end(self) -> None:
+        """Like `abandon`, but wait for the release if the program has cancelled all tasks, as its loop may end next."""
+        self.abandon()
+        await self.lease._context.pool.shutdown.settle()
 
     def let_run_out(self) -> None:
         """Stop holding the lock without releasing it, leaving its lease to expire."""
@@ -296,6 +306,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         self._owner = to_bytes(owner, "owner")  # the value of the lock's key
         self._acquisition: AcquisitionT | None = None
         self._body_task: asyncio.Task[object] | None = None  # the task inside `async with`
+        self._shutdown: Shutdown | None = None  # the client's, during `async with`
         self._cancelled_body = False  # whether `_body_task` was cancelled because the lock was lost
         # True if a call such as `release` has already raised LockLost. `__aexit__` then does not repeat that error.
         self._loss_reported = False
@@ -414,12 +425,14 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
             previous.abandon()
         self._acquisition = acquisition
         self._loss_reported = False
+        acquisition.begin_block()  # the wait counts as one
         try:
             await self._enter(acquisition, timeout_s)
         except BaseException:
             self._acquisition = None
-            acquisition.abandon()
+            await acquisition.abandon_at_block_end()
             raise
+        acquisition.lease._is_in_block = False
 
     async def release(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Release the lock.
@@ -500,12 +513,22 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
             self._cancelled_body = True
             body_task.cancel("the lock was lost")
 
+        self._shutdown = acquisition.lease._context.pool.shutdown
+        acquisition.begin_block()
         acquisition.when_lost(cancel_body)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        shutdown, self._shutdown = self._shutdown, None
+        try:
+            await self._end_block(error)
+        finally:
+            if shutdown is not None:
+                await shutdown.settle()  # the release may be running in the background
+
+    async def _end_block(self, error: BaseException | None) -> None:
         body_task, self._body_task = self._body_task, None
         acquisition = self._acquisition
         if acquisition is None:

@@ -419,13 +419,6 @@ class Contender(Acquisition):
         _, revision = await self._check_if_first()
         return revision
 
-    def _start_key_watch(self) -> None:
-        """Start the base class's `_watch_key`, which marks the lock as lost when our key is deleted."""
-        pool = self._context.pool
-        if not pool.closed:
-            # `spawn` starts a background task, and returns a function that cancels the task.
-            self._stop_key_watch = pool.spawn(self._watch_key(), f"lock {self.lease.id:x}")
-
     def abandon(self) -> None:
         """Release the lock in the background.
 

@@ -21,6 +21,7 @@ import contextlib
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from raftkv._pb import lease_pb2
@@ -121,6 +122,8 @@ class LeaseKeepAlive:
         self._granting: dict[Lease, None] = {}  # leases that were requested and not granted yet
         self.closing = False  # once the client is closing, no new leases may be requested
         pool.close_start_callbacks.append(self._revoke_all)
+        pool.shutdown.needs.append(self._is_needed)
+        pool.shutdown.loop_end_callbacks.append(self._on_loop_end)
 
     @property
     def has_leases(self) -> bool:
@@ -144,8 +147,8 @@ class LeaseKeepAlive:
     def _ensure_running(self) -> None:
         if not self._running:
             self._running = True
-            self._pool.spawn(self._keep_alive(), name="leases")
-            self._pool.spawn(self._watch_deadlines(), name="lease deadlines")
+            self._pool.tasks.spawn(self._keep_alive, "leases", restarts=True)
+            self._pool.tasks.spawn(self._watch_deadlines, "lease deadlines", restarts=True, on_end=self._end_all)
 
     @contextlib.contextmanager
     def granting(self, lease: Lease) -> Iterator[None]:
@@ -173,27 +176,45 @@ class LeaseKeepAlive:
     async def _watch_deadlines(self) -> None:
         """Mark leases lost at their deadlines, even if no node can be reached."""
         has_warned = False
-        try:
-            while True:
-                if not has_warned and real_time.is_frozen(asyncio.get_running_loop()):
-                    has_warned = True
-                    LOG.warning(FROZEN_WARNING)
-                now = clock.now()
-                if now >= self._next_wake_at:  # the loop's timers stand still during a system suspend
-                    self._changed.set()
-                for tracked in self._all_leases():
-                    if now >= tracked.deadline:
-                        reason = tracked.lease.why_lost
-                        self.remove(tracked.lease)
-                        # `end` marks the lease lost, and runs its callbacks.
-                        tracked.lease.end(reason or f"no renewal was confirmed within {tracked.lease.ttl_s:g} s")
-                sleep_s = min((tracked.deadline for tracked in self._all_leases()), default=now + SLEEP_MAX_S) - now
-                await real_time.sleep(min(max(sleep_s, 0.0), SLEEP_MAX_S))
-        finally:
+        while True:
+            if not has_warned and real_time.is_frozen(asyncio.get_running_loop()):
+                has_warned = True
+                LOG.warning(FROZEN_WARNING)
+            now = clock.now()
+            if now >= self._next_wake_at:  # the loop's timers stand still during a system suspend
+                self._changed.set()
             for tracked in self._all_leases():
-                tracked.lease.end(CLIENT_CLOSED_REASON)
-            self._kept_alive.clear()
-            self._not_kept_alive.clear()
+                if now >= tracked.deadline:
+                    reason = tracked.lease.why_lost
+                    self.remove(tracked.lease)
+                    # `end` marks the lease lost, and runs its callbacks.
+                    tracked.lease.end(reason or f"no renewal was confirmed within {tracked.lease.ttl_s:g} s")
+            sleep_s = min((tracked.deadline for tracked in self._all_leases()), default=now + SLEEP_MAX_S) - now
+            await real_time.sleep(min(max(sleep_s, 0.0), SLEEP_MAX_S))
+
+    def _is_needed(self) -> bool:
+        """Return whether the tasks must run during a shutdown.
+
+        A lease outside a block may never be released, so it counts only while its renewal or its expiry is due.
+        """
+        now = clock.now()
+        return any(lease._is_in_block for lease in self._granting) or any(
+            each.lease._is_in_block or now >= min(each.renew_at, each.deadline) for each in self._all_leases()
+        )
+
+    def _on_loop_end(self) -> None:
+        for lease in [tracked.lease for tracked in self._all_leases()]:
+            if lease._is_in_block:  # an asynchronous generator may be about to end that block, or nobody ever will
+                lease._is_in_block = False
+            else:
+                self.remove(lease)
+                lease.end(CLIENT_CLOSED_REASON)
+
+    def _end_all(self) -> None:
+        for tracked in self._all_leases():
+            tracked.lease.end(CLIENT_CLOSED_REASON)
+        self._kept_alive.clear()
+        self._not_kept_alive.clear()
 
     def _all_leases(self) -> list[_TrackedLease]:
         return [*self._kept_alive.values(), *self._not_kept_alive.values()]
@@ -216,7 +237,7 @@ class LeaseKeepAlive:
                 endpoint = endpoint.serving_bypass() or endpoint
             attempt = Attempt(pool, endpoint)
             ended: asyncio.Future[Fault | None] = asyncio.get_running_loop().create_future()
-            pool.spawn(self._renew_via(attempt, ended), name="lease stream")
+            pool.tasks.spawn(partial(self._renew_via, attempt, ended), name="lease stream")
             self._is_sending = True
             fault = await shield(ended)
             self._is_sending = False

@@ -262,6 +262,7 @@ class Lease:
         self.chosen = id or _random_id(for_lock=for_lock)
         self._lock_key = b""  # of the lock that is held under this lease, for messages
         self._is_unused = False  # whether a lock has requested it in vain, so that nobody waits for its end
+        self._is_in_block = False  # whether the end of a block is going to revoke it
         self._pid = os.getpid()  # the process that holds the lease
         self.ttl_s = 0.0  # as granted, without `linger_s`; 0.0 before the grant
         self.confirmed = 0.0  # the `clock.now()` time at which the latest confirmed renewal (or the grant) was sent
@@ -535,6 +536,7 @@ class Lease:
         return self.grant().__await__()
 
     async def __aenter__(self) -> Self:
+        self._is_in_block = True
         return self if self.id else await self.grant()
 
     async def __aexit__(
@@ -542,12 +544,13 @@ class Lease:
     ) -> None:
         if isinstance(error, asyncio.CancelledError):
             self.abandon()
-            return
-        timeout_s, limit_s = REVOKE_TIMEOUT_S + 3 * self._context.pool.view.round_trip_s(), cleanup_limit_s()
-        try:
-            await self._revoke(min(timeout_s, limit_s), min(REVOKE_PATIENCE_S, limit_s))
-        except RaftkvError as failure:
-            log_unconfirmed_release(f"lease {self.id:x}", failure)
+        else:
+            timeout_s, limit_s = REVOKE_TIMEOUT_S + 3 * self._context.pool.view.round_trip_s(), cleanup_limit_s()
+            try:
+                await self._revoke(min(timeout_s, limit_s), min(REVOKE_PATIENCE_S, limit_s))
+            except RaftkvError as failure:
+                log_unconfirmed_release(f"lease {self.id:x}", failure)
+        await self._context.pool.shutdown.settle()
 
     def __repr__(self) -> str:
         return f"<Lease {self.id:x} {self.state.value} {self.remaining():.2f} s>"

@@ -14,6 +14,7 @@ import heapq
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from raftkv.client import clock
@@ -54,8 +55,8 @@ class Revoker:
         self._pending: dict[_Pending, None] = {}
         self._is_retrying = False
         pool.close_start_callbacks.append(self._try_before_close)
-        if pool.loop is not None and not pool.closed:
-            pool.spawn(self._report_at_the_end(), "unfinished revocations")
+        pool.tasks.close_callbacks.append(self._report_unfinished)
+        pool.shutdown.stop_callbacks.append(self._report_unfinished)
 
     @property
     def is_busy(self) -> bool:
@@ -86,23 +87,22 @@ class Revoker:
             self._pending[pending] = None
             if len(self._pending) > PENDING_MAX:
                 del self._pending[min(self._pending, key=lambda each: each.expires_at)]
-        self._pool.spawn_awaited_by_close(self._try_first(pending), "revoke")
+        self._pool.tasks.spawn_awaited_by_close(partial(self._try_first, pending), "revoke")
 
-    async def _report_at_the_end(self) -> None:
-        """Wait until the client is closed or its event loop ends. Only then is it certain that nobody tries again."""
-        try:
-            await asyncio.Event().wait()
-        finally:
-            if left := [each for each in self._pending if each.name]:
-                names = ", ".join(each.name for each in left[:NAMES_MAX]) + ", ..." * (len(left) > NAMES_MAX)
-                text = "raftkv client: the release of %s was not confirmed, so others may have to wait for up to %g s"
-                LOG.error(text, names, max(each.ttl_s for each in left))
+    def _report_unfinished(self) -> None:
+        """Name the leases that stay behind, each once. Call this when the client may never try again."""
+        if left := [each for each in self._pending if each.name]:
+            names = ", ".join(each.name for each in left[:NAMES_MAX]) + ", ..." * (len(left) > NAMES_MAX)
+            text = "raftkv client: the release of %s was not confirmed, so others may have to wait for up to %g s"
+            LOG.error(text, names, max(each.ttl_s for each in left))
+            for each in left:
+                each.name = ""
 
     async def _try_first(self, pending: _Pending) -> None:
         await self._try(pending)
         if pending in self._pending and not self._is_retrying and not self._pool.closed:
             self._is_retrying = True
-            self._pool.spawn(self._retry(), "revocations")
+            self._pool.tasks.spawn(self._retry, "revocations", restarts=True)
 
     async def _retry(self) -> None:
         is_answering = False
@@ -121,7 +121,7 @@ class Revoker:
                 pass
 
         if self._is_retrying and self._pool.view.any_ready():
-            self._pool.spawn_awaited_by_close(try_all(), "last revocations")
+            self._pool.tasks.spawn_awaited_by_close(try_all, "last revocations")
 
     async def _try_due(self, now: float, count_max: int) -> bool:
         """Try the revocations that have been due the longest. Return whether the cluster has answered any."""
@@ -138,6 +138,9 @@ class Revoker:
         except (Unavailable, OutcomeUnknown):
             pending.due_at = clock.now() + PAUSE_S
             return False
+        except asyncio.CancelledError:  # the client's tasks may start again
+            pending.due_at = clock.now()
+            raise
         except LeaseNotFound:
             is_done = not pending.is_grant_in_doubt
         except RaftkvError:  # a permission, for example, may be restored

@@ -160,7 +160,7 @@ class Watch:
         self._start()
         queue = self._queue
         try:
-            async with time_limits.timeout(self._create_timeout_s):
+            async with self._pool.shutdown, time_limits.timeout(self._create_timeout_s):
                 await queue.ready.wait()  # until a node has created the watch, or the watch has ended
         except TimeoutError:
             await self.aclose()
@@ -199,6 +199,7 @@ class Watch:
     async def aclose(self) -> None:
         """Close the watch, like `stop`."""
         self.stop()
+        await self._pool.shutdown.settle()
 
     def __aiter__(self) -> Self:
         return self

@@ -45,6 +45,7 @@ from raftkv.client.calls.retry import Retries, Retry
 from raftkv.client.calls.unary import invoke
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.tasks import is_background
 from raftkv.client.errors import Closed, Compacted, InvalidRequest, PermissionDenied, RaftkvError, Unavailable
 from raftkv.client.keys import Namespace
 from raftkv.client.methods import RANGE, WATCH
@@ -283,7 +284,10 @@ class WatchStream:
         Raise Closed if the client is closed.
         """
         self._pool.ensure_open()
-        self._cancel = self._pool.spawn(self._run(), f"watch {self.next_revision}")
+        if not is_background.get():
+            self._pool.shutdown.streams.add(self)
+        self._pool.shutdown.review()
+        self._cancel = self._pool.tasks.spawn(self._run, f"watch {self.next_revision}", on_end=self._end_queues)
 
     # --- delivering -------------------------------------------------------------------------------------------------
 
@@ -298,6 +302,7 @@ class WatchStream:
         del self._queues[queue]
         if not self._queues:
             self._stop_sharing()
+            self._pool.shutdown.streams.discard(self)
             self._cancel()
 
     def can_deliver_from(self, revision: int, history: int) -> bool:
@@ -366,14 +371,13 @@ class WatchStream:
                     await asyncio.sleep(pause_s)
         except RaftkvError as error:
             self.failure = error
-        except asyncio.CancelledError:
-            if self.failure is None:
-                self.failure = Closed(WATCH_CLOSED_MESSAGE)
-            raise
         finally:
-            self._stop_sharing()
-            for queue in tuple(self._queues):
-                queue.on_stream_ended(Closed(WATCH_CLOSED_MESSAGE) if self.failure is None else self.failure)
+            self._end_queues()
+
+    def _end_queues(self) -> None:
+        self._stop_sharing()
+        for queue in tuple(self._queues):
+            queue.on_stream_ended(self.failure or Closed(WATCH_CLOSED_MESSAGE))
 
     async def _watch_at(self, attempt: Attempt) -> Fault:
         """Open a gRPC stream, read it until it ends, and return why it has ended."""

@@ -35,7 +35,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import to_bytes
+from raftkv.client.for_recipes import is_shutting_down, to_bytes
 from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled
 from raftkv.host_process import sigterm
@@ -265,7 +265,7 @@ class LeaderTask(Named, Generic[T]):
     async def __aexit__(self, *_: object) -> None:
         background, self._background = self._background, None
         assert background is not None
-        await background.stop()
+        await background.stop(spare_cleanup=is_shutting_down(self._client))
 
     async def _campaign_despite_errors(self) -> None:
         while True:

@@ -73,6 +73,7 @@ from raftkv.client.for_recipes import (
     SharedLease,
     cancel_on_caller_deadline,
     check_seconds,
+    is_shutting_down,
     keep_while_blocked,
     must_use,
     no_deadline,
@@ -427,7 +428,8 @@ class _ClaimAcquisition(RecipeAcquisition):
         await self._end(has_failed=True, timeout=timeout)
 
     async def release_after_body(self, error: BaseException | None) -> None:
-        if isinstance(error, (KeyboardInterrupt, SystemExit)):  # the worker is stopping; the item is not to blame
+        is_shutdown = isinstance(error, asyncio.CancelledError) and is_shutting_down(self._client)
+        if is_shutdown or isinstance(error, (KeyboardInterrupt, SystemExit)):  # the item is not to blame
             self._stop_holding()
             with contextlib.suppress(RaftkvError):
                 await self._end(has_failed=False, timeout=RELEASE_TIMEOUT_S)

@@ -6,7 +6,6 @@ These objects share `BaseLock` with `raftkv.Lock`, but acquire through transacti
 from __future__ import annotations
 
 import abc
-import asyncio
 import contextlib
 import os
 import socket
@@ -31,7 +30,7 @@ from raftkv.client import (
     TxnResult,
     Watch,
 )
-from raftkv.client.for_recipes import KEY_GONE_REASON, Acquisition, BaseLock, Default, Place, check_seconds, no_deadline
+from raftkv.client.for_recipes import KEY_GONE_REASON, Acquisition, BaseLock, Default, Place, check_seconds
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import write_timeout
@@ -162,12 +161,6 @@ class RecipeAcquisition(Acquisition):
         self.raise_if_lost()
 
     # --- holding ----------------------------------------------------------------------------------------------------
-
-    def _start_key_watch(self) -> None:
-        """Start a task that marks the lock as lost when our key is deleted."""
-        with no_deadline():  # the task must not inherit the caller's deadline
-            task = asyncio.create_task(self._watch_key(), name=f"raftkv recipe {self.lease.id:x}")
-        self._stop_key_watch = task.cancel
 
     @contextlib.contextmanager
     def key_watch_suspended(self) -> Iterator[None]:

@@ -261,7 +261,11 @@ class Registration:
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
-            await asyncio.wait((task,))
+            try:
+                await asyncio.wait((task,))
+            except asyncio.CancelledError:
+                self._abandon()
+                raise
         acquisition, self._acquisition = self._acquisition, None
         self.registered.clear()
         if acquisition is None:
@@ -286,18 +290,25 @@ class Registration:
         async with self._write_mutex:
             acquisition = RecipeAcquisition(self._client, self._ttl_s, value=b"")  # `value` is unused here
             acquisition.key = self._key
+            acquisition.begin_block()
             try:
                 await acquisition.grant_lease()
                 self._lease_ids.add(acquisition.lease.id)
                 await self._put(acquisition)
                 acquisition.mark_held()  # start monitoring the lease and the key
             except BaseException:
-                acquisition.abandon()
+                await acquisition.abandon_at_block_end()
                 raise
             self._acquisition = acquisition
             self.failure = None
             self.lost.clear()
             self.registered.set()
+            acquisition.when_lost(self._on_lost)  # not left to `_stay_registered`, which a shutdown cancels
+
+    def _on_lost(self) -> None:
+        self.losses += 1
+        self.registered.clear()
+        self.lost.set()
 
     async def _put(self, acquisition: RecipeAcquisition) -> None:
         """Write the instance's key with the lease of `acquisition`. Raise ConditionFailed if the id is taken."""
@@ -330,10 +341,7 @@ class Registration:
             if (acquisition := self._acquisition) is not None:
                 await acquisition.lost.wait()
                 self._acquisition = None
-                self.losses += 1
                 failures = 0
-                self.registered.clear()
-                self.lost.set()
                 acquisition.abandon()
             try:
                 await self._register()

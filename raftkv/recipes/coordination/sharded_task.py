@@ -152,7 +152,7 @@ class _Claim:
     def stop(self) -> None:
         if self.lease_at_stop is None:  # a second cancellation would interrupt the function's cleanup
             self.lease_at_stop = lease_of(self.lock)
-            if not (self.lock.state is LockState.LOST and self.task.cancelling()):
+            if self.lock.state is LockState.WAITING or not self.task.cancelling():
                 self.task.cancel()
 
 

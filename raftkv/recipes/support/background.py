@@ -6,11 +6,12 @@ import asyncio
 import contextlib
 import contextvars
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from raftkv.common import time_limits
 
 T = TypeVar("T")
+RECHECK_S: Final = 0.05
 
 
 class BackgroundTasks:
@@ -30,12 +31,20 @@ class BackgroundTasks:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def stop(self) -> None:
-        """Cancel all tasks and wait for them to finish."""
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+    async def stop(self, *, spare_cleanup: bool = False) -> None:
+        """Cancel all tasks and wait for them to finish.
+
+        Args:
+            spare_cleanup: do not cancel a task that is being cancelled already, which would interrupt the `finally`
+                clauses of a user's function.
+        """
+        tasks = set(self._tasks)
+        while tasks:
+            for task in tasks:
+                if not (spare_cleanup and task.cancelling()):
+                    task.cancel()
+            # A spared task goes on if its cancellation is withdrawn, as that of a timeout is.
+            _, tasks = await asyncio.wait(tasks, timeout=RECHECK_S if spare_cleanup else None)
 
 
 async def call_in_own_task(function: Callable[[], Awaitable[object]]) -> None:

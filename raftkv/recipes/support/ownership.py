@@ -244,7 +244,10 @@ class Ownership:
         if not self._is_released:
             self._mark_released()
             if self._worker_lease.lease.remaining():
-                return in_background(self._delete_owner_key())
+                task = in_background(self._delete_owner_key())
+                # If the program cancels all tasks, the revocation of the lease deletes the key instead.
+                task.add_done_callback(lambda _: self._worker_lease.retire() if task.cancelled() else None)
+                return task
         return None
 
     def _mark_released(self) -> None:

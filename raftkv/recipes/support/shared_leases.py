@@ -73,6 +73,12 @@ class WorkerLease:
         else:
             self._revoke()
 
+    def retire(self) -> None:
+        """Revoke the lease as soon as it has no references."""
+        self.retired = True
+        if not self._reference_count:
+            self._revoke()
+
     def _revoke(self) -> None:
         self.retired = True
         self._grant_task.cancel()

@@ -54,6 +54,7 @@ from raftkv.client.for_recipes import (
     check_ttl,
     current_scope,
     enforce_deadline,
+    is_shutting_down,
 )
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.prefixes import prefix_end
@@ -426,7 +427,7 @@ class Saga(Named):
         finally:
             for task in tasks:
                 task.cancel()
-            await runs.stop()
+            await runs.stop(spare_cleanup=is_shutting_down(self._client))
             await asyncio.wait(tasks)
         for future in finished:
             future.result()

@@ -1,0 +1,255 @@
+"""`Shutdown` keeps a client usable after its program has cancelled all tasks, as `asyncio.run` does at its end.
+
+The client's tasks end with all the others. But the program's blocks and `finally` clauses still run, and they need
+renewals, writes and releases. So the client starts its tasks again, with new connections. Nobody else will cancel or
+await these tasks, so they run only while something needs them:
+
+    started --all tasks are cancelled, or nothing needs them--> stopped
+    stopped --a call, a release, a watch, an open block or a renewal needs them--> started
+
+The event loop must not end before the tasks have. Three parties hold it up, by waiting in `settle`:
+
+- Each block and each call waits at its end.
+- The *sentinel* is a task that does nothing until it is cancelled. It then waits for the releases that are under way.
+- An asynchronous generator, which `asyncio.run` closes after all tasks, waits for whatever has begun since.
+
+None of them waits for a block to end, because that block may itself be waiting for all other tasks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+from collections.abc import AsyncGenerator, Callable
+from typing import Final, Protocol
+
+from raftkv.client.connections.tasks import Tasks, is_background
+from raftkv.client.errors import OutcomeUnknown, Unavailable
+from raftkv.host_process import real_time
+
+# How long a client that closes, or whose program ends, waits for the cluster. A revocation needs up to 2 s.
+CLOSE_WAIT_S: Final = 2.5
+SHUTDOWN_MAX_S: Final = 60.0  # a program that still runs after this time is not ending, and gets an ordinary client
+TICK_S: Final = 0.02
+QUIET_TURNS: Final = 4  # of the event loop, in which a task that has just got a response makes its next call
+
+
+class ShutdownPool(Protocol):
+    """What `Shutdown` uses of the pool."""
+
+    tasks: Tasks
+
+    def start_tasks(self) -> None: ...
+    def stop_tasks(self) -> None: ...
+    def give_up(self) -> None: ...
+
+
+class Shutdown:
+    """Decides when the tasks of one `Pool` run. Every call is made inside `async with` this object.
+
+    Attributes:
+        is_client_in_block: inside `async with client`, tasks that have started stay, because `close` will end them.
+        streams: the program's open watches and other streams.
+        needs: each returns whether the tasks have to run now.
+        stop_callbacks: called when the tasks have stopped and nothing needs them, so that they may never run again.
+        loop_end_callbacks: called when the event loop is about to close.
+    """
+
+    def __init__(self, pool: ShutdownPool) -> None:
+        self._pool: Final = pool
+        self.is_client_in_block = False
+        self.streams: Final[set[object]] = set()
+        self.needs: Final[list[Callable[[], bool]]] = []
+        self.stop_callbacks: Final[list[Callable[[], None]]] = []
+        self.loop_end_callbacks: Final[list[Callable[[], None]]] = []
+        self._call_count = 0
+        self._began_at: float | None = None  # when all tasks were last cancelled; None unless a shutdown is under way
+        self._may_restart = True
+        self._unanswered_s = 0.0  # how long calls and releases have waited since the cluster's last answer
+        self._sentinel: asyncio.Task[None] | None = None  # not None while the tasks are started
+        self._sentinel_dismissed = asyncio.Event()
+        self._generator: AsyncGenerator[None, None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._changed = asyncio.Event()  # replaced whenever it is set
+
+    def start(self) -> None:
+        """Start the pool's tasks."""
+        self._loop, self._sentinel_dismissed = asyncio.get_running_loop(), asyncio.Event()
+        sentinel = self._stand_guard(self._sentinel_dismissed)
+        self._sentinel = self._loop.create_task(sentinel, name="raftkv-client", context=contextvars.Context())
+        self._pool.start_tasks()
+
+    def is_under_way(self) -> bool:
+        """Return whether the program has cancelled all tasks. The caller may be the first to run after that."""
+        if self._sentinel is not None and self._sentinel.cancelling() and self._is_in_loop():
+            self.begin()
+        return self._began_at is not None
+
+    def begin(self) -> None:
+        """Stop what remains of the tasks, because the program has cancelled some of them."""
+        # Restart only at the next tick, or a program that cancels tasks until none is left would never finish.
+        self._began_at, self._may_restart = self._loop.time(), False
+        self._stop()
+        if real_time.is_frozen(self._loop):  # no tick would come, and no wait would time out
+            self._pool.give_up()
+        elif not self._pool.tasks.is_closed:
+            self._schedule_tick()
+
+    def review(self) -> None:
+        """During a shutdown, start or stop the tasks if that is due."""
+        tasks = self._pool.tasks
+        if tasks.is_closed:
+            self._dismiss_sentinel()
+        elif not self.is_under_way():
+            return
+        elif tasks.is_started:
+            if not (self.is_client_in_block or self._is_needed()):
+                self._stop()
+        elif not tasks.is_stopping:
+            if not self._is_needed():
+                _call_all(self.stop_callbacks)
+            elif self._may_restart:
+                self.start()
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def settle(self, *, after_calls: bool = False) -> None:
+        """During a shutdown, wait for the releases, and then for the tasks to end unless something needs them.
+
+        Args:
+            after_calls: wait for the calls of other tasks too.
+        """
+        if not self.is_under_way() or is_background.get() or not self._is_in_loop():
+            return
+        tasks, deadline = self._pool.tasks, self._loop.time() + CLOSE_WAIT_S
+        turns_left = turns = QUIET_TURNS if after_calls else 0
+        self.review()
+        while self._began_at is not None:
+            is_busy = tasks.awaited_by_close or (after_calls and self._call_count and not tasks.is_closed)
+            # While the cluster is silent, `_tick` ends the wait. The deadline is for a program that stays busy.
+            if tasks.is_stopping or (is_busy and (self._unanswered_s or self._loop.time() < deadline)):
+                await self._changed.wait()
+                turns_left = turns
+            elif turns_left and not is_busy:
+                await asyncio.sleep(0)
+                turns_left -= 1
+            else:
+                return
+
+    async def close(self) -> None:
+        """Wait for the closed tasks and for the sentinel to end."""
+        sentinel = self._sentinel
+        self.review()
+        await self._pool.tasks.wait_stopped()
+        if sentinel is not None and not sentinel.done():
+            await asyncio.wait([sentinel])
+
+    # --- calls ------------------------------------------------------------------------------------------------------
+
+    async def __aenter__(self) -> None:
+        self._call_count += 1
+        if self.is_under_way():
+            try:
+                self.review()
+                while not (self._pool.tasks.is_started or self._pool.tasks.is_closed):
+                    await self._changed.wait()
+            except BaseException:
+                self._call_count -= 1
+                raise
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._call_count -= 1
+        if self._began_at is not None:
+            if not isinstance(error, Unavailable | OutcomeUnknown | TimeoutError | asyncio.CancelledError):
+                self._unanswered_s = 0.0
+            await self.settle()
+
+    @contextlib.asynccontextmanager
+    async def streaming(self) -> AsyncGenerator[None, None]:
+        """Keep the tasks running during a call that may take longer than `CLOSE_WAIT_S`."""
+        self.streams.add(stream := object())
+        try:
+            self.review()
+            yield
+        finally:
+            self.streams.discard(stream)
+            await self.settle()
+
+    # --- helpers ----------------------------------------------------------------------------------------------------
+
+    def _is_in_loop(self) -> bool:
+        """The garbage collector ends blocks and calls too, after their event loop has stopped."""
+        try:
+            return asyncio.get_running_loop() is self._loop
+        except RuntimeError:
+            return False
+
+    def _awaits_answer(self) -> bool:
+        return bool(self._call_count or self._pool.tasks.awaited_by_close)
+
+    def _is_needed(self) -> bool:
+        return self._awaits_answer() or bool(self.streams) or any(is_needed() for is_needed in self.needs)
+
+    def _stop(self) -> None:
+        self._dismiss_sentinel()
+        if self._pool.tasks.is_started:
+            self._pool.stop_tasks()
+
+    def _dismiss_sentinel(self) -> None:
+        self._sentinel = None
+        self._sentinel_dismissed.set()
+
+    def _schedule_tick(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_later(TICK_S, self._tick, self._loop.time(), context=contextvars.Context())
+
+    def _tick(self, scheduled_at: float) -> None:
+        assert self._began_at is not None
+        tasks, now = self._pool.tasks, self._loop.time()
+        self._may_restart = True
+        if self._awaits_answer():
+            self._unanswered_s += min(now - scheduled_at, 5 * TICK_S)  # a blocked loop is not the cluster's fault
+        if self._unanswered_s > CLOSE_WAIT_S:
+            self._pool.give_up()
+        self.review()
+        # The timer goes on after `close`, because it keeps the generator from the collector, which would start a task.
+        if now < self._began_at + SHUTDOWN_MAX_S or tasks.is_stopping:
+            self._schedule_tick()
+        elif not tasks.is_closed:
+            self._began_at, self._unanswered_s = None, 0.0
+            if not tasks.is_started:
+                self.start()
+
+    async def _stand_guard(self, dismissed: asyncio.Event) -> None:
+        try:
+            await dismissed.wait()
+        except asyncio.CancelledError:
+            if self.is_under_way() and self._generator is None and not self._pool.tasks.is_closed:
+                self._generator = self._outlast_all_tasks()
+                await anext(self._generator)
+            await self.settle(after_calls=True)
+            raise
+        except GeneratorExit:  # the program has closed its event loop, and has not cancelled the tasks
+            _call_all(self.stop_callbacks)
+            raise
+
+    async def _outlast_all_tasks(self) -> AsyncGenerator[None, None]:
+        """Stay suspended until `loop.shutdown_asyncgens`, which is the last chance to await anything."""
+        try:
+            yield
+        finally:
+            if self._is_in_loop() and not self._pool.tasks.is_closed:
+                if not self.is_under_way():  # it has taken longer than `SHUTDOWN_MAX_S`
+                    self.begin()
+                await self.settle(after_calls=True)
+                self.is_client_in_block = False
+                self.streams.clear()
+                _call_all(self.loop_end_callbacks)
+                await self.settle()
+
+
+def _call_all(callbacks: list[Callable[[], None]]) -> None:
+    for callback in callbacks:
+        callback()

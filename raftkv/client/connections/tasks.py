@@ -1,0 +1,181 @@
+"""`Tasks`: the background tasks of one client.
+
+As in a TaskGroup, a task's failure is not lost, and no task outlives `close`. Unlike a TaskGroup, the tasks can be
+stopped and started again, which a client needs after its program has cancelled all tasks; see `shutdown`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from raftkv.common.cancelling import being_cancelled
+from raftkv.common.context_variables import own_variable
+
+Work: TypeAlias = Callable[[], Awaitable[None]]
+
+is_background: Final = own_variable("raftkv background", False)
+"""True in a client's background tasks, and in the tasks that they start."""
+
+
+@dataclass(slots=True, eq=False)
+class _Job:
+    """Work that runs in a task, or waits for `Tasks.start`."""
+
+    work: Work
+    name: str
+    restarts: bool = False
+    on_end: Callable[[], object] | None = None
+    task: asyncio.Task[None] | None = None
+    is_cancelled: bool = False
+
+
+class Tasks:
+    """The background tasks of one `Pool`. They serve all callers, so they inherit no caller's deadline or trace.
+
+    Attributes:
+        is_started: whether new work runs at once. Otherwise it waits for `start`.
+        awaited_by_close: has a future for each unfinished `spawn_awaited_by_close`.
+        close_callbacks: called when the last task has ended after `close`.
+    """
+
+    def __init__(
+        self,
+        *,
+        on_failure: Callable[[Exception], None],
+        on_interrupted: Callable[[], None],
+        on_change: Callable[[], None],
+    ) -> None:
+        """
+        Args:
+            on_interrupted: called if the program has ended a task, by cancelling it or from a signal handler.
+            on_change: called after a task has ended.
+        """
+        self._on_failure, self._on_interrupted, self._on_change = on_failure, on_interrupted, on_change
+        self._jobs: dict[_Job, None] = {}  # an ordered set
+        self._running: dict[asyncio.Task[None], _Job] = {}
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self.is_started = self.is_closed = False
+        self.awaited_by_close: Final[set[asyncio.Future[None]]] = set()
+        self.close_callbacks: Final[list[Callable[[], None]]] = []
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether some tasks have yet to end after `stop` or `close`."""
+        return not self.is_started and bool(self._running)
+
+    def spawn(
+        self, work: Work, name: str, *, restarts: bool = False, on_end: Callable[[], object] | None = None
+    ) -> Callable[[], None]:
+        """Run `work()` in the background, and return a function that cancels it. If it raises, the client fails.
+
+        Args:
+            restarts: if `stop` interrupts the work, the next `start` calls it again.
+            on_end: called when the work has ended for good, even if it has never begun.
+        """
+        job = _Job(work, name, restarts, on_end)
+        self._jobs[job] = None
+        if self.is_closed:
+            self._remove(job)
+        elif self.is_started:
+            self._launch(job)
+        return lambda: self._cancel(job)
+
+    def spawn_awaited_by_close(self, work: Work, name: str) -> None:
+        """Run a repeatable request that should reach the cluster even if the client or its program ends meanwhile."""
+        assert self._loop is not None, "the tasks have never been started"
+        self.awaited_by_close.add(ended := self._loop.create_future())
+
+        def on_end() -> None:
+            self.awaited_by_close.remove(ended)
+            ended.set_result(None)
+
+        self.spawn(work, name, restarts=True, on_end=on_end)
+
+    def start(self) -> None:
+        """Run the work that is waiting."""
+        assert not self._running, "the earlier tasks must end first"
+        self._loop, self.is_started = asyncio.get_running_loop(), True
+        for job in tuple(self._jobs):
+            if job in self._jobs:  # an eager task may have cancelled it
+                self._launch(job)
+
+    def stop(self, *cleanups: Work) -> None:
+        """Cancel all tasks, and run `cleanups` beside them."""
+        if self.is_started:
+            self.is_started = False
+            for task in self._running:
+                task.cancel()
+        for cleanup in cleanups:
+            self._jobs[job := _Job(cleanup, "cleanup")] = None
+            self._launch(job)
+
+    def close(self) -> None:
+        """Cancel all tasks for good."""
+        self.is_closed = True
+        self.stop()
+        for job in tuple(self._jobs):
+            if job.task is None:
+                self._remove(job)
+        self._finish_closing()
+
+    async def wait_stopped(self) -> None:
+        """Wait for the tasks to end after `stop` or `close`."""
+        if self._running:
+            await asyncio.wait(self._running)
+
+    def _launch(self, job: _Job) -> None:
+        assert self._loop is not None
+        name = f"raftkv-client {job.name}"
+        task = job.task = self._loop.create_task(_run(job.work), name=name, context=contextvars.Context())
+        self._running[task] = job
+        task.add_done_callback(self._on_task_done)
+
+    def _cancel(self, job: _Job) -> None:
+        if job.is_cancelled:
+            return
+        job.is_cancelled, job.restarts = True, False
+        if job.task is None:
+            self._remove(job)
+        elif not (loop := job.task.get_loop()).is_closed():
+            loop.call_soon(job.task.cancel)  # not at once, because the caller may be that task
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        job = self._running[task]
+        error = None if task.cancelled() else task.exception()
+        was_interrupted = error is not None or (task.cancelled() and task.cancelling() > 0)
+        if isinstance(error, Exception):
+            self._on_failure(error)
+        elif self.is_started and (error is not None or (was_interrupted and job.restarts)):
+            self._on_interrupted()
+        del self._running[task]
+        job.task = None
+        if self.is_closed or not (was_interrupted and job.restarts):
+            self._remove(job)
+        self._finish_closing()
+        self._on_change()
+
+    def _remove(self, job: _Job) -> None:
+        if job in self._jobs:
+            del self._jobs[job]
+            if job.on_end is not None:
+                job.on_end()
+
+    def _finish_closing(self) -> None:
+        while self.is_closed and not self._running and self.close_callbacks:
+            self.close_callbacks.pop(0)()
+
+
+async def _run(work: Work) -> None:
+    is_background.set(True)
+    try:
+        await work()
+    except (SystemExit, KeyboardInterrupt):
+        if not being_cancelled():
+            raise
+        # A signal handler has raised this in a task of a TaskGroup, which has stopped the event loop. The group now
+        # raises it again, and that would cut short the cleanup of all the program's tasks.
+        raise asyncio.CancelledError from None
