@@ -19,6 +19,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from contextlib import aclosing
 from dataclasses import asdict, fields, replace
 from functools import partial
+from importlib import import_module
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
@@ -73,6 +74,10 @@ from raftkv.rpc.grpc_library import grpc
 DEFAULT_TIMEOUT: Final = Timeout()
 DEFAULT_RETRY: Final = Retry()
 DEFAULT_BREAKER: Final = BreakerConfig()
+
+# The event loop's thread would import these on first use. A child that is forked during such an import inherits half a
+# module and a lock that nobody releases, so the constructor imports them.
+_LAZY_MODULES: Final = ("encodings.idna", "raftkv.common.stored_cluster", "tempfile")
 
 _T = TypeVar("_T")
 
@@ -169,6 +174,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         transport: Transport = "auto",
     ) -> None:
         grpc_library.load()  # now, or it would delay the first retry after a failure
+        for module in _LAZY_MODULES:
+            import_module(module)
         url: dict[str, Any] = {}
         if isinstance(endpoints, str) and is_url(endpoints):
             url = settings_from_url(endpoints)

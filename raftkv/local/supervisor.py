@@ -32,6 +32,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from raftkv.client.connections.host_checks import check_asyncio
 from raftkv.common import supervisor_record, time_limits
 from raftkv.common.cluster_size import MEMBERS_MAX
 from raftkv.common.own_files import RANDOM_SUFFIX, private_file_opener, remove_if_empty, remove_tree
@@ -191,6 +192,7 @@ class AsyncLocalCluster:
             NotReady: the nodes did not agree on a leader in time.
             LocalClusterError: a file in the directory has a name that a new cluster needs.
         """
+        check_asyncio()
         for attempt in range(1, _PORT_ATTEMPTS + 1):
             is_new_cluster = self._prepare()
             try:

@@ -9,14 +9,16 @@ of 20 children crashed with the handlers, and none of about 50 crashed without t
 `multiprocessing` children that never use raftkv. A child that uses its parent's client must also survive the fork, so
 that the client can raise a clear error.
 
-gRPC reads GRPC_ENABLE_FORK_SUPPORT once, at import. If the user has set that variable, `load` leaves it alone.
-Otherwise `load` sets the variable during the import and then removes it, so that subprocesses do not inherit it.
+gRPC reads GRPC_ENABLE_FORK_SUPPORT at import, and since grpcio 1.86 also when it creates its first channel. raftkv sets
+the variable for those two moments only, so that subprocesses do not inherit it. If the user has set the variable, or
+has imported the library first, raftkv leaves it alone.
 """
 
 from __future__ import annotations
 
 import contextlib
 import sys
+from collections.abc import Iterator
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Final
@@ -25,14 +27,28 @@ from raftkv.host_process import default_variable
 
 FORK_SUPPORT_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 
+_awaits_first_channel = False  # raftkv has imported the library, and has not created a channel yet
+
 
 def load() -> ModuleType:
     """Import the library, unless the process has imported it already."""
-    is_new = "grpc" not in sys.modules
+    global _awaits_first_channel
+    if is_new := "grpc" not in sys.modules:
+        _awaits_first_channel = True
     with default_variable(FORK_SUPPORT_VARIABLE, "0") if is_new else contextlib.nullcontext():
         import_module("grpc")  # first, or this could deadlock with another thread that imports it
         import_module("grpc.aio")
     return sys.modules["grpc"]
+
+
+@contextlib.contextmanager
+def creating_channel() -> Iterator[None]:
+    """Keep the fork handlers off while the block creates a channel and its credentials."""
+    global _awaits_first_channel
+    load()
+    with default_variable(FORK_SUPPORT_VARIABLE, "0") if _awaits_first_channel else contextlib.nullcontext():
+        yield
+    _awaits_first_channel = False
 
 
 def rpc_errors() -> tuple[type[grpc.aio.AioRpcError], ...]:

@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import inspect
-import threading
 import weakref
 from typing import Final
 
@@ -18,6 +16,7 @@ from raftkv.client import clock
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.calls.retry import Retry
 from raftkv.client.client import AsyncClient
+from raftkv.client.connections.host_checks import has_green_threads
 from raftkv.client.coordination.lease import Lease
 from raftkv.client.errors import RaftkvError
 from raftkv.client.options import DEFAULT
@@ -42,7 +41,7 @@ def keep_while_blocked(client: AsyncClient, lease: Lease) -> None:
 
 
 def _start(client: AsyncClient) -> _StandIn | None:
-    if not inspect.isbuiltin(threading.get_ident):  # gevent or eventlet: a green thread cannot run a second loop
+    if has_green_threads():  # a green thread cannot run a second loop
         return None
     loop, other_loop = asyncio.get_running_loop(), LoopThread().loop
     if loop is other_loop:  # a blocking client's work runs in other threads

@@ -19,7 +19,7 @@ from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import SESSION_STREAM, Method, RequestT, ResponseT, StreamedT, StreamMethod
 from raftkv.rpc.channel import READY, Channel, ChannelState
 from raftkv.rpc.connection import Connection
-from raftkv.rpc.grpc_library import grpc, rpc_errors
+from raftkv.rpc.grpc_library import creating_channel, grpc, rpc_errors
 from raftkv.rpc.limits import Limits
 
 # With this header, an etcd node that has no leader refuses a call. Without it, a write hangs for 7 s.
@@ -239,6 +239,7 @@ def grpc_channel(address: str, settings: PoolSettings, tls: TLS | None) -> grpc.
         **dict(settings.channel_options),
     }
     arguments: dict[str, Any] = {"options": list(options.items()), "interceptors": list(settings.interceptors)}
-    if tls is None:
-        return grpc.aio.insecure_channel(address, **arguments)
-    return grpc.aio.secure_channel(address, tls.credentials(), **arguments)
+    with creating_channel():
+        if tls is None:
+            return grpc.aio.insecure_channel(address, **arguments)
+        return grpc.aio.secure_channel(address, tls.credentials(), **arguments)

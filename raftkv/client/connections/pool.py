@@ -30,6 +30,7 @@ from raftkv.client.connections.addresses import proxy_for
 from raftkv.client.connections.breaker import BreakerState
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
+from raftkv.client.connections.host_checks import check_asyncio, check_grpcio
 from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
@@ -205,9 +206,11 @@ class Pool:
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         global _grpc_pid
-        self._pid = os.getpid()
+        check_asyncio()
         if self.settings.uses_grpcio:
-            _grpc_pid = self._pid
+            check_grpcio()
+            _grpc_pid = os.getpid()
+        self._pid = os.getpid()
         self._rpc_tls = None if self.settings.tls is None else self.settings.tls.secured()
         self.loop = loop
         self.view.set_nodes([self.new_endpoint(address) for address in self.addresses])

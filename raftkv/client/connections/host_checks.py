@@ -1,0 +1,43 @@
+"""Detects a process in which a client cannot work. Without these checks, calls would hang or blame the network."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+
+from raftkv.client.errors import ConfigError
+
+
+def check_asyncio() -> None:
+    """Raise ConfigError unless a cancelled future raises `asyncio.CancelledError`, on which every timeout depends."""
+    future = asyncio.get_running_loop().create_future()
+    future.cancel()
+    try:
+        future.result()
+    except asyncio.CancelledError:
+        return
+    except BaseException as error:
+        if type(error).__name__ != "CancelledError":  # from a signal handler
+            raise
+    raise ConfigError(
+        "asyncio",
+        "it was imported twice in this process, so a cancelled future does not raise asyncio.CancelledError and no "
+        "timeout works; ddtrace does that if gevent is installed, unless you set "
+        "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE=0",
+    )
+
+
+def has_green_threads() -> bool:
+    """Return whether gevent or eventlet has replaced Python's threads."""
+    return not inspect.isbuiltin(threading.get_ident)
+
+
+def check_grpcio() -> None:
+    """Raise ConfigError if grpc.aio's polling thread would be a green one, which blocks the whole process."""
+    if has_green_threads():
+        raise ConfigError(
+            "transport",
+            'grpcio does not work under gevent or eventlet; use the default transport, "auto", and pass neither '
+            "`channel_options` nor `interceptors`",
+        )
