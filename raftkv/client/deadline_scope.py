@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar, cast
 
 from raftkv.client.errors import RaftkvError
 from raftkv.common import time_limits
+from raftkv.common.context_variables import own_variable
 
 AsyncFunctionT = TypeVar("AsyncFunctionT", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -59,7 +60,7 @@ class DeadlineScope:
     cancelling_loop: asyncio.AbstractEventLoop | None = None
 
 
-current_scope: Final[ContextVar[DeadlineScope | None]] = ContextVar("raftkv deadline", default=None)
+current_scope: Final[ContextVar[DeadlineScope | None]] = own_variable("raftkv deadline", default=None)
 
 
 @contextlib.contextmanager

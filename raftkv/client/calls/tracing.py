@@ -10,9 +10,10 @@ from typing import Any
 from raftkv._pb.common_pb2 import TraceStep
 from raftkv.client.errors import ConfigError
 from raftkv.client.methods import Method, ResponseT
+from raftkv.common.context_variables import own_variable
 from raftkv.common.randomness import RANDOM
 
-traceparent: ContextVar[str] = ContextVar("traceparent", default="")
+traceparent: ContextVar[str] = own_variable("traceparent", default="")
 """The W3C trace header that is sent to the node with the call in progress; empty for an untraced call."""
 
 

@@ -18,10 +18,11 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any, Final
 
+from raftkv.common.context_variables import own_variable
 from raftkv.integrations.asgi import waits
 
 # Marks the tasks of a request, as child tasks inherit it. Middleware can be nested.
-_REQUESTS: Final[ContextVar[tuple[object, ...]]] = ContextVar("raftkv_asgi_requests", default=())
+_REQUESTS: Final[ContextVar[tuple[object, ...]]] = own_variable("raftkv_asgi_requests", default=())
 # A client's connections outlive the request that happened to open them.
 _CONNECTION_MODULES: Final = ("raftkv.client.connections.", "raftkv.rpc.")
 

@@ -7,10 +7,12 @@ import concurrent.futures
 import contextlib
 import threading
 from collections.abc import Callable, Iterable
+from contextvars import copy_context
 from typing import Any, Self
 
 from raftkv.client import BlockingLock, Client, ConfigError, Duration, Lock, LockLost, RaftkvError, Text
 from raftkv.client.for_recipes import Wrapper
+from raftkv.common.context_variables import copy_user_context
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.blocking.task_lock import TaskLock
 from raftkv.recipes.coordination import sharded_task
@@ -111,12 +113,13 @@ class ShardedTask(Wrapper):
         if self._has_started:
             raise ConfigError("task", f"{self._wrapped._name!r} has already been started")
         self._has_started = True
+        user_context = copy_user_context()
 
         async def run() -> None:
             self._task = asyncio.current_task()
             if not self._is_stopping:
                 with contextlib.suppress(asyncio.CancelledError):
-                    await self._wrapped._run(is_background=is_background)
+                    await self._wrapped._run(user_context, is_background=is_background)
 
         def wait() -> None:
             try:
@@ -148,7 +151,7 @@ class ShardedTask(Wrapper):
             except BaseException as error:  # noqa: BLE001 - it is raised below
                 outcome.set_result(error)
 
-        threading.Thread(target=call, name=f"raftkv-shard-{shard}", daemon=True).start()
+        threading.Thread(target=copy_context().run, args=(call,), name=f"raftkv-shard-{shard}", daemon=True).start()
         ended = asyncio.wrap_future(outcome)
         while not ended.done():
             try:

@@ -8,6 +8,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable
+from contextvars import Context, copy_context
 from datetime import tzinfo
 from functools import partial
 from typing import Final, Generic, Self, TypeVar
@@ -24,6 +25,7 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.for_recipes import Wrapper, as_coroutine
+from raftkv.common.context_variables import copy_user_context
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.blocking.task_lock import TaskLock
 from raftkv.recipes.coordination import leader_task, scheduled_task
@@ -106,11 +108,13 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         self._is_stopping = False  # a signal handler cannot safely set an event, so the loop thread sets `_stopped`
         self._stopped = ctrl_c.Event()
         self._thread: threading.Thread | None = None  # runs the task during a `with` block
+        self._user_context = Context()  # in which the task was started
 
     def __enter__(self) -> Self:
         """Run the task in a thread until the block ends. The end of the block calls `stop`, and waits for `work`."""
         if self._thread is not None:
             raise ConfigError("task", f"{self._name!r} has already been started")
+        self._user_context = copy_user_context()
         self._thread = threading.Thread(
             target=self._run, args=(self._campaign_despite_errors,), name="raftkv-leader-task", daemon=True
         )
@@ -215,6 +219,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             Exception: any other error raised by `work`. This process resigns first.
             Closed: the client was closed.
         """
+        self._user_context = copy_user_context()
         return self._run(self._campaign_until_done)
 
     def _run(self, campaign: Callable[[], R]) -> R:
@@ -264,9 +269,12 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             return False
         return self._client.loop_thread.run(make_room(self._client.async_client, self._expendable))
 
+    def _call_work(self, leadership: _TaskLeadership) -> T:
+        return self._user_context.copy().run(call_synchronous, self._work, leadership)
+
     def _lead(self, leadership: _TaskLeadership, results: list[T]) -> None:
         if self._keys is None or self._retention is None:
-            results.append(call_synchronous(self._work, leadership))
+            results.append(self._call_work(leadership))
             return
         in_loop, runner = self._client.loop_thread.run, leader_task.candidate_value(self._value)
         self._retention.fence = leadership.guard().token
@@ -275,7 +283,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         try:
             in_loop(recorder.start())
             leadership.guard()  # raises if leadership was lost meanwhile
-            results.append(call_synchronous(self._work, leadership))
+            results.append(self._call_work(leadership))
         except BaseException as raised:
             error = raised
             raise
@@ -401,7 +409,7 @@ class ScheduledTask(Named, Wrapper):
                     return  # `close` gives the run back
                 in_loop(as_coroutine(partial(shift.begin_run, run, leadership.end)))
                 try:
-                    call_synchronous(self._work, run)
+                    copy_context().run(call_synchronous, self._work, run)
                 except BaseException as error:
                     if self._client.loop_thread.is_inherited:  # a child that the work has forked records nothing
                         raise

@@ -21,6 +21,7 @@ import os
 import socket
 import sys
 from collections.abc import Awaitable, Callable
+from contextvars import Context
 from typing import Final, Generic, Self, TypeVar
 
 from raftkv.client import (
@@ -38,6 +39,7 @@ from raftkv.client import (
 from raftkv.client.for_recipes import is_shutting_down, to_bytes
 from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled
+from raftkv.common.context_variables import copy_user_context
 from raftkv.host_process import sigterm
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
@@ -254,10 +256,12 @@ class LeaderTask(Named, Generic[T]):
         self._leadership: Leadership | None = None
         self._times_led = 0
         self._background: BackgroundTasks | None = None
+        self._user_context = Context()  # in which the task was started
 
     async def __aenter__(self) -> Self:
         if self._background is not None:
             raise ConfigError("task", f"{self._name!r} is already running")
+        self._user_context = copy_user_context()
         self._background = BackgroundTasks(f"raftkv leader task {self._name!r}")
         self._background.start(self._run(self._campaign_despite_errors))
         return self
@@ -304,6 +308,7 @@ class LeaderTask(Named, Generic[T]):
             Exception: any other error raised by `work`. This process resigns first.
             Closed: the client was closed.
         """
+        self._user_context = copy_user_context()
         return await self._run(self._campaign_until_done)
 
     async def _run(self, campaign: Callable[[], Awaitable[R]]) -> R:
@@ -361,14 +366,14 @@ class LeaderTask(Named, Generic[T]):
             results.append(await self._work(leadership))
 
         if self._keys is None or self._retention is None:
-            await call_in_own_task(work)
+            await call_in_own_task(work, self._user_context)
             return
         self._retention.fence = leadership.guard().token
         recorder = Recorder(self._client, self._keys, leadership.guard(), candidate_value(self._value))
         error: BaseException | None = None
         try:
             await recorder.start()
-            await call_in_own_task(work)
+            await call_in_own_task(work, self._user_context)
         except BaseException as raised:
             error = raised
             raise

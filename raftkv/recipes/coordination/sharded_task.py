@@ -15,12 +15,14 @@ import functools
 import json
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextvars import Context
 from typing import Any, Final, Self
 from urllib.parse import quote, unquote
 
 from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, LockState, RaftkvError, Text
 from raftkv.client.for_recipes import check_ttl, to_bytes
 from raftkv.common.cancelling import being_cancelled
+from raftkv.common.context_variables import copy_user_context
 from raftkv.common.randomness import RANDOM
 from raftkv.host_process import sigterm
 from raftkv.recipes.coordination.following import follow_in_place
@@ -89,7 +91,7 @@ class ShardedTask(Named):
         if self._background is not None or self._worker is not None:
             raise ConfigError("task", f"{self._name!r} is already running")
         self._background = BackgroundTasks(f"raftkv sharded task {self._name!r}")
-        self._background.start(self._run(is_background=True))
+        self._background.start(self._run(copy_user_context(), is_background=True))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -106,7 +108,7 @@ class ShardedTask(Named):
         """
         if self._background is not None or self._worker is not None:
             raise ConfigError("task", f"{self._name!r} is already running")
-        await self._run(is_background=False)
+        await self._run(copy_user_context(), is_background=False)
 
     @property
     def owned(self) -> frozenset[Any]:
@@ -126,11 +128,11 @@ class ShardedTask(Named):
     def _as_given(self, shard: str) -> int | str:
         return int(shard) if self._is_numbered and shard.isdecimal() else shard
 
-    async def _run(self, *, is_background: bool) -> None:
+    async def _run(self, user_context: Context, *, is_background: bool) -> None:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
         with sigterm.stopping_with(lambda: loop.call_soon_threadsafe(task.cancel)):
-            self._worker = _Worker(self)
+            self._worker = _Worker(self, user_context)
             try:
                 await self._worker.run(is_background=is_background)
             except Closed:
@@ -159,8 +161,8 @@ class _Claim:
 class _Worker:
     """One run of a `ShardedTask`."""
 
-    def __init__(self, task: ShardedTask) -> None:
-        self._task = task
+    def __init__(self, task: ShardedTask, user_context: Context) -> None:
+        self._task, self._user_context = task, user_context
         self._id = f"{RANDOM.getrandbits(48):012x}"
         self._title = f"raftkv sharded task {task._name!r}"
         self._tasks, self._failures = BackgroundTasks(self._title), FailureLog()
@@ -257,10 +259,11 @@ class _Worker:
 
     async def _keep_working(self, shard: str, lock: Lock) -> None:
         clock, short_calls = asyncio.get_running_loop().time, 0
+        work = functools.partial(self._task._work, self._task._as_given(shard), lock)
         while lock.held:
             began_at = clock()
             try:
-                await call_in_own_task(functools.partial(self._task._work, self._task._as_given(shard), lock))
+                await call_in_own_task(work, self._user_context)
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it is logged
                 if isinstance(error, Exception) or not being_cancelled():
                     self._failures.add(error, "%s: the work on shard %r has failed", self._title, shard)

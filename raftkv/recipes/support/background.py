@@ -47,10 +47,14 @@ class BackgroundTasks:
             _, tasks = await asyncio.wait(tasks, timeout=RECHECK_S if spare_cleanup else None)
 
 
-async def call_in_own_task(function: Callable[[], Awaitable[object]]) -> None:
+async def call_in_own_task(
+    function: Callable[[], Awaitable[object]], context: contextvars.Context | None = None
+) -> None:
     """Like `await function()`, except that the function cannot make `being_cancelled` true for the caller.
 
     Before Python 3.13, a TaskGroup in which a task fails can leave a cancellation request on the task that owns it.
+
+    The function runs in a copy of `context`, or else of the caller's context.
     """
     errors: list[BaseException] = []
 
@@ -61,7 +65,8 @@ async def call_in_own_task(function: Callable[[], Awaitable[object]]) -> None:
             errors.append(error)
 
     try:
-        await asyncio.create_task(call())  # passes a cancellation on, and waits for the function to end
+        task = asyncio.create_task(call(), context=None if context is None else context.copy())
+        await task  # passes a cancellation on, and waits for the function to end
     except asyncio.CancelledError:
         if not errors:
             raise

@@ -42,6 +42,7 @@ from raftkv.client import (
     Text,
 )
 from raftkv.client.for_recipes import TimeIsUp, cancel_on_caller_deadline, check_seconds, check_ttl, to_plain
+from raftkv.common.context_variables import own_variable
 from raftkv.common.shield import shield
 from raftkv.recipes.support.codec import Codec, check_decodable, encode
 from raftkv.recipes.support.names import id_as_text, recipe_key_prefix
@@ -60,7 +61,7 @@ Selector: TypeAlias = str | Callable[..., object]
 KEEP_DEFAULT_S: Final = 86_400.0
 LOG: Final = logging.getLogger("raftkv")
 # The `once` calls that enclose the running code, outermost first.
-_enclosing_requests: Final[ContextVar[tuple[Request, ...]]] = ContextVar("raftkv once requests", default=())
+_enclosing_requests: Final[ContextVar[tuple[Request, ...]]] = own_variable("raftkv once requests", default=())
 # root client -> default name -> what the first function of that name had captured
 _closures: Final = weakref.WeakKeyDictionary[AsyncClient, dict[bytes, tuple[object, ...]]]()
 
