@@ -5,6 +5,9 @@ Under `<name>/.shards/`, a worker holds the lock `worker/<id>`, whose value list
 
 A worker queues for the shards that are assigned to it. The old owner stops its function once it sees that waiter, and
 releases the lock when the function has ended. So only the locks decide who owns a shard.
+
+Each join changes the assignment, and workers learn of it at different times. So while workers are joining, none queues
+for a shard that has an owner. A shard without an owner is taken at once.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import asyncio
 import contextlib
 import functools
 import json
+import math
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextvars import Context
@@ -42,6 +46,8 @@ from raftkv.recipes.support.sync_async_checks import check_client, check_runs_wh
 SHARDS_MAX: Final = 1024  # each costs its owner a lease and a watch, and one worker may own them all
 NAME_BYTES_MAX: Final = 200
 GATHER_S: Final = 0.05  # a join changes many keys, so the assignment is computed at most this often
+QUIET_S: Final = 0.3  # shards move once no worker has joined for this long
+POSTPONE_MAX_S: Final = 3.0  # or after this time, if the joins go on
 RETRY_S: Final = 1.0
 _MEMBERSHIP: Final = ""  # stands for the worker's own lock among those of its shards
 _BEFORE_ID: Final = b" #"
@@ -149,13 +155,33 @@ class _Claim:
 
     def __init__(self, lock: Lock) -> None:
         self.lock = lock
-        self.lease_at_stop: int | None = None
+        self.is_stopping = False
+        self.lease_at_stop = 0
 
     def stop(self) -> None:
-        if self.lease_at_stop is None:  # a second cancellation would interrupt the function's cleanup
-            self.lease_at_stop = lease_of(self.lock)
-            if self.lock.state is LockState.WAITING or not self.task.cancelling():
-                self.task.cancel()
+        self.is_stopping, self.lease_at_stop = True, lease_of(self.lock)
+        # A lost lock or the program's shutdown may have cancelled the function. Doing so again would end its cleanup.
+        if self.lock.state is LockState.WAITING or not self.task.cancelling():
+            self.task.cancel()
+
+
+class _Joins:
+    """Decides whether shards may move, from the times at which workers have joined."""
+
+    def __init__(self) -> None:
+        self._workers: set[str] = set()
+        self._last_join_at = -math.inf
+        self._postponed_since: float | None = None
+
+    def must_wait(self, workers: Iterable[str], now: float) -> bool:
+        """Note the present workers, and return whether to wait for more of them."""
+        earlier, self._workers = self._workers, set(workers)
+        if self._workers - earlier:
+            self._last_join_at = now
+        since = now if self._postponed_since is None else self._postponed_since
+        must_wait = now < min(self._last_join_at + QUIET_S, since + POSTPONE_MAX_S)
+        self._postponed_since = since if must_wait else None
+        return must_wait
 
 
 class _Worker:
@@ -168,6 +194,7 @@ class _Worker:
         self._tasks, self._failures = BackgroundTasks(self._title), FailureLog()
         self._items: Mapping[bytes, KeyValue] | None = None
         self._timer: asyncio.TimerHandle | None = None
+        self._joins = _Joins()
         self._is_stopping = False
         self._unfinished: set[asyncio.Task[None]] = set()
         self.claims: dict[str, _Claim] = {}
@@ -188,8 +215,8 @@ class _Worker:
         finally:
             self._is_stopping = True
             if not isinstance(sys.exception(), GeneratorExit):  # the loop is gone
-                for claim in self.claims.values():
-                    claim.stop()
+                for shard, claim in self.claims.items():
+                    self._stop(shard, claim)
                 while self._unfinished:
                     with contextlib.suppress(asyncio.CancelledError):  # as when SIGTERM meets the end of the block
                         await asyncio.wait(self._unfinished)
@@ -209,13 +236,15 @@ class _Worker:
         }
         assigned = assign(lists, {shard: queue[0] for shard, queue in queues.items() if queue})
         assigned[_MEMBERSHIP] = self._id
+        if must_wait := self._joins.must_wait(lists, asyncio.get_running_loop().time()):
+            self._rebalance_soon()
         for shard in (_MEMBERSHIP, *self._task._shards):
             worker, claim = assigned.get(shard), self.claims.get(shard)
             if claim is None:
-                if worker == self._id:
+                if worker == self._id and not (must_wait and queues.get(shard)):
                     self._start(shard)
             elif worker != self._id and (not claim.lock.held or worker in queues.get(shard, ())):
-                claim.stop()
+                self._stop(shard, claim)
 
     def _start(self, shard: str) -> None:
         task = self._task
@@ -229,6 +258,19 @@ class _Worker:
         self._unfinished.add(claim.task)
         claim.task.add_done_callback(self._unfinished.remove)
         claim.task.add_done_callback(lambda _: self._forget(shard, claim))
+
+    def _stop(self, shard: str, claim: _Claim) -> None:
+        if claim.is_stopping:
+            return
+
+        def report() -> None:
+            if claim.lock.held:  # otherwise `_on_lost` reports it
+                text = "%s: the work on shard %r has not ended %g s after it was asked to stop, and keeps the shard"
+                LOG.error(text, self._title, shard, self._task._ttl_s)
+
+        timer = asyncio.get_running_loop().call_later(self._task._ttl_s, report)
+        claim.task.add_done_callback(lambda _: timer.cancel())
+        claim.stop()
 
     def _forget(self, shard: str, claim: _Claim) -> None:
         if self.claims.get(shard) is claim:
@@ -249,13 +291,22 @@ class _Worker:
         try:
             async with claim.lock as lock:
                 lock.when_lost(lambda: self._on_lost(shard, claim))
-                await (lock.lost.wait() if shard == _MEMBERSHIP else self._keep_working(shard, lock))
+                await (lock.lost.wait() if shard == _MEMBERSHIP else self._own(shard, lock))
         except RaftkvError as error:
-            if claim.lease_at_stop is None and not being_cancelled():
+            if not (claim.is_stopping or being_cancelled()):
                 self._log(error, f"shard {shard!r}" if shard else "its membership")
                 await asyncio.sleep(RETRY_S)
         finally:
-            await leave_before_death(self._task._client, claim.lease_at_stop or 0)
+            await leave_before_death(self._task._client, claim.lease_at_stop)
+
+    async def _own(self, shard: str, lock: Lock) -> None:
+        LOG.info("%s: this worker has gained shard %r", self._title, shard)
+        try:
+            await self._keep_working(shard, lock)
+        except asyncio.CancelledError:
+            if lock.held:
+                LOG.info("%s: this worker hands over shard %r", self._title, shard)
+            raise
 
     async def _keep_working(self, shard: str, lock: Lock) -> None:
         clock, short_calls = asyncio.get_running_loop().time, 0
