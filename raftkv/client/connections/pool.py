@@ -245,6 +245,22 @@ class Pool:
         self.monitor.start()
         self.tasks.spawn(self.members.run, "members")
         self.tasks.start()
+
+    def stop_tasks(self) -> None:
+        """Disconnect, and stop the background tasks. Leases, sessions and waiting calls remain for `start_tasks`."""
+        self.tasks.stop(then=self._close_channels)
+
+    async def _close_channels(self, grace_s: float | None = None) -> None:
+        for endpoint in self.endpoints:
+            await endpoint.channel.close(grace_s)
+
+    def replace_channels(self) -> None:
+        """Give each endpoint a new channel, after `stop_tasks` has closed the old ones."""
+        for endpoint in self.endpoints:
+            endpoint.use(self._new_channel(endpoint.address))
+        for endpoint in self.endpoints:
+            self.view.on_disconnected(endpoint)
+        self.budget.refill()  # a release must not wait for its dial
         if self.state is ConnectionState.CONNECTED:  # `stop_tasks` is no outage, so it has not changed the state
             self.tasks.spawn(self._expect_connection, "reconnection")
 
@@ -252,22 +268,11 @@ class Pool:
         await self.wait_until(self.view.any_ready, CLOSE_WAIT_S)
         self._suspend_if_disconnected()
 
-    def stop_tasks(self) -> None:
-        """Disconnect, and stop the background tasks. Leases, sessions and waiting calls remain for `start_tasks`."""
-        old_channels = [endpoint.channel for endpoint in self.endpoints]
-        for endpoint in self.endpoints:
-            endpoint.use(self._new_channel(endpoint.address))
-        self.tasks.stop(*(partial(channel.close, None) for channel in old_channels))
-        for endpoint in self.endpoints:
-            self.view.on_disconnected(endpoint)
-        self.budget.refill()  # a release must not wait for its dial
-
     def give_up(self) -> None:
         """Close without waiting, because the program is ending and the cluster does not answer."""
         if self.closed:
             return
-        if self.tasks.is_started:
-            self.stop_tasks()
+        self.stop_tasks()
         for callback in self.close_start_callbacks:
             callback()
         self.closed = True
@@ -330,8 +335,7 @@ class Pool:
         finally:
             self._close_tasks()
         await self.shutdown.close()
-        for endpoint in self.endpoints:
-            await endpoint.channel.close(grace_s or None)
+        await self._close_channels(grace_s or None)
         self._set_state(ConnectionState.LOST)
 
     # --- for calls --------------------------------------------------------------------------------------------------

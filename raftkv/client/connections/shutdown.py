@@ -42,6 +42,7 @@ class ShutdownPool(Protocol):
 
     def start_tasks(self) -> None: ...
     def stop_tasks(self) -> None: ...
+    def replace_channels(self) -> None: ...
     def give_up(self) -> None: ...
 
 
@@ -110,7 +111,7 @@ class Shutdown:
             if not self._is_needed():
                 _call_all(self.stop_callbacks)
             elif self._may_restart:
-                self.start()
+                self._restart()
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -151,9 +152,7 @@ class Shutdown:
         self._call_count += 1
         if self.is_under_way():
             try:
-                self.review()
-                while not (self._pool.tasks.is_started or self._pool.tasks.is_closed):
-                    await self._changed.wait()
+                await self._wait_until_started()
             except BaseException:
                 self._call_count -= 1
                 raise
@@ -170,7 +169,7 @@ class Shutdown:
         """Keep the tasks running during a call that may take longer than `CLOSE_WAIT_S`."""
         self.streams.add(stream := object())
         try:
-            self.review()
+            await self._wait_until_started()
             yield
         finally:
             self.streams.discard(stream)
@@ -191,10 +190,18 @@ class Shutdown:
     def _is_needed(self) -> bool:
         return self._awaits_answer() or bool(self.streams) or any(is_needed() for is_needed in self.needs)
 
+    def _restart(self) -> None:
+        self._pool.replace_channels()
+        self.start()
+
+    async def _wait_until_started(self) -> None:
+        self.review()
+        while not (self._pool.tasks.is_started or self._pool.tasks.is_closed):
+            await self._changed.wait()
+
     def _stop(self) -> None:
         self._dismiss_sentinel()
-        if self._pool.tasks.is_started:
-            self._pool.stop_tasks()
+        self._pool.stop_tasks()
 
     def _dismiss_sentinel(self) -> None:
         self._sentinel = None
@@ -220,7 +227,7 @@ class Shutdown:
         elif not tasks.is_closed:
             self._began_at, self._unanswered_s = None, 0.0
             if not tasks.is_started:
-                self.start()
+                self._restart()
 
     async def _stand_guard(self, dismissed: asyncio.Event) -> None:
         try:

@@ -10,6 +10,7 @@ import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeAlias
 
 from raftkv.common.cancelling import being_cancelled
@@ -103,15 +104,15 @@ class Tasks:
             if job in self._jobs:  # an eager task may have cancelled it
                 self._launch(job)
 
-    def stop(self, *cleanups: Work) -> None:
-        """Cancel all tasks, and run `cleanups` beside them."""
-        if self.is_started:
-            self.is_started = False
-            for task in self._running:
-                task.cancel()
-        for cleanup in cleanups:
-            self._jobs[job := _Job(cleanup, "cleanup")] = None
-            self._launch(job)
+    def stop(self, then: Work | None = None) -> None:
+        """Cancel all tasks, and run `then` when they have ended. Do nothing if they are stopped already."""
+        if not self.is_started:
+            return
+        self.is_started, cancelled = False, tuple(self._running)
+        for task in cancelled:
+            task.cancel()
+        if then is not None:
+            self._launch(_Job(partial(_run_after, cancelled, then), "cleanup"))
 
     def close(self) -> None:
         """Cancel all tasks for good."""
@@ -167,6 +168,12 @@ class Tasks:
     def _finish_closing(self) -> None:
         while self.is_closed and not self._running and self.close_callbacks:
             self.close_callbacks.pop(0)()
+
+
+async def _run_after(tasks: tuple[asyncio.Task[None], ...], work: Work) -> None:
+    if tasks:
+        await asyncio.wait(tasks)
+    await work()
 
 
 async def _run(work: Work) -> None:
