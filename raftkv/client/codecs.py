@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any, Generic, Protocol, TypeVar, overload
 
 from raftkv.client.read_back import Loss, changes, losses
@@ -41,6 +42,7 @@ class Json(Generic[T]):
     def __init__(self: Json[Any], type: Any = ...) -> None: ...
     def __init__(self, type: Any = Any) -> None:
         self._type = type
+        import_module("msgspec")  # now, because a fork could interrupt the import in a blocking client's thread
 
     def dumps(self, value: T, /) -> bytes:
         """Encode a value.

@@ -144,14 +144,14 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         while True:
             try:
                 self._campaign_until_done()
+            except SystemExit:  # a thread would end without a word
+                LOG.exception("raftkv leader task %r: the work has called sys.exit, which ends the task", self._name)
             except Exception as error:  # noqa: BLE001 - it is logged
                 if isinstance(error, Closed) and self._is_client_closed():
                     return
                 leader_task.log_failure(error, leader_task.WORK_FAILED_LOG_FORMAT, self._name)
                 if not self._stopped.wait(leader_task.BACKOFF.max_s):
                     continue
-            except SystemExit:  # a thread would end without a word
-                LOG.exception("raftkv leader task %r: the work has called sys.exit, which ends the task", self._name)
             return
 
     def _is_client_closed(self) -> bool:
