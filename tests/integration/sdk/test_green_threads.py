@@ -108,3 +108,11 @@ def test_a_forked_child_leaves_the_parents_calls_alone(raftkv_cluster):
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stdout.split()) == (0, ["closed", "held"]), done.stderr
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize("library", PATCHES)
+def test_grpcio_is_refused_instead_of_hanging(raftkv_cluster, library):
+    program = PATCHES[library] + "\nimport sys, raftkv; raftkv.Client(sys.argv[1], transport='grpcio').get('key')"
+    command = [sys.executable, "-c", program, ",".join(raftkv_cluster.endpoints)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert "ConfigError: transport: grpcio does not work under gevent or eventlet; use the default" in done.stderr

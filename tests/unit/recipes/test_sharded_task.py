@@ -26,9 +26,9 @@ class Team:
             await asyncio.sleep(self.cleanup_s)
             del self.holds[shard]
 
-    async def join(self, name, shards=12):
+    async def join(self, name, shards=12, pause_s=1):
         self.tasks[name] = await ShardedTask(self.make(), "feeds", shards, self.work, owner=name).__aenter__()
-        await asyncio.sleep(1)
+        await asyncio.sleep(pause_s)
 
     async def leave(self, name):
         await self.tasks.pop(name).__aexit__()
@@ -168,3 +168,32 @@ async def test_run_ends_with_its_client(make):
 def test_bad_shards_are_refused(shards):
     with pytest.raises(ConfigError, match="shards"):
         ShardedTask(AsyncClient("127.0.0.1:1"), "feeds", shards, Team(None).work)
+
+
+async def test_workers_that_join_together_move_each_shard_once(make):
+    async with Team(make) as team:
+        await team.join("first")
+        for name in "abcde":
+            await team.join(name, pause_s=0.15)
+        await asyncio.sleep(1)
+        assert (team.counts(), team.calls) == ([2] * 6, 12 + 10)
+
+
+@pytest.mark.slow
+async def test_constant_joins_postpone_a_move_only_for_a_while_and_a_free_shard_not_at_all(make):
+    async with Team(make) as team:
+        await team.join("first", pause_s=0.2)
+        assert team.counts() == [12]
+        await team.join("second", pause_s=0.2)
+        for number in range(18):
+            await team.join(str(number), [f"other-{number}"], pause_s=0.2)
+        assert team.counts() == [6, 6] + [1] * 18
+
+
+@pytest.mark.parametrize(("cleanup_s", "levels"), [(9, ["INFO", "INFO"]), (11, ["INFO", "ERROR", "INFO"])])
+async def test_a_gain_a_handover_and_a_function_that_outlasts_its_ttl_are_logged(make, caplog, cleanup_s, levels):
+    caplog.set_level("INFO", "raftkv")
+    async with Team(make) as team:
+        team.cleanup_s = cleanup_s
+        await team.join("a", ["news"])
+    assert [each.levelname for each in caplog.records if "shard 'news'" in each.getMessage()] == levels

@@ -1,0 +1,58 @@
+"""A table of the ways in which an asyncio program ends, against the things that it may hold at that moment."""
+
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.integration.sdk import ending_program
+from tests.integration.sdk.ending_program import ENDINGS, HOLDERS, TTL
+from tests.support.commands import environment
+
+pytestmark = pytest.mark.integration
+
+ROWS = [(ending, client) for ending in ENDINGS for client in ("closed", "never closed")]
+ROWS.remove(("uvicorn at SIGTERM", "never closed"))  # only `close` can make that process live until the release
+
+
+@pytest.fixture
+def check(raftkv_client, raftkv_namespace):
+    def check(ending, client, holders, cleanup="writes", transport="auto"):
+        variables = {
+            "ENDPOINT": ",".join(raftkv_client.endpoints),
+            "NAMESPACE": raftkv_namespace,
+            "HOLDERS": ",".join(holders),
+            "CLIENT": client,
+            "CLEANUP": cleanup,
+            "TRANSPORT": transport,
+        }
+        command = [sys.executable, "-Wdefault::ResourceWarning", ending_program.__file__, ending]
+        done = subprocess.run(
+            command, env=environment() | variables, capture_output=True, text=True, timeout=100, check=False
+        )
+        assert not done.stderr, done.stderr
+        assert done.returncode == (-signal.SIGTERM if ending == "uvicorn at SIGTERM" else 0), done.stdout
+        items = raftkv_client.range("", prefix=True)
+        assert not [each.key for each in items if each.lease and raftkv_client.lease_info(each.lease).granted_s == TTL]
+        if cleanup == "writes":
+            assert {each.key_text for each in items} >= {f"{kind}/farewell" for kind in holders}
+
+    return check
+
+
+@pytest.mark.parametrize(("ending", "client"), ROWS)
+def test_all_holders_in_one_program(check, ending, client):
+    check(ending, client, HOLDERS)
+
+
+@pytest.mark.parametrize("client", ["closed", "never closed"])
+def test_with_grpcio(check, client):
+    check("main returns", client, ["lock", "queue item"], transport="grpcio")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("holder", HOLDERS)
+@pytest.mark.parametrize(("ending", "client"), ROWS)
+def test_one_holder_with_nothing_else_that_delays_the_exit(check, ending, client, holder):
+    check(ending, client, [holder], cleanup="none")

@@ -1,0 +1,125 @@
+"""The SDK in a process that forks, exits beside waiting threads, or has a broken asyncio."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.commands import environment
+
+pytestmark = [pytest.mark.integration, pytest.mark.real_starts]
+
+
+@pytest.fixture
+def run(raftkv_cluster, raftkv_namespace):
+    def run(program, *arguments):
+        url = f"raftkv://{','.join(raftkv_cluster.endpoints)}/{raftkv_namespace}?timeout=30"
+        command = [sys.executable, "-c", f"import sys\nURL = {url!r}\n{program}", *arguments]
+        done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=100, check=False)
+        assert (done.returncode, done.stderr) == (0, ""), done.stderr
+        return done.stdout
+
+    return run
+
+
+WAITERS = """
+import atexit, os, threading
+threads = []
+atexit.register(lambda: [thread.join() for thread in threads])  # runs after raftkv's, and lets each thread finish
+import raftkv
+from raftkv.recipes import blocking
+
+client = raftkv.Client(URL)
+limit, barrier = blocking.RateLimit(client, "limit", 1, per=3600), blocking.Barrier(client, "barrier")
+semaphore, queue = blocking.Semaphore(client, "permits", 1), blocking.Queue(client, "queue")
+held = client.lock("lock").acquire(), semaphore.permit().acquire(), limit.acquire(), barrier.close()
+
+def wait(call):
+    try:
+        call()
+        os.write(1, b"returned ")
+    except raftkv.RaftkvError as error:
+        os.write(1, type(error).__name__.encode() + b" ")
+
+for call in (limit.acquire, barrier.wait, queue.get, queue.take().acquire, client.lock("lock").acquire,
+             semaphore.permit().acquire):
+    threads.append(threading.Thread(target=wait, args=(call,), daemon=True))
+    threads[-1].start()
+while sum(bool(item.lease) for item in client.range("", prefix=True) if b"limit" not in item.key) < 6:
+    pass
+if sys.argv[1] == "close":
+    client.close()
+"""
+
+
+def test_waiting_daemon_threads_end_silently_at_the_exit(run):
+    assert run(WAITERS, "exit") == ""
+
+
+def test_an_explicit_close_raises_in_waiting_threads(run):
+    errors = run(WAITERS, "close").split()
+    assert (len(errors), set(errors)) == (6, {"Closed", "LockLost"})  # a waiter that has a lease loses it first
+
+
+IMPORTS = """
+import contextlib, threading, raftkv
+from raftkv.recipes import blocking
+
+def note(event, arguments):
+    if event == "import" and threading.current_thread() is not threading.main_thread():
+        print(arguments[0])
+
+sys.addaudithook(note)
+with raftkv.Client(URL.replace("127.0.0.1", "localhost")) as client, client.lock("lock"), client.watch("key"):
+    client.put("key", "value", ttl=60)
+    blocking.EventLog(client, "log", codec=raftkv.Json()).append(1)
+with raftkv.Client(URL, tls=raftkv.TLS(), timeout=0.3) as client, contextlib.suppress(raftkv.Unavailable):
+    client.get("key")
+"""
+
+
+def test_the_clients_thread_imports_nothing_that_a_fork_could_interrupt(run):
+    assert run(IMPORTS) == ""
+
+
+FORKS = """
+import os, warnings, raftkv
+warnings.simplefilter("ignore", DeprecationWarning)  # about a fork beside threads
+os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
+client = raftkv.Client(URL, transport="grpcio")
+import grpc
+
+def create(*arguments, original=grpc.aio.insecure_channel, **options):
+    seen.append(os.environ.get("GRPC_ENABLE_FORK_SUPPORT"))
+    return original(*arguments, **options)
+
+seen, codes, grpc.aio.insecure_channel = [], set(), create
+for _ in range(30):
+    client.put("key", "value")
+    codes.add(os.waitpid(os.fork() or os._exit(0), 0)[1])
+print(seen[0], os.environ.get("GRPC_ENABLE_FORK_SUPPORT"), codes)
+"""
+
+
+def test_grpcio_creates_its_first_channel_without_fork_handlers(run):
+    assert run(FORKS) == "0 None {0}\n"
+
+
+REIMPORT = """
+import asyncio
+for name in [name for name in sys.modules if name.partition(".")[0] in ("asyncio", "_asyncio")]:
+    del sys.modules[name]
+import raftkv
+from raftkv.local import LocalCluster
+try:
+    with raftkv.Client(URL) if sys.argv[1] == "client" else LocalCluster(1) as started:
+        print(started.get("key") if sys.argv[1] == "client" else None)
+except raftkv.ConfigError as error:
+    print(error)
+"""
+
+
+@pytest.mark.parametrize("what", ["client", "cluster"])
+def test_an_asyncio_that_was_imported_twice_is_refused_where_it_is_broken(run, what):
+    expected = "DD_UNLOAD_MODULES_FROM_SITECUSTOMIZE=0" if sys.version_info < (3, 12) else "None"
+    assert expected in run(REIMPORT, what)

@@ -1,0 +1,153 @@
+"""A client whose program has cancelled all tasks, on a real node in virtual time."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from raftkv import Closed, LockLost
+from raftkv.client.connections.shutdown import CLOSE_WAIT_S, SHUTDOWN_MAX_S
+from raftkv.recipes import LeaderTask, Registry, Semaphore
+
+LOCKS = {
+    "lock": lambda client: client.lock("held", 3),
+    "permit": lambda client: Semaphore(client, "held", 1, ttl=3).permit(),
+}
+
+
+def other_tasks():
+    return asyncio.all_tasks() - {asyncio.current_task()}
+
+
+async def cancel_all():
+    for task in (tasks := other_tasks()):
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def leased_keys(store):
+    return [key for key, item in store.items.items() if item.lease]
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+async def test_a_block_keeps_its_lock_and_leaves_no_task(make, store, kind):
+    client = make()
+    async with LOCKS[kind](client) as lock:
+        await cancel_all()  # the client's tasks must not wait for this block
+        await asyncio.sleep(10)
+        await client.put("result", "", guards=[lock])
+    assert (leased_keys(store), other_tasks()) == ([], set())
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+async def test_a_deleted_key_is_still_reported(make, kind):
+    async def hold():
+        async with LOCKS[kind](make()) as lock:
+            await asyncio.sleep(2)  # the key is watched by now
+            await cancel_all()
+            await make().delete(lock.key)
+            await asyncio.sleep(1)
+
+    with pytest.raises(LockLost, match="its key was deleted"):
+        await hold()
+
+
+async def test_a_lost_registration_is_still_reported(make, store):
+    async with Registry(make()).register("shop", "here", ttl=3) as registration:
+        await cancel_all()
+        await make().delete(*leased_keys(store))
+        await asyncio.sleep(2)
+        assert (registration.lost.is_set(), registration.registered.is_set()) == (True, False)
+
+
+async def test_a_lock_outside_a_block_is_renewed_without_keeping_tasks(make):
+    lock = await make().lock("held", 3).acquire()
+    await cancel_all()
+    await asyncio.sleep(5.6)
+    assert (lock.held, other_tasks()) == (True, set())
+
+
+async def test_a_program_can_cancel_tasks_until_none_is_left(make):
+    async with make().lock("held") as lock:
+        while other_tasks():
+            await cancel_all()
+        assert lock.held
+
+
+async def test_each_kind_of_call_works_and_leaves_no_task(make):
+    client = make()
+
+    async def watch():
+        async with client.watch("key", start_revision=1) as events:
+            return await anext(events)
+
+    await client.put("key", "")
+    await cancel_all()
+    for call in (watch, client.cluster.status, lambda: client.range("k", prefix=True), lambda: client.put("key", "")):
+        assert await call()
+        assert not other_tasks()
+
+
+async def test_a_program_that_goes_on_gets_an_ordinary_client(make):
+    client = make()
+    await client.connect()
+    await cancel_all()
+    await asyncio.sleep(SHUTDOWN_MAX_S + 1)
+    await client.put("key", "")
+    assert other_tasks()
+
+
+async def test_a_closed_client_stays_closed(make):
+    async with make() as client:
+        await client.put("key", "")
+    await cancel_all()
+    with pytest.raises(Closed):
+        await client.get("key")
+    assert not other_tasks()
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+async def test_a_silent_cluster_delays_the_end_no_longer_than_a_close(make, virtual, caplog, is_closed):
+    client, clock = make(), asyncio.get_running_loop().time
+
+    async def work(leadership):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            with contextlib.suppress(Closed):
+                await client.put("result", "", timeout=None)
+
+    async def hold():
+        async with client if is_closed else contextlib.nullcontext(), client.lock("a"), LeaderTask(client, "b", work):
+            await asyncio.Event().wait()
+
+    holder = asyncio.create_task(hold())
+    await asyncio.sleep(1)
+    for member in virtual.members:
+        member.loop.stall(10)
+    began_at = clock()
+    await cancel_all()
+    assert clock() - began_at == pytest.approx(CLOSE_WAIT_S, abs=0.1)  # in virtual time
+    assert holder.cancelled()
+    assert not other_tasks()
+    [error] = [each.getMessage() for each in caplog.records if each.levelname == "ERROR"]
+    assert error.startswith("raftkv client: the release of a/")
+    assert ", b/" in error
+
+
+@pytest.mark.parametrize("turns", range(0, 60, 3))
+async def test_a_second_cancellation_at_any_moment_leaves_nothing(make, store, turns):
+    async def hold():
+        async with make() as client, client.lock("held", 600), Registry(client).register("shop", "here", ttl=600):
+            await asyncio.Event().wait()
+
+    holder = asyncio.create_task(hold())
+    await asyncio.sleep(1)
+    for task in other_tasks():
+        task.cancel()
+    await asyncio.sleep(0.02 if turns > 10 else 0)  # until the restart
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    await cancel_all()
+    await asyncio.sleep(1)
+    assert (holder.cancelled(), leased_keys(store), other_tasks()) == (True, [], set())
