@@ -9,8 +9,6 @@ import weakref
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftkv.common.context_variables import own_variable
-
 if TYPE_CHECKING:
     from raftkv.client.coordination.base_lock import Acquisition
 
@@ -38,7 +36,7 @@ class _Block(NamedTuple):
 
 # Both the context and the runner must match. A new thread may inherit the context, and a server's pooled thread may
 # enter a block for one request and then serve another.
-_blocks: Final[ContextVar[tuple[_Block, ...]]] = own_variable("raftkv lock blocks", default=())
+_blocks: Final = ContextVar[tuple[_Block, ...]]("raftkv lock blocks", default=())
 
 
 def enter_block(runner: object, acquisition: Acquisition, place: Place) -> None:

@@ -7,7 +7,7 @@ A worker queues for the shards that are assigned to it. The old owner stops its 
 releases the lock when the function has ended. So only the locks decide who owns a shard.
 
 Each join changes the assignment, and workers learn of it at different times. So while workers are joining, none queues
-for a shard that has an owner. A shard without an owner is taken at once.
+for a shard that has an owner. A worker that has settled once, or is alone, takes a shard without an owner at once.
 """
 
 from __future__ import annotations
@@ -172,6 +172,7 @@ class _Joins:
         self._workers: set[str] = set()
         self._last_join_at = -math.inf
         self._postponed_since: float | None = None
+        self.has_settled = False  # whether a wait has ended
 
     def must_wait(self, workers: Iterable[str], now: float) -> bool:
         """Note the present workers, and return whether to wait for more of them."""
@@ -180,6 +181,7 @@ class _Joins:
             self._last_join_at = now
         since = now if self._postponed_since is None else self._postponed_since
         must_wait = now < min(self._last_join_at + QUIET_S, since + POSTPONE_MAX_S)
+        self.has_settled |= self._postponed_since is not None and not must_wait
         self._postponed_since = since if must_wait else None
         return must_wait
 
@@ -236,12 +238,14 @@ class _Worker:
         }
         assigned = assign(lists, {shard: queue[0] for shard, queue in queues.items() if queue})
         assigned[_MEMBERSHIP] = self._id
-        if must_wait := self._joins.must_wait(lists, asyncio.get_running_loop().time()):
+        if must_wait := self._id in lists and self._joins.must_wait(lists, asyncio.get_running_loop().time()):
             self._rebalance_soon()
+        takes_free_shards = self._joins.has_settled or len(lists) == 1
         for shard in (_MEMBERSHIP, *self._task._shards):
             worker, claim = assigned.get(shard), self.claims.get(shard)
             if claim is None:
-                if worker == self._id and not (must_wait and queues.get(shard)):
+                is_urgent = shard == _MEMBERSHIP or (takes_free_shards and not queues.get(shard))
+                if worker == self._id and (is_urgent or not must_wait):
                     self._start(shard)
             elif worker != self._id and (not claim.lock.held or worker in queues.get(shard, ())):
                 self._stop(shard, claim)
