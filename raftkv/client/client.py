@@ -41,7 +41,7 @@ from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.tls import TLS, tls_from_environment
 from raftkv.client.coordination.election import ElectionCalls
 from raftkv.client.coordination.holds import Holds
-from raftkv.client.coordination.lease import LeaseCalls
+from raftkv.client.coordination.lease import LeaseCalls, keepalive_of
 from raftkv.client.coordination.lock import LockCalls
 from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
@@ -474,6 +474,11 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({','.join(self.endpoints)!r})"
+
+
+def is_closing(client: AsyncClient) -> bool:
+    """Return whether `close` has begun to revoke the leases of `client`."""
+    return keepalive_of(client._context).closing
 
 
 def is_shutting_down(client: AsyncClient) -> bool:

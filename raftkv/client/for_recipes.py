@@ -13,7 +13,7 @@ from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.callbacks import call_logged
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.calls.retry import retry_delay_s
-from raftkv.client.client import is_shutting_down
+from raftkv.client.client import is_closing, is_shutting_down
 from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
 from raftkv.client.coordination import expiry
@@ -55,6 +55,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "SharedLease",
     "clock",
     "expiry",
+    "is_closing",
     "is_shutting_down",
     "keep_while_blocked",
     "lock_queue",

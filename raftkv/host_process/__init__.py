@@ -10,6 +10,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import os
+import threading
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Final, Protocol
@@ -50,6 +51,20 @@ def at_exit(callback: Callable[[], object]) -> Callable[[], None]:
     """Call `callback` at a normal exit, before those that were registered earlier. Return a function to undo that."""
     atexit.register(callback)
     return lambda: atexit.unregister(callback)
+
+
+def silence_daemon_threads(is_expected: Callable[[BaseException], bool]) -> None:
+    """From now on, print nothing if an expected error ends a daemon thread. Call this only at the exit.
+
+    To raise SystemExit in the thread would bypass its `except` clauses, and a later exit handler may be waiting for it.
+    """
+    previous_hook = threading.excepthook
+
+    def hook(failure: threading.ExceptHookArgs) -> None:
+        if not (failure.thread and failure.thread.daemon and failure.exc_value and is_expected(failure.exc_value)):
+            previous_hook(failure)
+
+    threading.excepthook = hook
 
 
 @contextlib.contextmanager

@@ -35,7 +35,8 @@ class _Block(NamedTuple):
 
 
 # Both the context and the runner must match. A new thread may inherit the context, and a server's pooled thread may
-# enter a block for one request and then serve another.
+# enter a block for one request and then serve another. This is no `own_variable`, because the function of a blocking
+# task may run in the thread that is inside the block.
 _blocks: Final = ContextVar[tuple[_Block, ...]]("raftkv lock blocks", default=())
 
 

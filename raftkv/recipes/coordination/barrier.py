@@ -12,8 +12,18 @@ until `open`.
 
 from __future__ import annotations
 
-from raftkv.client import DEFAULT, AsyncClient, ConditionFailed, DeadlineExceeded, Duration, LeaseArg, Text, TimeoutArg
-from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, to_bytes
+from raftkv.client import (
+    DEFAULT,
+    AsyncClient,
+    Closed,
+    ConditionFailed,
+    DeadlineExceeded,
+    Duration,
+    LeaseArg,
+    Text,
+    TimeoutArg,
+)
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, is_closing, to_bytes
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import is_delete, raise_on_timeout, wait_for_event
@@ -89,6 +99,8 @@ class Barrier(Named):
             while read_result.items:
                 closed_at_revision = read_result.items[0].create_revision
                 await wait_for_event(self._client.watch(self._key, start_revision=read_result.revision + 1), is_delete)
+                if is_closing(self._client):  # that may have revoked the barrier's lease, which is no signal to go on
+                    raise Closed("this client is closed")
                 # The wait can also end without a deletion, for example after a compaction. So read the key again.
                 read_result = await self._client.range(self._key, keys_only=True, serializable=False)
                 if read_result.items and read_result.items[0].create_revision != closed_at_revision:

@@ -32,20 +32,23 @@ from raftkv.recipes import blocking
 client = raftkv.Client(URL)
 limit, barrier = blocking.RateLimit(client, "limit", 1, per=3600), blocking.Barrier(client, "barrier")
 semaphore, queue = blocking.Semaphore(client, "permits", 1), blocking.Queue(client, "queue")
-held = client.lock("lock").acquire(), semaphore.permit().acquire(), limit.acquire(), barrier.close()
+lease = client.lease(60).grant()
+held = client.lock("lock").acquire(), semaphore.permit().acquire(), limit.acquire(), barrier.close(lease=lease)
 
 def wait(call):
     try:
         call()
         os.write(1, b"returned ")
     except raftkv.RaftkvError as error:
+        if sys.argv[1] == "uncaught":
+            raise
         os.write(1, type(error).__name__.encode() + b" ")
 
 for call in (limit.acquire, barrier.wait, queue.get, queue.take().acquire, client.lock("lock").acquire,
              semaphore.permit().acquire):
     threads.append(threading.Thread(target=wait, args=(call,), daemon=True))
     threads[-1].start()
-while sum(bool(item.lease) for item in client.range("", prefix=True) if b"limit" not in item.key) < 6:
+while sum(bool(item.lease) for item in client.range("", prefix=True) if b"limit" not in item.key) < 7:
     pass
 if sys.argv[1] == "close":
     client.close()
@@ -53,11 +56,12 @@ if sys.argv[1] == "close":
 
 
 def test_waiting_daemon_threads_end_silently_at_the_exit(run):
-    assert run(WAITERS, "exit") == ""
+    assert run(WAITERS, "uncaught") == ""
 
 
-def test_an_explicit_close_raises_in_waiting_threads(run):
-    errors = run(WAITERS, "close").split()
+@pytest.mark.parametrize("ending", ["close", "exit"])
+def test_a_waiting_thread_can_catch_the_error(run, ending):
+    errors = run(WAITERS, ending).split()
     assert (len(errors), set(errors)) == (6, {"Closed", "LockLost"})  # a waiter that has a lease loses it first
 
 
