@@ -11,9 +11,9 @@ import contextlib
 import importlib.util
 import math
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from importlib.machinery import BuiltinImporter
-from typing import Final
+from typing import Any, Final
 
 from raftkv.common import time_limits
 
@@ -39,32 +39,36 @@ def is_frozen(loop: asyncio.AbstractEventLoop) -> bool:
     return abs(loop.time() - monotonic()) > FROZEN_OFFSET_MIN_S
 
 
-@contextlib.asynccontextmanager
-async def timeout(seconds: float) -> AsyncIterator[None]:
+def timeout(seconds: float) -> contextlib.AbstractAsyncContextManager[object, None]:
     """Like `asyncio.timeout`, but it also works in the user's loop while that is frozen."""
-    loop = asyncio.get_running_loop()
-    if not is_frozen(loop):
-        async with time_limits.timeout(seconds):
-            yield
-        return
+    return _ThreadTimeout(seconds) if is_frozen(asyncio.get_running_loop()) else time_limits.timeout(seconds)
 
-    def expire() -> None:
-        if not timer_is_cancelled:
-            scope.reschedule(-math.inf)
 
-    def wake_loop() -> None:
+class _ThreadTimeout:
+    """A timeout that a thread measures."""
+
+    def __init__(self, seconds: float) -> None:
+        self._loop, self._scope = asyncio.get_running_loop(), time_limits.timeout(None)
+        self._timer = threading.Timer(seconds, self._wake_loop)
+        self._timer.daemon = True
+        self._has_ended = False
+
+    async def __aenter__(self) -> None:
+        self._timer.start()
+        await self._scope.__aenter__()
+
+    async def __aexit__(self, *details: Any) -> None:
+        self._has_ended = True
+        self._timer.cancel()
+        await self._scope.__aexit__(*details)
+
+    def _wake_loop(self) -> None:
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(expire)
+            self._loop.call_soon_threadsafe(self._expire)
 
-    timer, timer_is_cancelled = threading.Timer(seconds, wake_loop), False
-    timer.daemon = True
-    async with time_limits.timeout(None) as scope:
-        timer.start()
-        try:
-            yield
-        finally:
-            timer_is_cancelled = True
-            timer.cancel()
+    def _expire(self) -> None:
+        if not self._has_ended:
+            self._scope.reschedule(-math.inf)
 
 
 async def sleep(seconds: float) -> None:

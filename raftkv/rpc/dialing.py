@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -67,7 +67,7 @@ async def connect(
     Raises:
         OSError: the server cannot be reached, or TLS failed. The error message gives the reason.
     """
-    async with _attempt(timeout_s, is_per_step=True, on_slow=on_slow) as next_step:
+    async with _Attempt(timeout_s, is_per_step=True, on_slow=on_slow) as next_step:
         connection = await _open(address, max(timeout_s, SLOW_STEP_MAX_S), limits, tls, proxy, next_step=next_step)
         try:
             next_step()
@@ -89,41 +89,42 @@ async def dial(
 
     It saves a round trip by not waiting for the SETTINGS frame. Between nodes, pings soon detect a frozen process.
     """
-    async with _attempt(timeout_s, is_per_step=False) as next_step:
+    async with _Attempt(timeout_s, is_per_step=False) as next_step:
         return await _open(address, timeout_s, limits, ClientTls(tls) if tls else None, None, next_step=next_step)
 
 
-@contextlib.asynccontextmanager
-async def _attempt(
-    timeout_s: float, *, is_per_step: bool, on_slow: Callable[[TimeoutError], None] | None = None
-) -> AsyncIterator[Callable[[], None]]:
-    """Limit the time of an attempt. Yields a function to call after each step, of which the name lookup is first."""
-    loop, reason = asyncio.get_running_loop(), "the host name was not resolved"
-    limit_s = timeout_s if on_slow is None else SLOW_STEP_MAX_S
+class _Attempt:
+    """Limits the time of an attempt. The block gets a function to call after each step; the name lookup is first."""
 
-    def report_slow() -> None:
-        if on_slow is not None:
-            on_slow(TimeoutError(f"{reason} within {timeout_s:g} s"))
+    def __init__(
+        self, timeout_s: float, *, is_per_step: bool, on_slow: Callable[[TimeoutError], None] | None = None
+    ) -> None:
+        self._timeout_s, self._is_per_step, self._on_slow = timeout_s, is_per_step, on_slow
+        self._limit_s = timeout_s if on_slow is None else SLOW_STEP_MAX_S
+        self._loop, self._reason = asyncio.get_running_loop(), "the host name was not resolved"
 
-    slow_timer = loop.call_later(timeout_s, report_slow)
+    async def __aenter__(self) -> Callable[[], None]:
+        self._slow_timer = self._loop.call_later(self._timeout_s, self._report_slow)
+        self._timeout = await time_limits.timeout(self._limit_s).__aenter__()
+        return self._next_step
 
-    def next_step() -> None:
-        nonlocal reason, slow_timer
-        reason = "no answer"
-        if is_per_step and not timeout.expired():
-            timeout.reschedule(loop.time() + limit_s)
-            slow_timer.cancel()
-            slow_timer = loop.call_later(timeout_s, report_slow)
+    async def __aexit__(self, *details: Any) -> None:
+        self._slow_timer.cancel()
+        try:
+            await self._timeout.__aexit__(*details)
+        except TimeoutError:
+            raise TimeoutError(f"{self._reason} within {self._limit_s:g} s") from None
 
-    try:
-        async with time_limits.timeout(limit_s) as timeout:
-            yield next_step
-    except TimeoutError as error:
-        if error.errno:  # the kernel's timeout has an errno; that of `asyncio.timeout` has none
-            raise
-        raise TimeoutError(f"{reason} within {limit_s:g} s") from None
-    finally:
-        slow_timer.cancel()
+    def _report_slow(self) -> None:
+        if self._on_slow is not None:
+            self._on_slow(TimeoutError(f"{self._reason} within {self._timeout_s:g} s"))
+
+    def _next_step(self) -> None:
+        self._reason = "no answer"
+        if self._is_per_step and not self._timeout.expired():
+            self._timeout.reschedule(self._loop.time() + self._limit_s)
+            self._slow_timer.cancel()
+            self._slow_timer = self._loop.call_later(self._timeout_s, self._report_slow)
 
 
 async def _open(

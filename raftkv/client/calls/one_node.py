@@ -65,7 +65,8 @@ class NodeCall:
     ) -> AsyncGenerator[ResponseT, None]:
         """Call a server-streaming method. After the first response, the call is never retried."""
         has_response = False
-        async with self._context.pool.shutdown.streaming():
+        try:
+            await self._context.pool.shutdown.add_stream(self)
             while True:
                 with Attempt(self._context.pool, self.endpoint) as attempt:
                     start = self.endpoint.server_stream(method)
@@ -81,6 +82,8 @@ class NodeCall:
                         await self.after_failure(attempt, method.name, error, may_retry=not has_response)
                     finally:
                         call.cancel()
+        finally:
+            await self._context.pool.shutdown.remove_stream(self)
 
 
 @cancel_on_caller_deadline

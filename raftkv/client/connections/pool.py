@@ -117,7 +117,7 @@ class Pool:
         self.hooks: Final = hooks  # the user's event callbacks
         self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
         self.state = ConnectionState.LOST
-        self.closed = False
+        self.closed = self.has_given_up = False
         self.counters: Final = Counters()
         self._authenticate: Final = authenticate
         self.server_names: dict[str, str] = {}
@@ -134,7 +134,6 @@ class Pool:
         self.tasks: Tasks = Tasks(
             on_failure=self._on_task_failed, on_interrupted=self.shutdown.begin, on_change=self.shutdown.review
         )
-        self._closed_text = "this client is closed"
         self._failure: BaseException | None = None  # the error of a failed background task
         self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
         self._listeners: list[Callable[[ConnectionState], None]] = []  # called with each new `state`
@@ -186,7 +185,8 @@ class Pool:
     def _raise_if_unusable(self, loop: asyncio.AbstractEventLoop) -> None:
         pid = os.getpid()
         if self.closed:
-            raise Closed(self._closed_text)
+            reason = ", because the program has cancelled all tasks and the cluster did not answer after that"
+            raise Closed("this client is closed" + reason * self.has_given_up)
         if self._pid not in (0, pid):
             raise Closed(
                 f"this client belongs to process {self._pid} and this process ({pid}) was forked from it; connections "
@@ -275,8 +275,7 @@ class Pool:
         self.stop_tasks()
         for callback in self.close_start_callbacks:
             callback()
-        self.closed = True
-        self._closed_text += ", because the program has cancelled all tasks and the cluster did not answer after that"
+        self.closed = self.has_given_up = True
         self._close_tasks()
         self._set_state(ConnectionState.LOST)
 
@@ -306,9 +305,12 @@ class Pool:
         if self._failure is None:
             for callback in self.close_start_callbacks:
                 callback()
+        deadline = self.loop.time() + CLOSE_WAIT_S
         try:
-            if self.tasks.awaited_by_close:
-                await asyncio.wait(self.tasks.awaited_by_close, timeout=CLOSE_WAIT_S)
+            while self.tasks.awaited_by_close and (left_s := deadline - self.loop.time()) > 0:
+                await asyncio.wait(self.tasks.awaited_by_close, timeout=left_s)
+                if not self.shutdown.is_under_way():  # otherwise, more blocks may have ended meanwhile
+                    break
         finally:
             self.shutdown.is_client_in_block = False
         await self._shut_down(grace_s)

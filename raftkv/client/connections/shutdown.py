@@ -7,19 +7,20 @@ await these tasks, so they run only while something needs them:
     started --all tasks are cancelled, or nothing needs them--> stopped
     stopped --a call, a release, a watch, an open block or a renewal needs them--> started
 
-The event loop must not end before the tasks have. Three parties hold it up, by waiting in `settle`:
+The event loop must not end before the tasks have. Three parties hold it up:
 
-- Each block and each call waits at its end.
+- A block waits for its release, and the last block or call waits for the tasks to stop.
 - The *sentinel* is a task that does nothing until it is cancelled. It then waits for the releases that are under way.
 - An asynchronous generator, which `asyncio.run` closes after all tasks, waits for whatever has begun since.
 
 None of them waits for a block to end, because that block may itself be waiting for all other tasks.
+
+`asyncio.run` closes all asynchronous generators at once, so the client's tasks must not use `asynccontextmanager`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import contextvars
 from collections.abc import AsyncGenerator, Callable
 from typing import Final, Protocol
@@ -32,6 +33,7 @@ from raftkv.host_process import real_time
 CLOSE_WAIT_S: Final = 2.5
 SHUTDOWN_MAX_S: Final = 60.0  # a program that still runs after this time is not ending, and gets an ordinary client
 TICK_S: Final = 0.02
+IDLE_S: Final = 0.1  # inside `async with client`, the tasks wait this long for the next call
 QUIET_TURNS: Final = 4  # of the event loop, in which a task that has just got a response makes its next call
 
 
@@ -50,9 +52,10 @@ class Shutdown:
     """Decides when the tasks of one `Pool` run. Every call is made inside `async with` this object.
 
     Attributes:
-        is_client_in_block: inside `async with client`, tasks that have started stay, because `close` will end them.
+        is_client_in_block: whether `close` is going to end the tasks, so that a call need not.
         streams: the program's open watches and other streams.
-        needs: each returns whether the tasks have to run now.
+        has_open_blocks: returns whether a block holds a lease.
+        is_lease_due: returns whether any lease is due to be renewed or to expire.
         stop_callbacks: called when the tasks have stopped and nothing needs them, so that they may never run again.
         loop_end_callbacks: called when the event loop is about to close.
     """
@@ -61,12 +64,15 @@ class Shutdown:
         self._pool: Final = pool
         self.is_client_in_block = False
         self.streams: Final[set[object]] = set()
-        self.needs: Final[list[Callable[[], bool]]] = []
+        self.has_open_blocks: Callable[[], bool] = lambda: False
+        self.is_lease_due: Callable[[], bool] = lambda: False
         self.stop_callbacks: Final[list[Callable[[], None]]] = []
         self.loop_end_callbacks: Final[list[Callable[[], None]]] = []
         self._call_count = 0
         self._began_at: float | None = None  # when all tasks were last cancelled; None unless a shutdown is under way
         self._may_restart = True
+        self._pause_s = TICK_S / 2  # from `_began_at` until an open block alone restarts the tasks
+        self._needed_at = 0.0
         self._unanswered_s = 0.0  # how long calls and releases have waited since the cluster's last answer
         self._sentinel: asyncio.Task[None] | None = None  # not None while the tasks are started
         self._sentinel_dismissed = asyncio.Event()
@@ -83,13 +89,14 @@ class Shutdown:
 
     def is_under_way(self) -> bool:
         """Return whether the program has cancelled all tasks. The caller may be the first to run after that."""
-        if self._sentinel is not None and self._sentinel.cancelling() and self._is_in_loop():
+        if self._sentinel is not None and self._sentinel.cancelling() and self._is_in_program():
             self.begin()
         return self._began_at is not None
 
     def begin(self) -> None:
         """Stop what remains of the tasks, because the program has cancelled some of them."""
-        # Restart only at the next tick, or a program that cancels tasks until none is left would never finish.
+        # A program that cancels tasks until none is left must be able to finish, even if it sleeps in between.
+        self._pause_s = min(2 * self._pause_s, SHUTDOWN_MAX_S)
         self._began_at, self._may_restart = self._loop.time(), False
         self._stop()
         if real_time.is_frozen(self._loop):  # no tick would come, and no wait would time out
@@ -102,15 +109,18 @@ class Shutdown:
         tasks = self._pool.tasks
         if tasks.is_closed:
             self._dismiss_sentinel()
-        elif not self.is_under_way():
+        elif not (self.is_under_way() and self._is_in_program()):
             return
         elif tasks.is_started:
-            if not (self.is_client_in_block or self._is_needed()):
+            if self._is_needed() or self.has_open_blocks():
+                self._needed_at = self._loop.time()
+            elif not (self.is_client_in_block and self._loop.time() < self._needed_at + IDLE_S):
                 self._stop()
         elif not tasks.is_stopping:
-            if not self._is_needed():
+            is_needed = self._is_needed()
+            if not (is_needed or self.has_open_blocks()):
                 _call_all(self.stop_callbacks)
-            elif self._may_restart:
+            elif self._may_restart and (is_needed or self._has_pause_ended()):
                 self._restart()
         self._changed.set()
         self._changed = asyncio.Event()
@@ -121,7 +131,7 @@ class Shutdown:
         Args:
             after_calls: wait for the calls of other tasks too.
         """
-        if not self.is_under_way() or is_background.get() or not self._is_in_loop():
+        if not (self.is_under_way() and self._is_in_program()):
             return
         tasks, deadline = self._pool.tasks, self._loop.time() + CLOSE_WAIT_S
         turns_left = turns = QUIET_TURNS if after_calls else 0
@@ -162,25 +172,27 @@ class Shutdown:
         if self._began_at is not None:
             if not isinstance(error, Unavailable | OutcomeUnknown | TimeoutError | asyncio.CancelledError):
                 self._unanswered_s = 0.0
-            await self.settle()
+            tasks, was_started = self._pool.tasks, self._pool.tasks.is_started
+            self.review()
+            while tasks.is_stopping and (was_started or tasks.is_closed) and self._is_in_program():
+                await self._changed.wait()
 
-    @contextlib.asynccontextmanager
-    async def streaming(self) -> AsyncGenerator[None, None]:
-        """Keep the tasks running during a call that may take longer than `CLOSE_WAIT_S`."""
-        self.streams.add(stream := object())
-        try:
-            await self._wait_until_started()
-            yield
-        finally:
-            self.streams.discard(stream)
-            await self.settle()
+    async def add_stream(self, stream: object) -> None:
+        """Keep the tasks running for a call that may take longer than `CLOSE_WAIT_S`, until `remove_stream`."""
+        self.streams.add(stream)
+        await self._wait_until_started()
+
+    async def remove_stream(self, stream: object) -> None:
+        """Undo `add_stream`, even if that was cancelled."""
+        self.streams.discard(stream)
+        await self.settle()
 
     # --- helpers ----------------------------------------------------------------------------------------------------
 
-    def _is_in_loop(self) -> bool:
-        """The garbage collector ends blocks and calls too, after their event loop has stopped."""
+    def _is_in_program(self) -> bool:
+        """Return False in the client's own tasks, and if the collector ends a block after its loop has stopped."""
         try:
-            return asyncio.get_running_loop() is self._loop
+            return asyncio.get_running_loop() is self._loop and not is_background.get()
         except RuntimeError:
             return False
 
@@ -188,7 +200,10 @@ class Shutdown:
         return bool(self._call_count or self._pool.tasks.awaited_by_close)
 
     def _is_needed(self) -> bool:
-        return self._awaits_answer() or bool(self.streams) or any(is_needed() for is_needed in self.needs)
+        return self._awaits_answer() or bool(self.streams) or self.is_lease_due()
+
+    def _has_pause_ended(self) -> bool:
+        return self._began_at is None or self._loop.time() >= self._began_at + self._pause_s
 
     def _restart(self) -> None:
         self._pool.replace_channels()
@@ -225,7 +240,7 @@ class Shutdown:
         if now < self._began_at + SHUTDOWN_MAX_S or tasks.is_stopping:
             self._schedule_tick()
         elif not tasks.is_closed:
-            self._began_at, self._unanswered_s = None, 0.0
+            self._began_at, self._unanswered_s, self._pause_s = None, 0.0, TICK_S / 2
             if not tasks.is_started:
                 self._restart()
 
@@ -247,7 +262,7 @@ class Shutdown:
         try:
             yield
         finally:
-            if self._is_in_loop() and not self._pool.tasks.is_closed:
+            if self._is_in_program() and not self._pool.tasks.is_closed:
                 if not self.is_under_way():  # it has taken longer than `SHUTDOWN_MAX_S`
                     self.begin()
                 await self.settle(after_calls=True)

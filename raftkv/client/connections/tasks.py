@@ -133,7 +133,7 @@ class Tasks:
         name = f"raftkv-client {job.name}"
         task = job.task = self._loop.create_task(_run(job.work), name=name, context=contextvars.Context())
         self._running[task] = job
-        task.add_done_callback(self._on_task_done)
+        task.add_done_callback(self._on_task_done, context=contextvars.Context())
 
     def _cancel(self, job: _Job) -> None:
         if job.is_cancelled:

@@ -107,7 +107,7 @@ class Watchdog:
         while True:
             call = self._endpoint.health_watch(KV_SERVICE)
             try:
-                async for status in call:
+                while isinstance(status := await call.read(), Health):  # grpc.aio iterates with a generator
                     self._is_draining = False
                     self._pool.view.on_health(self._endpoint, status)
             except rpc_errors() as error:

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -122,7 +123,7 @@ class LeaseKeepAlive:
         self._granting: dict[Lease, None] = {}  # leases that were requested and not granted yet
         self.closing = False  # once the client is closing, no new leases may be requested
         pool.close_start_callbacks.append(self._revoke_all)
-        pool.shutdown.needs.append(self._is_needed)
+        pool.shutdown.has_open_blocks, pool.shutdown.is_lease_due = self._has_open_blocks, self._is_lease_due
         pool.shutdown.loop_end_callbacks.append(self._on_loop_end)
 
     @property
@@ -192,15 +193,14 @@ class LeaseKeepAlive:
             sleep_s = min((tracked.deadline for tracked in self._all_leases()), default=now + SLEEP_MAX_S) - now
             await real_time.sleep(min(max(sleep_s, 0.0), SLEEP_MAX_S))
 
-    def _is_needed(self) -> bool:
-        """Return whether the tasks must run during a shutdown.
+    def _has_open_blocks(self) -> bool:
+        """A lease outside a block may never be released, so it must not keep the tasks running during a shutdown."""
+        leases = itertools.chain(self._granting, (tracked.lease for tracked in self._all_leases()))
+        return any(lease._is_in_block for lease in leases)
 
-        A lease outside a block may never be released, so it counts only while its renewal or its expiry is due.
-        """
+    def _is_lease_due(self) -> bool:
         now = clock.now()
-        return any(lease._is_in_block for lease in self._granting) or any(
-            each.lease._is_in_block or now >= min(each.renew_at, each.deadline) for each in self._all_leases()
-        )
+        return any(now >= min(tracked.renew_at, tracked.deadline) for tracked in self._all_leases())
 
     def _on_loop_end(self) -> None:
         for lease in [tracked.lease for tracked in self._all_leases()]:

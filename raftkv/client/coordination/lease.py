@@ -572,7 +572,7 @@ def revoke_in_background(
     context: ClientContext, id: int, ttl_s: float, *, grants: int = 1, is_grant_in_doubt: bool = False, name: str = ""
 ) -> None:
     """Have the client revoke a lease, unless it is closed. See `Revoker.revoke`."""
-    if not context.pool.closed:
+    if not context.pool.closed or context.pool.has_given_up:  # which has interrupted a release, and must report it
         send = partial(_try_to_revoke, context, id)
         context.pool.shared(Revoker).revoke(send, ttl_s, grants=grants, is_grant_in_doubt=is_grant_in_doubt, name=name)
 

@@ -88,6 +88,8 @@ class Revoker:
             if len(self._pending) > PENDING_MAX:
                 del self._pending[min(self._pending, key=lambda each: each.expires_at)]
         self._pool.tasks.spawn_awaited_by_close(partial(self._try_first, pending), "revoke")
+        if self._pool.tasks.is_closed and not self._pool.tasks.is_stopping:
+            self._report_unfinished()
 
     def _report_unfinished(self) -> None:
         """Name the leases that stay behind, each once. Call this when the client may never try again."""

@@ -170,6 +170,7 @@ class Recorder:
             if not self._is_refused:
                 self._settled.clear()
             self._writer = self._background.start(self._write_until_done())
+            self._writer.add_done_callback(lambda _: None if self.is_writing else self._settled.set())  # if cancelled
 
     async def save(self) -> bool:
         """Write what has changed, and wait a short while for that. Return whether everything has been written."""

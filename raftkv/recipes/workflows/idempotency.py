@@ -296,6 +296,7 @@ class Request:
         """
         self._must_release = False
         store_task = in_background(self._store(record))
+        store_task.add_done_callback(lambda _: self._release() if store_task.cancelled() else None)  # before its start
         # `_queued_ops` are the function's buffered writes. `_conditions` come from `Attempt.require` and `hold`.
         if wait or self._attempt._queued_ops or self._attempt._conditions or not self._ownership.recently_renewed:
             try:

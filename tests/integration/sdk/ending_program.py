@@ -121,6 +121,11 @@ def handler_cancels_all():
         loop.run_forever()
 
 
+async def start_eagerly():
+    asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))  # from Python 3.12
+    await start()
+
+
 def ctrl_c():
     with contextlib.suppress(KeyboardInterrupt):
         asyncio.run(run_until(signal.SIGINT))
@@ -166,6 +171,7 @@ def under_pytest():
 
 ENDINGS = {
     "main returns": lambda: asyncio.run(start()),
+    "main returns, eager tasks": lambda: asyncio.run(start_eagerly()),
     "handler exits": handler_exits,
     "handler cancels all": handler_cancels_all,
     "Ctrl-C": ctrl_c,

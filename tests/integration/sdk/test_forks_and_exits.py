@@ -65,6 +65,37 @@ def test_a_waiting_thread_can_catch_the_error(run, ending):
     assert (len(errors), set(errors)) == (6, {"Closed", "LockLost"})  # a waiter that has a lease loses it first
 
 
+GENERATOR = """
+import asyncio, raftkv
+
+async def rows(client):
+    async with client.lock("lock", ttl=600) as lock:
+        try:
+            yield
+        finally:
+            await client.put("farewell", "", guards=[lock])
+
+async def ends_slowly():  # so that the client's tasks run again when the generators are closed
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.sleep(0.3)
+
+async def main():
+    global kept
+    kept = rows(raftkv.AsyncClient(URL, transport=sys.argv[1])), asyncio.create_task(ends_slowly())
+    await anext(kept[0])
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("transport", ["auto", "grpcio"])
+def test_a_suspended_generator_releases_its_lock_at_the_end_of_the_loop(run, raftkv_client, transport):
+    run(GENERATOR, transport)
+    assert [item.key for item in raftkv_client.range("", prefix=True)] == [b"farewell"]
+
+
 IMPORTS = """
 import contextlib, threading, raftkv
 from raftkv.recipes import blocking

@@ -67,11 +67,28 @@ async def test_a_lock_outside_a_block_is_renewed_without_keeping_tasks(make):
     assert (lock.held, other_tasks()) == (True, set())
 
 
-async def test_a_program_can_cancel_tasks_until_none_is_left(make):
-    async with make().lock("held") as lock:
+@pytest.mark.parametrize("pause_s", [0, 0.1])
+async def test_a_program_can_cancel_tasks_until_none_is_left(make, pause_s):
+    async with asyncio.timeout(5), make().lock("held") as lock:
         while other_tasks():
             await cancel_all()
+            await asyncio.sleep(pause_s)
         assert lock.held
+
+
+async def test_a_program_can_wait_for_all_tasks_before_it_closes_the_client(make):
+    async with make() as client:
+        async with client.lock("held"):
+            await cancel_all()
+        _, pending = await asyncio.wait(other_tasks(), timeout=1)
+        assert not pending
+
+
+async def test_an_unanswered_release_is_reported(make, store, caplog):
+    async with make().lock("held"):
+        await cancel_all()
+        store.member.loop.stall(10)
+    assert "so others may have to wait" in caplog.text
 
 
 async def test_each_kind_of_call_works_and_leaves_no_task(make):
