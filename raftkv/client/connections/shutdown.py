@@ -34,6 +34,9 @@ CLOSE_WAIT_S: Final = 2.5
 SHUTDOWN_MAX_S: Final = 60.0  # a program that still runs after this time is not ending, and gets an ordinary client
 TICK_S: Final = 0.02
 IDLE_S: Final = 0.1  # inside `async with client`, the tasks wait this long for the next call
+# Tasks that only an open block needs take a break this often, because that block may be waiting for all tasks to end.
+BREAK_AFTER_S: Final = 3.0
+PAUSE_MAX_S: Final = 1.5  # a deleted key goes unnoticed during a pause
 QUIET_TURNS: Final = 4  # of the event loop, in which a task that has just got a response makes its next call
 
 
@@ -71,8 +74,9 @@ class Shutdown:
         self._call_count = 0
         self._began_at: float | None = None  # when all tasks were last cancelled; None unless a shutdown is under way
         self._may_restart = True
-        self._pause_s = TICK_S / 2  # from `_began_at` until an open block alone restarts the tasks
-        self._needed_at = 0.0
+        self._pause_s = TICK_S / 2  # after a cancellation of all tasks; it doubles with each
+        self._paused_until = 0.0  # before this time, an open block alone does not restart the tasks
+        self._started_at = self._needed_at = 0.0
         self._unanswered_s = 0.0  # how long calls and releases have waited since the cluster's last answer
         self._sentinel: asyncio.Task[None] | None = None  # not None while the tasks are started
         self._sentinel_dismissed = asyncio.Event()
@@ -96,7 +100,8 @@ class Shutdown:
     def begin(self) -> None:
         """Stop what remains of the tasks, because the program has cancelled some of them."""
         # A program that cancels tasks until none is left must be able to finish, even if it sleeps in between.
-        self._pause_s = min(2 * self._pause_s, SHUTDOWN_MAX_S)
+        self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
+        self._paused_until = self._loop.time() + self._pause_s
         self._began_at, self._may_restart = self._loop.time(), False
         self._stop()
         if real_time.is_frozen(self._loop):  # no tick would come, and no wait would time out
@@ -112,15 +117,12 @@ class Shutdown:
         elif not (self.is_under_way() and self._is_in_program()):
             return
         elif tasks.is_started:
-            if self._is_needed() or self.has_open_blocks():
-                self._needed_at = self._loop.time()
-            elif not (self.is_client_in_block and self._loop.time() < self._needed_at + IDLE_S):
-                self._stop()
+            self._stop_if_due()
         elif not tasks.is_stopping:
             is_needed = self._is_needed()
             if not (is_needed or self.has_open_blocks()):
                 _call_all(self.stop_callbacks)
-            elif self._may_restart and (is_needed or self._has_pause_ended()):
+            elif self._may_restart and (is_needed or self._loop.time() >= self._paused_until):
                 self._restart()
         self._changed.set()
         self._changed = asyncio.Event()
@@ -202,10 +204,18 @@ class Shutdown:
     def _is_needed(self) -> bool:
         return self._awaits_answer() or bool(self.streams) or self.is_lease_due()
 
-    def _has_pause_ended(self) -> bool:
-        return self._began_at is None or self._loop.time() >= self._began_at + self._pause_s
+    def _stop_if_due(self) -> None:
+        now, is_needed = self._loop.time(), self._is_needed()
+        if is_needed or self.has_open_blocks():
+            self._needed_at = now
+            if not is_needed and now > self._started_at + BREAK_AFTER_S:
+                self._paused_until = now + IDLE_S
+                self._stop()
+        elif not (self.is_client_in_block and now < self._needed_at + IDLE_S):
+            self._stop()
 
     def _restart(self) -> None:
+        self._started_at = self._loop.time()
         self._pool.replace_channels()
         self.start()
 

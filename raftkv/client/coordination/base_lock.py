@@ -297,6 +297,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
     _lost_error_class: type[LockLost] = LockLost
     _noun_in_errors = "lock"  # what error messages call an object of this class
+    _shutdown: Shutdown | None = None  # the client's, during `async with`; older pickles lack it
 
     def __init__(self, name: Text, ttl_s: Duration, owner: Text) -> None:
         # All users of one `name` compete for the same lock. `ttl_s` is the TTL of each acquisition's lease.
@@ -306,7 +307,6 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         self._owner = to_bytes(owner, "owner")  # the value of the lock's key
         self._acquisition: AcquisitionT | None = None
         self._body_task: asyncio.Task[object] | None = None  # the task inside `async with`
-        self._shutdown: Shutdown | None = None  # the client's, during `async with`
         self._cancelled_body = False  # whether `_body_task` was cancelled because the lock was lost
         # True if a call such as `release` has already raised LockLost. `__aexit__` then does not repeat that error.
         self._loss_reported = False

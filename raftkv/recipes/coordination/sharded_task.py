@@ -7,7 +7,8 @@ A worker queues for the shards that are assigned to it. The old owner stops its 
 releases the lock when the function has ended. So only the locks decide who owns a shard.
 
 Each join changes the assignment, and workers learn of it at different times. So while workers are joining, none queues
-for a shard that has an owner. A worker that has settled once, or is alone, takes a shard without an owner at once.
+for a shard that has an owner. A shard without an owner is taken at once, unless several workers have just started
+and it has had no owner yet.
 """
 
 from __future__ import annotations
@@ -197,6 +198,7 @@ class _Worker:
         self._items: Mapping[bytes, KeyValue] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._joins = _Joins()
+        self._seen_in_use: set[str] = set()  # the shards that have had an owner since this worker started
         self._is_stopping = False
         self._unfinished: set[asyncio.Task[None]] = set()
         self.claims: dict[str, _Claim] = {}
@@ -240,12 +242,13 @@ class _Worker:
         assigned[_MEMBERSHIP] = self._id
         if must_wait := self._id in lists and self._joins.must_wait(lists, asyncio.get_running_loop().time()):
             self._rebalance_soon()
-        takes_free_shards = self._joins.has_settled or len(lists) == 1
+        self._seen_in_use.update(queues)
+        is_cold_start = not self._joins.has_settled and len(lists) > 1
         for shard in (_MEMBERSHIP, *self._task._shards):
             worker, claim = assigned.get(shard), self.claims.get(shard)
             if claim is None:
-                is_urgent = shard == _MEMBERSHIP or (takes_free_shards and not queues.get(shard))
-                if worker == self._id and (is_urgent or not must_wait):
+                is_orphan = not queues.get(shard) and (shard in self._seen_in_use or not is_cold_start)
+                if worker == self._id and (shard == _MEMBERSHIP or is_orphan or not must_wait):
                     self._start(shard)
             elif worker != self._id and (not claim.lock.held or worker in queues.get(shard, ())):
                 self._stop(shard, claim)

@@ -178,6 +178,16 @@ async def test_workers_that_start_together_take_each_shard_once(make):
         assert (team.counts(), team.calls) == ([2] * 6, 12)
 
 
+async def test_a_newcomer_takes_the_shards_of_a_worker_that_leaves_at_once(make):
+    async with Team(make) as team:
+        await team.join("a")
+        await team.join("b")
+        await team.join("c", pause_s=0.1)
+        await team.tasks.pop("a").__aexit__()
+        await asyncio.sleep(0.15)
+        assert team.counts() == [6, 6]
+
+
 async def test_workers_that_join_together_move_each_shard_once(make):
     async with Team(make) as team:
         await team.join("first")

@@ -84,6 +84,23 @@ async def test_a_program_can_wait_for_all_tasks_before_it_closes_the_client(make
         assert not pending
 
 
+async def test_a_program_can_wait_for_all_tasks_inside_a_block(make):
+    async with make().lock("held", 3) as lock:
+        await cancel_all()
+        await asyncio.sleep(0.1)
+        _, pending = await asyncio.wait(other_tasks(), timeout=5)
+        assert (pending, lock.held) == (set(), True)
+
+
+async def test_a_wait_for_a_lock_outlasts_the_breaks_of_the_tasks(make):
+    holder, client = await make().lock("held", 3).acquire(), make()
+    await client.connect()
+    await cancel_all()
+    asyncio.get_running_loop().call_later(8, holder.abandon)
+    async with client.lock("held", 3, timeout=10):
+        assert not holder.held
+
+
 async def test_an_unanswered_release_is_reported(make, store, caplog):
     async with make().lock("held"):
         await cancel_all()
