@@ -60,12 +60,14 @@ class CallStatistics:
             errors = Counter(call.error for call in calls if call.error)
             error_text = ", ".join(f"{count} {name}" for name, count in errors.most_common()) or "no errors"
             longest_ms = 1000 * max(call.ended_at - call.started_at for call in calls)
-            sentences.append(f"The test load saw {error_text}. Its slowest call took {longest_ms:,.0f} ms.")
+            sentences.append(
+                f"The test load saw {error_text}. Its slowest call took {longest_ms:,.0f} ms at the client."
+            )
         if stats := [report for report in self._request_stats if since <= report.at <= until]:
             failure_count = sum(report.failure_count for report in stats)
             low, high = max(report.slowest_bounds for report in stats)
             # The last bucket has no upper bound, and is reported with `low == high`.
             latency_text = f"at most {1000 * high:,g} ms" if low < high else f"over {1000 * low:,g} ms"
-            slowest = f" The slowest response took {latency_text}." if high else ""
+            slowest = f" Measured on the nodes, the slowest response took {latency_text}." if high else ""
             sentences.append(f"On the surviving nodes, {failure_count or 'none'} of the writes failed.{slowest}")
         return sentences

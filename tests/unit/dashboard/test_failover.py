@@ -117,8 +117,8 @@ def test_errors_of_callers_are_told() -> None:
     callers.add_call(9.9, 14.9, "OutcomeUnknown")
     callers.add_report(10.1, ActivityReport(failed=3, writes=[LatencyBucket(low=0.032, high=0.064, count=1)]))
     load, nodes = callers.describe_calls(10, 11)
-    assert "saw 1 OutcomeUnknown. Its slowest call took 5,000 ms" in load
-    assert "3 of the writes failed. The slowest response took at most 64 ms" in nodes
+    assert "saw 1 OutcomeUnknown. Its slowest call took 5,000 ms at the client" in load
+    assert "3 of the writes failed. Measured on the nodes, the slowest response took at most 64 ms" in nodes
 
 
 def test_rates_are_those_of_the_last_second() -> None:

@@ -10,7 +10,7 @@ import { Card, Empty, Heading } from "./shell.js";
 /** `measured` is whether the nodes report their events at all. */
 export function NoStories({ measured, title, command, children }) {
   return measured
-    ? html`<${Empty} title=${title || "No failover on record"} command=${command}>${children}<//>`
+    ? html`<${Empty} title=${title || "No failover recorded yet"} command=${command}>${children}<//>`
     : html`<${Empty} title="Failovers are not recorded">These nodes do not report their elections to this page.<//>`;
 }
 
@@ -21,7 +21,7 @@ export function Outcome({ story }) {
     <div class="outcome">
       ${story.gap != null && figure(story.gap, "without a write")} ${figure(story.elected, "to a new leader")}
     </div>
-    <p class="callers">${story.callers.join(" ") || "This page saw no call at that time."}</p>
+    <p class="callers">${story.callers.join(" ") || "No traffic was recorded. Turn on the test load to measure the next failover."}</p>
   `;
 }
 
