@@ -274,7 +274,7 @@ def test_the_dashboard_command_finds_all_nodes_from_one(page: Page, terminal: Te
         page.get_by_role("link", name="Jobs").click()
         expect(page.locator(".empty code")).to_contain_text(f"raftkv --endpoints {client.endpoints[0]} cron hello")
         page.get_by_role("link", name="Cluster", exact=True).click()
-    expect(page.get_by_role("alert")).to_contain_text("Has it ended?")
+    expect(page.get_by_role("alert")).to_contain_text("Has it exited?")
 
 
 def test_the_demo_hands_the_cluster_over_to_the_page(page: Page, tmp_path: Path) -> None:

@@ -8,7 +8,7 @@ const REFRESH_PAUSE_MAX_MS = 5000; // the pause grows to this while changes keep
 const REFRESH_PAUSE_FACTOR = 20; // so that refreshing takes about 5% of a node's time in the long run
 const REFRESH_CREDIT_MS = 60_000; // pauses may be owed up to this much, so that occasional changes show at once
 const NOTHING = {};
-const SERVER_GONE_MESSAGE = "The command that serves this page does not answer. Has it ended?";
+const SERVER_GONE_MESSAGE = "The command that serves this page does not answer. Has it exited?";
 
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const tokenInAddress = () => new URLSearchParams(location.hash.slice(1)).get("token");

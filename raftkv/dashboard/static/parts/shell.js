@@ -84,7 +84,7 @@ export function Empty({ title, command, children }) {
 export const Problem = ({ text }) => text && html`<p class="problem" role="alert">${text}</p>`;
 
 export const Staleness = ({ cluster }) =>
-  !cluster.leader && html`<p class="problem">No leader is in sight, so this list may be out of date.</p>`;
+  !cluster.leader && html`<p class="problem">No leader is reachable, so this list may be out of date.</p>`;
 
 export const Facts = ({ facts }) =>
   html`<dl class="facts">

@@ -21,7 +21,9 @@ export function Outcome({ story }) {
     <div class="outcome">
       ${story.gap != null && figure(story.gap, "without a write")} ${figure(story.elected, "to a new leader")}
     </div>
-    <p class="callers">${story.callers.join(" ") || "No traffic was recorded. Turn on the test load to measure the next failover."}</p>
+    <p class="callers">
+      ${story.callers.join(" ") || "No traffic was recorded. Turn on the test load to measure the next failover."}
+    </p>
   `;
 }
 

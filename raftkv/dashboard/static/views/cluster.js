@@ -41,8 +41,8 @@ function Requests({ cluster, onLoad }) {
               <${Rate} title="reads" summary=${rates.reads} />
             </div>`
           : html`<p class="muted">
-              These nodes tell only their status. Requests, messages and stories need a current raftkv, and the role
-              root if it has users.
+              These nodes report only their status. To see requests, messages and failovers, you need current raftkv
+              nodes and, if authentication is enabled, the root role.
             </p>`
       }
     <//>
@@ -60,7 +60,7 @@ function LastFailover({ story, measured, mayInjectFaults }) {
         story
           ? html`<${Outcome} story=${story} /><${StepList} steps=${story.summary} format=${moment} />`
           : html`<${NoStories} measured=${measured} title=${mayInjectFaults && "Go on, kill the leader"}>
-              When the leader fails, the others elect a new one. The story will stand here, to the millisecond.
+              When the leader fails, the others elect a new one. A timeline of the election will appear here.
             <//>`
       }
     <//>

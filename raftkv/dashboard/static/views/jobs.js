@@ -39,7 +39,7 @@ function Actions({ job }) {
           onClose=${() => setAsking(false)}
         >
           <code>${job.name}</code>
-          <p>It runs once more, even if it is paused. A run in progress ends first.</p>
+          <p>The job runs once, even if it is paused. A run in progress finishes first.</p>
         <//>
       `
     }

@@ -23,7 +23,7 @@ function TimeLeft({ lease, cluster: { at: now, leader } }) {
 
 /** etcd and older versions of raftkv are polled, which covers only some of their leases. */
 const PollingLimit = ({ count, shown }) =>
-  count > shown && html`<p class="muted">This page looks at ${number(shown)} of ${plural(count, "lease")}.</p>`;
+  count > shown && html`<p class="muted">This page covers ${number(shown)} of ${plural(count, "lease")}.</p>`;
 
 // For each kind in `lease_holdings.py`: its title, and the words for a contender that holds and for one that waits.
 const HOLDINGS = {
@@ -78,12 +78,12 @@ export function Leases({ cluster, mayWrite }) {
     </tr>
   `;
   return html`
-    <${Heading} title="Leases" detail="A lease runs out unless its client renews it. Its keys are deleted then." />
+    <${Heading} title="Leases" detail="A lease expires unless its client renews it. Its keys are then deleted." />
     <${Problem} text=${error} /><${Staleness} cluster=${cluster} />
     <${Card} title="Leases" kind="leases" aside=${plural(count, "lease")}>
       ${
         count === 0
-          ? html`<${Empty} title="No leases" command="raftkv lease grant 30">Make one, and watch it run out.<//>`
+          ? html`<${Empty} title="No leases" command="raftkv lease grant 30">Create a lease, and watch it expire.<//>`
           : html`<${Table} columns=${["Lease", "Purpose", "Owner", "Time left", "Keys", ...(mayWrite ? [""] : [])]}
               >${leases.map(row)}<//
             >`
@@ -118,7 +118,7 @@ function Lock({ lock: { name, kind, limit, holding, behind, queue, more }, lease
     const isHolder = place < holding;
     const waits = `waits${mode ? ` to ${mode}` : ""}, place ${place - holding + 1}`;
     const state = holding == null ? `place ${place + 1}` : isHolder ? `${holds}${mode ? ` to ${mode}` : ""}` : waits;
-    const effect = `${owner || "Its client"} loses its place in ${name}, and all keys of the lease are deleted. The process is not stopped.`;
+    const effect = `${owner || "Its client"} is removed from ${name}, and all keys of the lease are deleted. The process is not stopped.`;
     return html`
       <li key="${id} ${fence}" class=${isHolder ? "holder" : "waiter"}>
         <span class="pill">${state}</span>
@@ -146,10 +146,10 @@ export function Locks({ cluster, mayWrite }) {
   return html`
     <${Heading}
       title="Locks and elections"
-      detail="Who holds and who waits, in the order of arrival. A lock's default owner is HOST:PID."
+      detail="Holders and waiters, in order of arrival. A lock's default owner is HOST:PID."
     />
     <${Problem} text=${error} /><${Staleness} cluster=${cluster} />
-    ${locks?.length === 0 && isComplete && html`<${Empty} title="No lock is held" command="raftkv lock deploy -- sleep 20">None whose keys you may read, that is. Run this in two terminals.<//>`}
+    ${locks?.length === 0 && isComplete && html`<${Empty} title="No lock is held" command="raftkv lock deploy -- sleep 20">Only locks whose keys you may read are listed. To see a holder and a waiter, run this in two terminals.<//>`}
     ${locks?.map((lock) => html`<${Lock} key=${lock.id} ...${{ lock, leases, cluster, mayWrite }} />`)} ${pager}
     ${polled && html`<${PollingLimit} count=${count} shown=${leases.length} />`}
   `;

@@ -69,7 +69,7 @@ function Member({ member, node, cluster: { links, details, conditions, at } }) {
 
 export function Members({ cluster }) {
   return html`
-    <${Heading} title="Members" detail="Voters elect the leader and confirm writes. Learners only follow." />
+    <${Heading} title="Members" detail="Voters elect the leader and confirm writes. Learners only replicate." />
     <div class="tiles">
       ${cluster.members.map((member, index) => html`<${Member} key=${member.id} node=${cluster.nodes[index]} ...${{ member, cluster }} />`)}
     </div>

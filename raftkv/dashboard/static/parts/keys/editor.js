@@ -19,7 +19,7 @@ function conflictText(current, isNew) {
 const Conflict = ({ conflict: { revision, bytes, mine } }) => html`
   <h3>Stored value, revision ${number(revision)}</h3>
   <${Value} bytes=${bytes} label="Stored value" />
-  <h3>What yours would change</h3>
+  <h3>What your edit would change</h3>
   <${Difference} before=${bytes} after=${mine} />
 `;
 
