@@ -135,8 +135,9 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
             calls at once; use `timeout`.
         interceptors: interceptors of grpc.aio, for instance for tracing. On raftkv, writes and single-key reads share
             a stream, so unary interceptors do not see them.
-        keepalive_s: the client pings a connection that has been silent for this many seconds, and replaces it unless
-            the ping is answered within 5 s. At least 5, and no less than the nodes' `--grpc-keepalive-min-time`.
+        keepalive_s: at this interval, the client pings each connection that was silent for the whole interval. It
+            replaces the connection unless the ping is answered within 5 s, so an idle client drops a frozen node after
+            up to two intervals plus 5 s. At least 5, and no less than the nodes' `--grpc-keepalive-min-time`.
         lost_after_s: after this many seconds without any connection, the client's state is LOST.
         tls: which servers to trust, and the certificate to present; None uses no encryption.
         user, password: the client logs in automatically, and logs in again whenever its token is rejected. It is safe

@@ -48,6 +48,10 @@ class HistoryCalls(KV, WatchCalls):
     ) -> KeyHistory:
         """Read the puts and deletions of one key, the newest first, as far back as compaction has left them.
 
+        On raftkv, the cost depends only on the changes of that key. To find deletions, etcd searches the changes of
+        all keys. On etcd before 3.4.31 and 3.5.13, the search for a missing key also downloads those changes, and
+        needs permission to read all keys.
+
         Args:
             key: it need not exist now.
             limit: the maximum number of changes; 0 is no limit.

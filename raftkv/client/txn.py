@@ -130,7 +130,11 @@ class _Field:
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """A key to compare. With `end` or `prefix` the condition must hold for every key in that range."""
+    """A key to compare. With `end` or `prefix` the condition must hold for every key in that range.
+
+    The protocol has no `>=` for values. The SDK's substitute is exact unless a value contains 64 consecutive 0xff
+    bytes, which text never does.
+    """
 
     key: Text
     end: Text | None = None

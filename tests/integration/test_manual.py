@@ -19,6 +19,11 @@ PAGES = [page for page in sorted(ROOT.glob("docs/**/*.md")) if page != TUTORIAL]
 TWICE = "import runpy, sys\nfor path in sys.argv[1:] * 2: runpy.run_path(path, run_name='__main__')"
 
 
+def outputs(page):
+    """Output that varies from run to run is introduced with other words."""
+    return re.findall(r"(?ms)^The program prints:\n\n```text\n(.*?)^```$", page.read_text())
+
+
 def programs(page):
     """A comment before a block says why it runs elsewhere, for example with the etcd tools."""
     return [text for note, language, text in BLOCK.findall(page.read_text()) if language == "python" and not note]
@@ -42,11 +47,13 @@ def run(command, folder, **variables):
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if programs(page)], ids=lambda p: p.stem)
-def test_programs_run_twice(page, raftkv_cluster, tmp_path):
-    endpoints = ",".join(raftkv_cluster.endpoints)
+def test_programs_run_twice(page, raftkv_cluster_factory, tmp_path):
+    endpoints = ",".join(raftkv_cluster_factory().endpoints)  # another page's keys would change the output
     scripts = save([text for text in programs(page) if "def test_" not in text], tmp_path, "example")
     out = run([sys.executable, "-W", "error", "-c", TWICE, *scripts], tmp_path, RAFTKV_ENDPOINTS=endpoints)
     assert "skipping this run" not in out
+    for shown in outputs(page):
+        assert f"\n{shown}" in f"\n{out}"
     if tests := save([text for text in programs(page) if "def test_" in text], tmp_path, "test_example"):
         run([sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests], tmp_path)
 
