@@ -23,7 +23,7 @@ PANEL_WIDTH, BAR_WIDTH, PLOT_HEIGHT = 430, 210, 220
 
 
 def figures(row: str) -> list[int]:
-    """The first figure of each system in a row. They have a cell each, or share one."""
+    """The figure of each system in a row."""
     [cells] = re.findall(rf"^\| {re.escape(row)} \|(.*)", PAGE.read_text(), re.MULTILINE)
     return [int(figure.replace(",", "")) for figure in re.findall(r"\b\d[\d,]*", cells)[: len(SYSTEMS)]]
 

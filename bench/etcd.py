@@ -41,7 +41,7 @@ from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 
 IDLE_AFTER_S = 15.0
-HEADING = "| Workload | Clients | raftkv | etcd | Ratio | Nodes' CPU | Clients' CPU |\n" + "|---" * 7 + "|"
+HEADING = "| Workload | Clients | raftkv | etcd | Ratio | Node CPU ratio | Client CPU ratio |\n" + "|---" * 7 + "|"
 OPTIONS = [
     Option("--nodes", None, "number of nodes in each cluster, instead of the row's three or five", quick=1, type=int),
     Option("--only", None, "measure this row; repeatable", action="append", choices=[*SHAPES], metavar="ROW"),

@@ -22,7 +22,7 @@ attempt after 300 ms, so that "No writes" shows the cluster's recovery instead o
     Settled put   the mean over 2 s, from 4 s into the fault (slow-syncs and lossy: 11 s) or once puts succeed again
 
 `>` marks delays that went on when the trial ended. The rows killed, frozen and cut are repeated, only until puts
-succeed again: the first three columns are medians, and errors and lost locks are those of the worst trial.
+succeed again: the first three figures are medians, and errors and lost locks are those of the worst trial.
 Every acknowledged put is read back.
 """
 
@@ -49,7 +49,7 @@ SYSTEMS = {
     # raftkv's heartbeat interval, and the shortest election timeout that etcd allows with it
     "tuned-etcd": ["--heartbeat-interval", "50", "--election-timeout", "250"],
 }
-HEADINGS = ("No writes", "Longest put", "Watch delay", "Settled put", "Errors", "Locks lost")
+HEADINGS = ("No writes, ms", "Longest put, ms", "Watch delay, ms", "Settled put, ms", "Errors", "Locks lost")
 OPTIONS = [
     Option("--nodes", 3, "number of nodes in each cluster", choices=(3, 5, 7)),
     Option("--only", list(FAULTS), "the rows", quick=["killed"], choices=list(FAULTS), metavar="ROW"),
@@ -86,7 +86,7 @@ def measure(name: str, system: str, options: Options, is_brief: bool) -> Figures
 
 
 def cells(trials: list[Figures]) -> list[str]:
-    """One system's part of a row."""
+    """The figures in one system's row."""
 
     def median(column: str) -> str:
         middle = sorted(trials, key=lambda each: each[column])[len(trials) // 2]
@@ -104,13 +104,14 @@ def cells(trials: list[Figures]) -> list[str]:
 def run(options: Options, report: Report) -> None:
     systems = options.systems or kinds(options)
     check(options, systems)
-    table = [f"| {' / '.join(systems)}, times in ms | {' | '.join(HEADINGS)} |", "|---" * (len(HEADINGS) + 1) + "|"]
+    table = [f"| Fault | System | {' | '.join(HEADINGS)} |", "|---" * (len(HEADINGS) + 2) + "|"]
     for name in options.only:
         trials: dict[str, list[Figures]] = {system: [] for system in systems}
         for number in range(options.times if FAULTS[name].is_repeated else 1):
             for system, results in trials.items():
                 results.append(measure(name, system, options, is_brief=options.quick or number > 0))
         report.add(name, trials)
-        columns = zip(*map(cells, trials.values()), strict=True)
-        table.append(f"| {FAULTS[name].title} | {' | '.join(map(' / '.join, columns))} |")
+        for system, results in trials.items():
+            title = FAULTS[name].title if system == systems[0] else ""
+            table.append(f"| {title} | {system} | {' | '.join(cells(results))} |")
     report.line("\n".join(["", *table, ""]))

@@ -36,7 +36,6 @@ NAMES = re.findall(r"^  (\w+) +\S", bench().stdout, re.MULTILINE)
 def test_the_benchmarks_are_those_that_the_manual_cites() -> None:
     docs = Path(__file__).parents[2] / "docs"
     named = {name for page in docs.rglob("*.md") for name in re.findall(r"-m bench ([a-z]+)", page.read_text())}
-    named |= set(re.findall(r"^## .*\n\n`(\w+)", (docs / "start" / "performance.md").read_text(), re.MULTILINE))
     assert named == set(NAMES)
 
 
@@ -78,9 +77,10 @@ def test_failover_cuts_off_both_leaders_and_prints_the_table_of_the_manual(tmp_p
     for [trial] in json.loads(file.read_text())["cut"].values():
         assert trial["has_new_leader"]
         assert not trial["exited"]
-    heading, _, row = re.findall(r"^\|.*", result.stdout, re.MULTILINE)
-    assert heading in (Path(__file__).parents[2] / "docs" / "start" / "performance.md").read_text()
-    assert re.fullmatch(r"\| Leader cut off \|( >?[\d,]+ / >?[\d,]+ \|){6}", row)
+    heading, _, ours, theirs = re.findall(r"^\|.*", result.stdout, re.MULTILINE)
+    assert heading in (Path(__file__).parents[2] / "docs" / "internals" / "benchmarks.md").read_text()
+    assert re.fullmatch(r"\| Leader cut off \| raftkv \|( >?[\d,]+ \|){6}", ours)
+    assert re.fullmatch(r"\|  \| etcd \|( >?[\d,]+ \|){6}", theirs)
 
 
 def test_failover_names_a_missing_program_before_any_trial(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

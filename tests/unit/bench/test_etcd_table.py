@@ -1,8 +1,12 @@
 """The table of the benchmark `etcd` is fair to etcd, and is the one in the manual."""
 
+import re
+
 from bench.etcd import HEADING, table_line
 from bench.kit.shapes import SHAPES
 from tests.support import ROOT
+
+RESULTS = (ROOT / "docs" / "internals" / "benchmarks.md").read_text()
 
 
 def test_the_sdk_never_drives_etcd() -> None:
@@ -21,8 +25,22 @@ def test_a_row_has_the_fastest_client_of_etcd() -> None:
 
 
 def test_the_manual_has_the_rows_and_clients_of_the_benchmark() -> None:
-    page = (ROOT / "docs" / "start" / "performance.md").read_text()
-    lines = page.partition(f"{HEADING}\n")[2].partition("\n\n")[0].splitlines()
+    lines = RESULTS.partition(f"{HEADING}\n")[2].partition("\n\n")[0].splitlines()
     for line, shape in zip(lines, SHAPES.values(), strict=True):
         starts = (f"| {shape.title} | {shape.clients.raftkv[0]} / {client} |" for client in shape.clients.etcd)
         assert line.startswith(tuple(starts))
+
+
+def test_the_ratios_agree_with_the_figures() -> None:
+    rows = re.findall(r" / \S+ \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|", RESULTS.replace(",", ""))
+    assert len(rows) == len(SHAPES)
+    assert not [row for row in rows if round(float(row[0]) / float(row[1]), 2) != float(row[2])]
+
+
+def test_the_summary_quotes_the_complete_results() -> None:
+    summary = (ROOT / "docs" / "start" / "performance.md").read_text()
+    quoted = re.findall(r"(?m)^\| ([^|]+) \| (\d\S*) \| (\d\S*) \|", summary)
+    rates = re.findall(r"(?m)^\| ([^|]+) \| [^|]+ / \S+ \| (\S+) \| (\S+) \|", RESULTS)
+    pauses = re.findall(r"(?m)^\| ([^|]+) \| raftkv \| (\S+) \|.*\n\|  \| etcd \| (\S+) \|", RESULTS)
+    assert quoted
+    assert set(quoted) <= {*rates, *pauses}
