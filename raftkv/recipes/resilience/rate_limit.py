@@ -49,7 +49,7 @@ from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
-from raftkv.recipes.support.names import ALLOW_CHANGE_HINT, Named, check_count, recipe_key_prefix
+from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RETENTION_SLACK_FRACTION, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import raise_on_timeout
@@ -158,22 +158,35 @@ _NO_BUCKET: Final = _StoredBucket(value=b"", revision=0)  # stands for a key tha
 class RateLimit(Named):
     """Allows `rate` tokens every `per` seconds across all processes. Create one instance per process and reuse it.
 
+    In any `t` seconds, at most `burst + t * rate / per` tokens are spent, even when processes or nodes die. If the
+    clocks of two processes differ by `d` seconds, the bucket can gain `d` seconds' worth of extra tokens, up to one
+    `burst`.
+
     A busy process prefetches up to 0.1 seconds' worth of tokens. They keep their space in the bucket, so they never add
     to a burst, and unused ones are returned after 0.25 seconds. There is no prefetching below ten tokens per second or
     a `burst` of 4. A `burst` smaller than a few round trips' worth of tokens keeps the full rate out of reach.
 
-    Processes are not served in any order, and `allow` returns False after losing every race for the bucket for
-    `timeout`. The bucket's key expires after ten idle minutes, or once it would be full again if that takes longer.
+    Processes are not served in any order. If other processes keep updating the bucket first, `allow` returns False
+    after `timeout` seconds.
+
+    With `allow_change`, processes with different limits share one bucket, and together stay within the largest rate and
+    burst in use. A change does not refill the bucket. While the bucket is empty, the processes with the higher rate get
+    nearly all new tokens. A process with a smaller burst cuts the bucket down to that burst each time it updates the
+    bucket.
+
+    The bucket's key expires after ten idle minutes, or once the bucket would be full again if that takes longer. The
+    next caller recreates the bucket and stores its own limit, which processes without `allow_change` must then match.
 
     Args:
         client: a client of a raftkv or etcd cluster.
-        name: processes that use the same name share the limit. By default, they must agree on its numbers.
+        name: processes that use the same name share the limit. By default, they must agree on rate and burst.
         rate, per: how quickly the bucket fills.
         burst: the bucket's capacity. Defaults to `rate`.
-        timeout: seconds allowed for an exchange. After a timeout, the cluster counts as unreachable until an exchange
-            gets a response. Meanwhile, `allow` immediately returns `fail_open`.
+        timeout: seconds allowed for an update of the bucket. After a timeout, the cluster counts as unreachable until
+            it responds again. Meanwhile, `allow` immediately returns `fail_open`.
         fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable.
-        allow_change: apply the numbers of this process even if others are stored, which stay as they are.
+        allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
+            ConfigError. The stored limit does not change.
     """
 
     def __init__(
@@ -438,7 +451,7 @@ class RateLimit(Named):
             if self._allows_change or (math.isclose(bucket.rate, self._rate) and bucket.burst == self._burst):
                 return bucket
             problem = f"other processes use {bucket.rate:g} tokens per second with a burst of {bucket.burst}"
-            hint = f", or {ALLOW_CHANGE_HINT}"
+            hint = ", or pass allow_change=True to use this process's limit"
         except ValueError:
             problem, hint = "the stored value is not a token bucket", ""
         # Forget the value. If the key still exists, the next compare-and-swap fails and returns the current value.

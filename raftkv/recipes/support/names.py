@@ -15,7 +15,6 @@ from raftkv.client.for_recipes import to_bytes
 
 WRITE_ATTEMPTS_MAX = 20  # how often an idempotent write is tried while its outcome remains unknown
 ID_BYTES_MAX = 1024
-ALLOW_CHANGE_HINT = "pass allow_change=True to work beside them"
 
 
 class Named:
@@ -74,8 +73,13 @@ async def store_or_check_setting(
         except ConditionFailed as error:
             stored_item = error.current  # the existing key and its value
             if stored_item is not None and stored_item.value != b"%d" % number and not allow_change:
-                text = f"{number} was given, but others use {stored_item.value!r}; delete {key!r} to change it"
-                text += "" if allow_change is None else f", or {ALLOW_CHANGE_HINT}"
+                key_text = key.decode(errors="backslashreplace")
+                name = key_text.partition("/.")[0]
+                stored = stored_item.value.decode() if stored_item.value.isdigit() else repr(stored_item.value)
+                text = f"{name!r} was created with {parameter}={stored}, not {number}. "
+                if allow_change is not None:
+                    text += f"Pass allow_change=True to use {number}. "
+                text += f"To change the stored value, delete the key {key_text!r} while {name!r} is not in use."
                 raise ConfigError(parameter, text) from None
         except OutcomeUnknown:
             if attempt == WRITE_ATTEMPTS_MAX - 1:

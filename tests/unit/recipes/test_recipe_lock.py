@@ -518,9 +518,20 @@ async def test_invalid_numbers_of_permits_are_refused(permits: int, make: Make) 
 
 async def test_a_different_number_of_permits_is_refused(make: Make) -> None:
     await (await Semaphore(make(), "x", 3).permit().acquire()).release()
-    with pytest.raises(ConfigError, match="others use b'3'"):
+    with pytest.raises(ConfigError, match=r"'x' was created with permits=3, not 4\. Pass allow_change=True to use 4"):
         await Semaphore(make(), "x", 4).permit().acquire()
     assert await Semaphore(make(), "x", 3).holders() == ()
+
+
+@pytest.mark.parametrize(("stored", "shown"), [(b"2", "2"), (b"\xff\n", r"b'\xff\n'")])
+async def test_a_recipe_without_allow_change_names_only_its_key(stored: bytes, shown: str, make: Make) -> None:
+    await make().put("a/b/.double-barrier/parties", stored)
+    with pytest.raises(ConfigError) as caught:
+        await DoubleBarrier(make(), "a/b", 3).acquire()
+    assert str(caught.value) == (
+        f"parties: 'a/b' was created with parties={shown}, not 3. "
+        "To change the stored value, delete the key 'a/b/.double-barrier/parties' while 'a/b' is not in use."
+    )
 
 
 @pytest.mark.parametrize("bad", [0, -1, float("nan"), float("inf"), 1e12])
