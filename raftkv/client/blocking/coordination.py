@@ -494,7 +494,8 @@ class BlockingElection(Wrapper):
         """Return the guard of the campaign that was started from this object and leads.
 
         Raises:
-            NotLeading: none leads, or one has lost its leadership but not resigned yet, and so may be the caller.
+            NotLeading: no campaign of this object is the leader. Also raised while a campaign has lost its leadership
+                but has not resigned, because the caller might be that former leader.
         """
         if self._loop_thread.is_current:
             return self._wrapped.guard()

@@ -81,7 +81,8 @@ class Election:
         """Return the guard of the campaign that was started from this object and leads.
 
         Raises:
-            NotLeading: none leads, or one has lost its leadership but not resigned yet, and so may be the caller.
+            NotLeading: no campaign of this object is the leader. Also raised while a campaign has lost its leadership
+                but has not resigned, because the caller might be that former leader.
         """
         guards = [each.guard() for each in self._leaders if each._acquisition is not None]
         if len(guards) != 1:  # of two, one has yet to learn of its loss
@@ -111,8 +112,8 @@ class Election:
 class Leadership(Lock):
     """A candidacy, created by `election.campaign`.
 
-    A candidacy works like a lock, but raises NotLeading instead of LockLost. The candidate that holds the lock is the
-    leader, and publishes a value.
+    A candidacy works like a lock, but raises NotLeading, a subclass of LockLost. The candidate that holds the lock is
+    the leader, and publishes a value.
     """
 
     # The inherited `_acquisition` is a `Contender`: this candidate's queue entry, with its key and lease.

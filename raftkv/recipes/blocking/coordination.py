@@ -88,13 +88,19 @@ class Semaphore(Wrapper):
     Without contention, a permit costs a lease and a transaction, and its release revokes the lease. A waiter reads up
     to `permits` + 2 keys each time it checks.
 
+    With `allow_change`, processes can use different numbers of permits. A waiter with the lower number may then wait
+    until the holder directly ahead of it releases its permit, even if other permits are free. The waiters behind it may
+    be delayed too. `raftkv locks` and the dashboard use the stored number to tell holders from waiters, whereas
+    `holders` uses this object's number.
+
     Args:
         client: a raftkv or etcd client.
         name: processes that use the same name share the semaphore.
         permits: how many processes may hold a permit, 1 to 10,000. The first process to request a permit stores this
             number in the cluster. A process with a different number gets a ConfigError when it asks for a permit.
         ttl: seconds after which an unresponsive holder loses its permit.
-        allow_change: apply the numbers of this process even if others are stored, which stay as they are.
+        allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
+            ConfigError. The stored limit does not change.
     """
 
     def __init__(
@@ -220,7 +226,8 @@ class DoubleBarrier(BlockingHolding):
         client: a raftkv or etcd client.
         name: processes that use the same name share the barrier.
         parties: how many processes meet, 1 to 10,000. The first process that enters stores this number in the cluster.
-            A process with a different number gets a ConfigError when it enters.
+            A process with a different number gets a ConfigError when it enters. To change the number, delete the key
+            `<name>/.double-barrier/parties` while the barrier is not in use.
         ttl: seconds after which an unresponsive party is removed.
         owner: identifies this process. It is stored as the value of the party's key. The default is HOST:PID.
         timeout: seconds to wait when entering. None waits forever.
@@ -261,7 +268,8 @@ class Queue(Wrapper):
 
     Under a quota, the queue reserves one key and 300 bytes for a claim. At the limit, consumers take turns, an item in
     its `retry_delay` blocks the others, and each idle consumer uses a key. The reserve is lost if a consumer dies while
-    the prefix is over its quota, or if other writers fill it.
+    the prefix is over its quota, or if other writers fill it. Consumers then log a warning and wait. To unblock them,
+    raise the quota, or remove items with `get`.
 
     Args:
         client: a client of a raftkv or etcd cluster.

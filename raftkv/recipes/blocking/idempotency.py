@@ -37,6 +37,8 @@ def once(
     The function's return value is stored in the cluster, and a later call with the same id gets that stored result.
     `raftkv.recipes.once` has the details, including the errors.
 
+    If the application does not handle SIGTERM, a function that is running in the main thread gets 20 s to finish.
+
     Args:
         key: selects the request id from a call's arguments. A `Selector` is a parameter name, or a callable with the
             same signature as the decorated function.

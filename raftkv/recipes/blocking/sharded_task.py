@@ -23,25 +23,42 @@ from raftkv.recipes.support.sync_async_checks import call_synchronous, check_cli
 class ShardedTask(Wrapper):
     """Spreads shards evenly over the processes that run this task, and runs `work` for each shard of this process.
 
-    Call `run`, or use `with ShardedTask(...):` to run the task in the background until the block ends. A shard
-    moves only after its `work` has ended, or its lease has. Shards that need not move are not interrupted.
+    Call `run`, or use `with ShardedTask(...):` to run the task in the background until the block exits. Entering
+    the block does not wait for shards. Leaving it stops each call of `work` and hands the shards over. Context
+    variables are passed to `work` as in `LeaderTask`. Unlike a job, a sharded task keeps no run records.
 
-    If the application does not handle SIGTERM, the signal notifies `work`, and ends the process once it has resigned.
+    A shard moves only after its `work` has stopped, or after its owner has lost its lease. The lease expires `ttl`
+    seconds after the process dies or freezes, and is revoked when the client is closed. Shards that need not move are
+    not interrupted, and a failover of the cluster moves no shards.
+
+    When processes join, shards move once no process has joined for 0.3 s, or after 3 s if processes keep joining. A
+    shard whose owner has left is taken at once, and a process that is alone does not wait.
+
+    If a call of `work` keeps running after its lease has expired, the cluster rejects its guarded writes. After another
+    `ttl`, even the same process may start a second, concurrent call for that shard.
+
+    The task logs each shard that it gains or hands over at level INFO. It logs an error if `work` is still running
+    `ttl` seconds after it was asked to stop.
+
+    If the application does not handle SIGTERM, the signal notifies `work`. The process exits once it has handed its
+    shards over, or after 20 s.
 
     Args:
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the shards.
         shards: a number, for the shards 0, 1 and so on, or their names of up to 200 bytes. The limit is 1,024 shards.
-            Processes may differ in this, and each takes only the shards that it knows.
+            If processes have different lists, as during a deployment, each takes only shards from its own list.
         work: called with a shard and its lock, and notified when the shard moves or is lost. Pass the lock in the
-            `guards` of each write. If it fails or returns, it keeps the shard and is called again after a pause
-            of 0.1 s, which doubles to 5 s until a call has lasted 10 s. Failures are logged.
+            `guards` of each write. If `work` raises or returns, the process keeps the shard and calls `work` again
+            after a pause. The pause doubles from 0.1 s to 5 s, and is reset once a call has lasted 10 s. Exceptions are
+            logged.
         owner: what `owners` and `raftkv locks` show for this process; by default `HOST:PID`.
         ttl: seconds after which an unresponsive process loses its shards.
 
     Blocking API:
         `work` is synchronous, and runs in a thread for each shard. It must check its lock itself: when the shard is to
-        move or the task stops, `lost` is set and `check` raises. The guard stays valid until `work` has ended.
+        move or the task stops, `lost` is set and `check` raises. The guard stays valid until `work` has returned,
+        unless the lease expires first.
     """
 
     def __init__(

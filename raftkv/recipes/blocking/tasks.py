@@ -51,7 +51,12 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     Call `run`, or use `with LeaderTask(...):` to run the task in the background until the block ends, for
     example in a web framework's lifespan. In the background, an error of `work` is logged, and the task starts again.
 
-    If the application does not handle SIGTERM, the signal notifies `work`, and ends the process once it has resigned.
+    If the application does not handle SIGTERM, the signal notifies `work`. The process then resigns and exits.
+
+    Each call of `work` gets a fresh copy of the context variables with which the task was started, such as an ORM's
+    connections or bound log fields. An enclosing `deadline` is not copied. The copy is shallow, so the calls share
+    objects such as a database session or the `decimal` context. Start the task outside any request or transaction, or
+    have `work` open its own session.
 
     Args:
         client: a client of a raftkv or etcd cluster.
@@ -62,18 +67,21 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         value: what `election.observe()` shows while this process is the leader; by default `HOST:PID`.
         ttl: the time to live of this process's lease, in seconds. An unresponsive leader loses its leadership when
             the lease expires.
-        record: whether the cluster keeps the task's history for `Jobs`.
-        keep: seconds to keep the history after the task has ended. Under a quota, it is deleted at once, unless the
-            task has failed and the quota is less than half full. None keeps it until the job is removed. Each
-            client leaves the histories of at most 1,000 ended tasks.
+        record: whether the cluster keeps the task's run records for `Jobs`.
+        keep: seconds to keep the run records after the task has stopped. None keeps them until the job is removed.
+            Under a quota, records that would expire are deleted at once, unless the task has failed and the quota is
+            less than half full. Each client leaves behind the records of at most 1,000 stopped tasks.
 
     Blocking API:
         `work` is synchronous. It gets a `BlockingLeadership`, which it must check itself. When the task is stopped, the
         leadership appears lost to `work`: see `stop`. The end of a `with` block stops the task, and so does SIGTERM if
         the application does not handle it.
 
-        After lost leadership or a failed campaign, it pauses for `pause_s` seconds. None backs off like the asyncio
-        task.
+        To let `work` finish, call `run` instead of using a block. If leaving the block normally aborts `work` at its
+        `check()`, you get a `RuntimeWarning`, unless you have called `stop` in the block.
+
+        After lost leadership or a failed campaign, the task pauses for `pause_s` seconds. With None, it backs off like
+        the asyncio task.
     """
 
     def __init__(
@@ -298,7 +306,21 @@ class LeaderTask(Named, Wrapper, Generic[T]):
 class ScheduledTask(Named, Wrapper):
     """Work that is done once per scheduled time by one of many processes.
 
-    Call `run`, or use `with ScheduledTask(...):` to run the task in the background until the block ends.
+    Call `run`, or use `with ScheduledTask(...):` to run the task in the background until the block exits. A
+    process that is stopping leaves a run that has not begun to the next leader. Context variables are passed to `work`
+    as in `LeaderTask`.
+
+    The leader's clock decides when a run is due. A slow clock delays a run, but never repeats it.
+
+    When a process with a different schedule becomes the leader, these rules apply:
+
+    - A time that is on both schedules runs as usual, even after an outage.
+    - The first time that is only on the new schedule is skipped if it comes at most half a period after the last run.
+      If the two schedules have different periods, the shorter period counts. The skipped time is recorded at once as
+      `missed`, with `by_change=True`. A restart with `skip_after_change=False` does not bring it back.
+    - A past time that is only on the new schedule runs if it came after this process created the task, and at most a
+      minute ago.
+    - A past time that is only on the old schedule, and has not run, is recorded as `missed`.
 
     Args:
         client: a raftkv or etcd client.
@@ -307,10 +329,12 @@ class ScheduledTask(Named, Wrapper):
         every: seconds from one scheduled time to the next. The times are counted from 1970-01-01 00:00 UTC, so
             `every=3600` runs on the hour.
         offset: shifts all scheduled times by this many seconds. `every=86400, offset=9000` is daily at 02:30 UTC.
-        cron: a cron expression instead of `every`, such as "30 2 * * MON-FRI" or "@daily".
-        timezone: of `cron`, such as "Europe/Berlin"; the default is UTC. A fixed time that the clocks skip runs right
-            after the change, and one that they repeat runs once. With a `tzinfo` class of your own, `Jobs` shows no
-            next time, and notices up to two days later that the job is overdue.
+        cron: a cron expression instead of `every`, such as "30 2 * * MON-FRI" or "@daily". The other shortcuts are
+            "@hourly", "@midnight", "@weekly", "@monthly", "@yearly" and "@annually".
+        timezone: the time zone of `cron`, such as "Europe/Berlin"; the default is UTC. If daylight saving time skips a
+            fixed time, the job runs right after the clocks change. If a fixed time occurs twice, the job runs once.
+            With a `tzinfo` class of your own, `Jobs` shows no next time, and may take two days to report the job as
+            overdue.
         at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
             incomplete. If True, the next leader repeats the whole run.
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.
@@ -392,7 +416,8 @@ class ScheduledTask(Named, Wrapper):
     def stop(self) -> None:
         """Ask running `work` to end, and make `run` return once it has. Callable from any thread.
 
-        The run counts as interrupted if `work` has seen the request.
+        The run counts as interrupted if `work` has seen the request. If `work` never checks, it runs to its end, and
+        the run counts as complete.
         """
         self._leader_task.stop()
 

@@ -41,7 +41,8 @@ from raftkv.recipes.support.names import recipe_key_prefix
 class Cache(BaseCache[V]):
     """A cache of the results of `load`, kept coherent with all caches of the same name.
 
-    `BaseCache` provides `get`, `put` and `delete`. It calls `_read`, `_set`, `_write` and `_on_event` of this class.
+    The cache uses one watch for invalidations. It stays correct when a slow load finishes after an invalidation, and
+    when a writer dies before it invalidates. A cache inherited by a forked child raises `Closed`.
 
     In the blocking version, loads and write-behind stores run in a pool of 64 threads.
 

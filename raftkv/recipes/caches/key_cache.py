@@ -16,6 +16,9 @@ from raftkv.recipes.support.transactions import commit_with_retries, pause_after
 class KeyCache(BaseCache[bytes]):
     """The values of the keys that begin with `prefix`, each loaded when it is first read.
 
+    The cache uses one watch to see every client's writes, so its reads are not linearizable. It stays correct when a
+    slow load finishes after a write. A cache inherited by a forked child raises `Closed`.
+
     Args:
         client: a raftkv or etcd client.
         prefix: the key prefix to cache; "" means all keys. Methods take full keys, including the prefix.

@@ -31,7 +31,8 @@ class Bulkhead(Named):
         share: how many of the permits this service may hold. The shares may add up to more than `permits`.
         max_waiting: how many callers of this service may wait. Further callers get `Overloaded`. None means no limit.
         ttl: seconds after which an unresponsive holder loses its permit.
-        allow_change: apply the numbers of this process even if others are stored, which stay as they are.
+        allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
+            ConfigError. The stored limit does not change.
     """
 
     def __init__(

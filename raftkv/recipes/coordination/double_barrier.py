@@ -37,7 +37,8 @@ class DoubleBarrier(RecipeLock):
         client: a raftkv or etcd client.
         name: processes that use the same name share the barrier.
         parties: how many processes meet, 1 to 10,000. The first process that enters stores this number in the cluster.
-            A process with a different number gets a ConfigError when it enters.
+            A process with a different number gets a ConfigError when it enters. To change the number, delete the key
+            `<name>/.double-barrier/parties` while the barrier is not in use.
         ttl: seconds after which an unresponsive party is removed.
         owner: identifies this process. It is stored as the value of the party's key. The default is HOST:PID.
         timeout: seconds to wait when entering. None waits forever.

@@ -236,8 +236,9 @@ class JobGroup(Named):
     def publish(self, plans: Mapping[str, JobPlan], *, complete: bool = False) -> None:
         """Tell `Jobs` about this process's jobs, in the background.
 
-        A job that is left out loses its history and controls. But one that only an earlier leader has published may
-        belong to another version of the application, and is shown as retired for as long as it has a state.
+        A job that is left out loses its run records and any request to pause or run it. The exception is a job that
+        only an earlier leader has published, because it may belong to another version of the application. Such a job is
+        shown as retired for as long as it has a state.
 
         Args:
             complete: the plans come from `states`, so there are no jobs that only another version knows.
@@ -318,7 +319,7 @@ class JobGroup(Named):
             self._recorder(begun.term, begun.job).save_soon()
 
     def note(self, job: str, entry: JobRun) -> None:
-        """Add a finished entry, such as a `missed` one, to the history of a published job, in the background."""
+        """Add a finished run record, such as a `missed` run, to a published job, in the background."""
         if (term := self._term) is not None and job in (term.plans or ()):
             recorder = self._recorder(term, job)
             recorder.add(entry)

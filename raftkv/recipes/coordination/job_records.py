@@ -51,14 +51,14 @@ DAMAGE: Final = (ValueError, TypeError, KeyError, OverflowError, RecursionError)
 class JobFailed(Exception):
     """Raise this in a job to fail the run with exactly this error text, without the type or a traceback.
 
-    Of a long text, the history keeps the beginning and the end.
+    If the text is long, the run record keeps its beginning and its end.
     """
 
 
 @loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class JobRun:
-    """One entry in the history of a job. All times are in UTC."""
+    """The record of one run of a job, or of consecutive missed runs. All times are in UTC."""
 
     outcome: Outcome
     """`interrupted`: the process died, stopped or lost leadership. `missed`: the time passed without a run.
@@ -115,7 +115,19 @@ class Job:
 
     @property
     def attention(self) -> str | None:
-        """Why somebody should look at this job, or None if all is well. It may quote an error text."""
+        """Why somebody should look at this job, or None if all is well. It may quote an error text.
+
+        A scheduled job needs attention if its last run failed, was interrupted or was missed. Runs that a change of the
+        schedule has skipped do not count. The job also needs attention if it has no process and is not paused, or if
+        its next run is more than 60 s overdue by this machine's clock.
+
+        A leader-only job needs attention after a failed run, until the next run has lasted 60 s or has stopped without
+        failing. It also needs attention if it has no process, unless its last run succeeded.
+
+        Any job needs attention if it is `retired`, or if its state cannot be determined. The state is unknown if the
+        job's records are damaged, if a role or quota has refused the records of a scheduled job, or if this machine
+        lacks the job's time zone.
+        """
         last = next((run for run in self.history if run.outcome != "running" and not run.by_change), None)
         reasons = [self.fault] if self.fault else []
         if self.kind == "scheduled":

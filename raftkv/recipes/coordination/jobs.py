@@ -44,9 +44,13 @@ READS_AT_ONCE: Final = 16
 class Jobs:
     """The jobs that processes have run with `ScheduledTask`, `LeaderTask` or `JobGroup`.
 
-    The methods that change a job return it as it is afterwards. They raise ConditionFailed with the code NO_SUCH_JOB,
-    or with NOT_SCHEDULED for what only a scheduled job can do. If a name has a job of each kind, it means the scheduled
-    one. The code is OTHER_SCHEDULER for what only the scheduler behind a `JobGroup` can do.
+    If a scheduled job and a leader-only job have the same name, the name refers to the scheduled job.
+
+    The methods that change a job return the updated job. They can raise ConditionFailed with these codes:
+
+    - NO_SUCH_JOB: the job does not exist.
+    - NOT_SCHEDULED: the method applies only to scheduled jobs.
+    - OTHER_SCHEDULER: only the scheduler behind the job's `JobGroup` can make this change.
 
     Args:
         client: a raftkv or etcd client, with the same namespace as the jobs' clients.
@@ -91,7 +95,7 @@ class Jobs:
         return await self._existing(name)
 
     async def pause(self, name: Text) -> Job:
-        """Skip the job's scheduled times until `resume`, without entries in its history. A run in progress continues.
+        """Skip the job's scheduled times until `resume`, without recording them. A run in progress continues.
 
         Raises:
             ConditionFailed: the job's runner is too old to obey (code OLD_RUNNER).
@@ -105,8 +109,8 @@ class Jobs:
     async def resume(self, name: Text) -> Job:
         """Run the job again from its next scheduled time.
 
-        It is the leader that skips a paused time. If no process was free to do so, the latest time is made up for, as
-        after an outage.
+        While a job is paused, its leader marks each scheduled time as skipped. If no process was free to do so, the job
+        catches up with one run for the latest time, as it does after an outage.
         """
         job, keys = await self._scheduled(name)
         if (plan := await self._plan(job)) and plan.paused:

@@ -214,7 +214,12 @@ class LeaderTask(Named, Generic[T]):
     Await `run`, or use `async with LeaderTask(...):` to run the task in the background until the block ends, for
     example in a web framework's lifespan. In the background, an error of `work` is logged, and the task starts again.
 
-    If the application does not handle SIGTERM, the signal cancels `work`, and ends the process once it has resigned.
+    If the application does not handle SIGTERM, the signal cancels `work`. The process then resigns and exits.
+
+    Each call of `work` gets a fresh copy of the context variables with which the task was started, such as an ORM's
+    connections or bound log fields. An enclosing `deadline` is not copied. The copy is shallow, so the calls share
+    objects such as a database session or the `decimal` context. Start the task outside any request or transaction, or
+    have `work` open its own session.
 
     Args:
         client: a client of a raftkv or etcd cluster.
@@ -225,10 +230,10 @@ class LeaderTask(Named, Generic[T]):
         value: what `election.observe()` shows while this process is the leader; by default `HOST:PID`.
         ttl: the time to live of this process's lease, in seconds. An unresponsive leader loses its leadership when
             the lease expires.
-        record: whether the cluster keeps the task's history for `Jobs`.
-        keep: seconds to keep the history after the task has ended. Under a quota, it is deleted at once, unless the
-            task has failed and the quota is less than half full. None keeps it until the job is removed. Each
-            client leaves the histories of at most 1,000 ended tasks.
+        record: whether the cluster keeps the task's run records for `Jobs`.
+        keep: seconds to keep the run records after the task has stopped. None keeps them until the job is removed.
+            Under a quota, records that would expire are deleted at once, unless the task has failed and the quota is
+            less than half full. Each client leaves behind the records of at most 1,000 stopped tasks.
     """
 
     def __init__(

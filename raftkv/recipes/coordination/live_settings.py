@@ -44,9 +44,9 @@ RETRY_DELAY_S: Final = 1.0
 class LiveSettings(Named, Generic[T]):
     """Settings that are stored as JSON in one key. Every process has a copy in memory, which follows the changes.
 
-    An invalid value is logged as an error with its key, revision and field, and the previous settings stay. So they do
-    during an outage. A field that `type` does not have is ignored, and logged as a warning, because a misspelt setting
-    gets its default. The value may have a byte-order mark, or be UTF-16.
+    An invalid value is logged as an error with its key, revision and field, and the previous settings stay in use. They
+    also stay in use during an outage. A field that `type` does not have is ignored. It is logged as a warning, because
+    it may be a misspelled setting. The value may have a byte-order mark, or be UTF-16.
 
     An `AsyncClient` belongs to one event loop, so the blocking class suits a module's global and FastAPI's
     `TestClient`.

@@ -126,7 +126,8 @@ class Queue(Named):
 
     Under a quota, the queue reserves one key and 300 bytes for a claim. At the limit, consumers take turns, an item in
     its `retry_delay` blocks the others, and each idle consumer uses a key. The reserve is lost if a consumer dies while
-    the prefix is over its quota, or if other writers fill it.
+    the prefix is over its quota, or if other writers fill it. Consumers then log a warning and wait. To unblock them,
+    raise the quota, or remove items with `get`.
 
     Args:
         client: a client of a raftkv or etcd cluster.

@@ -450,7 +450,21 @@ class Shift:
 class ScheduledTask(Named):
     """Work that is done once per scheduled time by one of many processes.
 
-    Await `run`, or use `async with ScheduledTask(...):` to run the task in the background until the block ends.
+    Await `run`, or use `async with ScheduledTask(...):` to run the task in the background until the block exits. A
+    process that is stopping leaves a run that has not begun to the next leader. Context variables are passed to `work`
+    as in `LeaderTask`.
+
+    The leader's clock decides when a run is due. A slow clock delays a run, but never repeats it.
+
+    When a process with a different schedule becomes the leader, these rules apply:
+
+    - A time that is on both schedules runs as usual, even after an outage.
+    - The first time that is only on the new schedule is skipped if it comes at most half a period after the last run.
+      If the two schedules have different periods, the shorter period counts. The skipped time is recorded at once as
+      `missed`, with `by_change=True`. A restart with `skip_after_change=False` does not bring it back.
+    - A past time that is only on the new schedule runs if it came after this process created the task, and at most a
+      minute ago.
+    - A past time that is only on the old schedule, and has not run, is recorded as `missed`.
 
     Args:
         client: a raftkv or etcd client.
@@ -459,10 +473,12 @@ class ScheduledTask(Named):
         every: seconds from one scheduled time to the next. The times are counted from 1970-01-01 00:00 UTC, so
             `every=3600` runs on the hour.
         offset: shifts all scheduled times by this many seconds. `every=86400, offset=9000` is daily at 02:30 UTC.
-        cron: a cron expression instead of `every`, such as "30 2 * * MON-FRI" or "@daily".
-        timezone: of `cron`, such as "Europe/Berlin"; the default is UTC. A fixed time that the clocks skip runs right
-            after the change, and one that they repeat runs once. With a `tzinfo` class of your own, `Jobs` shows no
-            next time, and notices up to two days later that the job is overdue.
+        cron: a cron expression instead of `every`, such as "30 2 * * MON-FRI" or "@daily". The other shortcuts are
+            "@hourly", "@midnight", "@weekly", "@monthly", "@yearly" and "@annually".
+        timezone: the time zone of `cron`, such as "Europe/Berlin"; the default is UTC. If daylight saving time skips a
+            fixed time, the job runs right after the clocks change. If a fixed time occurs twice, the job runs once.
+            With a `tzinfo` class of your own, `Jobs` shows no next time, and may take two days to report the job as
+            overdue.
         at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
             incomplete. If True, the next leader repeats the whole run.
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.

@@ -32,13 +32,19 @@ class Semaphore(Named):
     Without contention, a permit costs a lease and a transaction, and its release revokes the lease. A waiter reads up
     to `permits` + 2 keys each time it checks.
 
+    With `allow_change`, processes can use different numbers of permits. A waiter with the lower number may then wait
+    until the holder directly ahead of it releases its permit, even if other permits are free. The waiters behind it may
+    be delayed too. `raftkv locks` and the dashboard use the stored number to tell holders from waiters, whereas
+    `holders` uses this object's number.
+
     Args:
         client: a raftkv or etcd client.
         name: processes that use the same name share the semaphore.
         permits: how many processes may hold a permit, 1 to 10,000. The first process to request a permit stores this
             number in the cluster. A process with a different number gets a ConfigError when it asks for a permit.
         ttl: seconds after which an unresponsive holder loses its permit.
-        allow_change: apply the numbers of this process even if others are stored, which stay as they are.
+        allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
+            ConfigError. The stored limit does not change.
     """
 
     _allows_change = False  # for older pickles
@@ -76,7 +82,10 @@ class Semaphore(Named):
         return self._key_prefix + b"place/"
 
     async def agree(self) -> None:
-        """Store the number of permits unless one is stored. Without `allow_change`, another raises ConfigError."""
+        """Store the number of permits, unless the cluster already has a number.
+
+        If the stored number differs and `allow_change` is not set, raise ConfigError.
+        """
         if not self._is_count_verified:
             key = self._key_prefix + self._setting.encode()
             await store_or_check_setting(

@@ -35,6 +35,12 @@ def deadline(seconds: Duration, *, interrupt: bool = False) -> DeadlineBlock:
     At the deadline, an `async with` block or async function is cancelled and raises TimeIsUp. A plain `with` block or
     function cannot be cancelled, so pass `time_left()` as the timeout of each blocking call in it.
 
+    With `interrupt=True`, blocking calls of the SDK and the recipes are interrupted 50 ms after the deadline. This
+    includes waits for a lock, an event or a queue item.
+
+    Cleanup ignores the deadline: renewing leases, releasing locks, removing a finished queue item, invalidating caches
+    and `close()`.
+
     Args:
         seconds: the time from entering the block to the deadline.
         interrupt: make raftkv's own calls raise TimeIsUp at the deadline, so that they need no `time_left()`.

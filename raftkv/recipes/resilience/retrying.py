@@ -57,7 +57,9 @@ def retry(
     """Retry a function or block after retryable errors. The error of the last attempt is raised unchanged.
 
     `Unavailable` and `ConnectionRefusedError` are always retryable. If an error has a `retry_after_s` attribute, the
-    backoff lasts at least that long.
+    backoff lasts at least that long. `BreakerOpen` and cancellations are never retried.
+
+    No backoff starts that would outlast a deadline. An attempt that would start after the deadline raises TimeIsUp.
 
     Args:
         policy: how many attempts, and how long to wait between them.

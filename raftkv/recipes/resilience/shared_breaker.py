@@ -35,7 +35,11 @@ LEASE_MAX_S: Final = 86_400.0
 
 @asynccontextmanager
 async def share_breaker(client: AsyncClient, breaker: CircuitBreaker) -> AsyncIterator[CircuitBreaker]:
-    """Link `breaker` to all shared breakers of the same name for the duration of the block."""
+    """Link `breaker` to all shared breakers of the same name for the duration of the block.
+
+    When one of the breakers opens, they all open. Each process still counts its own failures and trial calls, and calls
+    never wait for the cluster. To allow trial calls in all processes, delete the key `<name>/.breaker/open`.
+    """
     link = _BreakerLink(client, breaker)
     tasks = BackgroundTasks(f"raftkv breaker {breaker.name}")
     stop_listening = breaker.on_change(link.on_change)

@@ -82,11 +82,19 @@ def once(
 
     If the function raises or its worker dies, nothing is stored. The next call with this id runs the function again.
 
+    Unlike a lock around the function, `once` prevents a slow worker from overwriting the result of its successor. A
+    worker that was paused for longer than `ttl` gets LockLost if another call with the id is running or has finished,
+    or if `keep` has passed. Otherwise, its result and writes are still stored.
+
+    If the function blocks the event loop, another thread renews the worker's lease. Saga steps and claims on queue
+    items have the same protection, but plain locks do not.
+
     Args:
         key: selects the request id. Either a parameter name, or a callable that receives the call's arguments. An id is
             a `str`, `int` or `UUID` of 1 to 1,024 bytes.
         name: functions with the same name share their answers. The default is the function's module and name.
-            The records are keys under `<name>/.once/`, so choose a name that is not a prefix of your own keys.
+            The records are keys under `<name>/.once/`, so choose a name that is not a prefix of your own keys. Closures
+            from one factory have the same default name, so give each closure its own name.
         fingerprint: detects the reuse of an id for a different request. Like `key`, it selects data from the arguments.
             The data must be something that `raftkv.Json` can store, and equal in all calls with the same id.
         keep: seconds to keep an answer, or up to 10% longer; None keeps it forever.
@@ -101,7 +109,8 @@ def once(
             worker then dies before the write commits, a retry runs the function again and may get a different answer.
             The call still waits for the write if the function used `Attempt.write`, `require` or `hold`. It also waits
             if the renewal of this worker's lease is overdue. Retries wait for the write, and so does closing the
-            client, for up to `ttl`. A write that fails is logged as a warning.
+            client, for up to `ttl`. A write that fails is logged as a warning. The answer is also lost if the process
+            exits without closing the client, if its lease expires, or if the cluster rejects the write.
 
     The decorated function raises:
         ConfigError: the function called itself with the same id, which would deadlock. Or its return annotation names

@@ -171,7 +171,15 @@ class Backlog:
 class Saga(Named):
     """Starts, runs and inspects the sagas stored under one name.
 
-    All processes that use the same `name` share its sagas, and must pass the same steps.
+    All processes that use the same `name` share its sagas, and should pass the same steps. If a worker lacks one of a
+    saga's steps, `work` logs a warning and leaves that saga to other workers.
+
+    A saga becomes stuck if a step's result or writes cannot be stored, or if ten workers die or stop at the same step.
+    If a `deadline` interrupts `run`, it raises TimeIsUp and leaves the saga to `work`. That counts as a stopped worker,
+    not as a failed attempt.
+
+    If a condition of `StepAttempt.require` fails, the step runs again. 100 such runs in a row count as one failed
+    attempt.
 
     A run takes two round trips plus one per step. A saga's `history` keeps up to 250 entries. A quota on keys bounds
     the pending sagas, and at the limit they run one at a time. A quota on bytes can block a saga whose results outgrow
@@ -277,7 +285,10 @@ class Saga(Named):
         raise Closed("the client was closed")
 
     async def stuck(self) -> tuple[SagaState, ...]:
-        """Return the stuck sagas, oldest first. The last history entry of each saga gives the reason."""
+        """Return the stuck sagas, oldest first. The last history entry of each saga gives the reason.
+
+        To be told when a saga becomes stuck, run `raftkv watch --prefix NAME/.saga/stuck/`.
+        """
         # Each stuck saga has a key under `stuck_prefix` that ends with the saga's id.
         index = await self._client.range(self._keys.stuck_prefix, prefix=True, sort="create", serializable=False)
         indexed_states = [await self.state(item.key.removeprefix(self._keys.stuck_prefix).decode()) for item in index]
