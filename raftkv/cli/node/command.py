@@ -68,9 +68,6 @@ def _option_for_field(field: Field[Any]) -> click.Option:
         value_type = float if isinstance(metadata["least"], float) else int
     elif field.name == "data_dir":
         value_type = click.Path(path_type=Path)
-    help_text = metadata["help"]
-    if metadata.get("unit"):
-        help_text += f" In {metadata['unit']}."
     flag = field.name.replace("_", "-")
     return _AliasedOption(
         [f"--{flag}/--no-{flag}" if value_type is bool else f"--{flag}", field.name],
@@ -79,11 +76,23 @@ def _option_for_field(field: Field[Any]) -> click.Option:
         is_flag=value_type is bool,
         **({"required": True} if required else {"default": default}),
         hidden=metadata.get("hidden", False),
-        help=help_text,
+        help=metadata["help"],
         show_default=default not in (None, "", False),
         envvar=None if metadata.get("hidden") else _ENVIRONMENT_PREFIX + field.name.upper(),
-        metavar=None if metadata.keys() & {"choices", "duration"} else {int: "N", float: "N"}.get(value_type, "TEXT"),
+        metavar=_metavar(field),
     )
+
+
+def _metavar(field: Field[Any]) -> str | None:
+    """Return the word that stands for the option's value in --help, or None to let click choose it."""
+    metadata = field.metadata
+    if metadata.keys() & {"choices", "duration"}:
+        return None
+    if "unit" in metadata:
+        return {"ms": "MILLISECONDS", "s": "SECONDS", "bytes": "BYTES"}[metadata["unit"]]
+    if "least" in metadata:
+        return "N"
+    return {"file": "FILE", "dir": "DIR"}.get(field.name.rpartition("_")[2], "TEXT")
 
 
 def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | None) -> Path | None:
@@ -251,7 +260,7 @@ command = _NodeCommand(
             ["--config-file"],
             type=click.Path(),
             expose_value=False,
-            help="etcd's YAML configuration file. --config overrides it, and it overrides ETCD_* variables.",
+            help="etcd's YAML configuration file. It overrides ETCD_* variables, and is overridden by --config.",
         ),
         *(_option_for_field(field) for field in fields(NodeConfig)),
     ],

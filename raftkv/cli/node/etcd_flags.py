@@ -17,7 +17,7 @@ from raftkv.common.durations import parse_seconds
 class Treatment(enum.Enum):
     """What a node does with a flag."""
 
-    SETTING = "honoured"
+    SETTING = "supported"
     ALWAYS_ON = "always on"
     NO_EFFECT = "no effect"
     REFUSED = "refused"
@@ -54,19 +54,19 @@ RULES: Final = (
         "client-cert-auth client-cert-allowed-hostname client-crl-file peer-cert-file peer-key-file "
         "peer-trusted-ca-file peer-client-cert-auth peer-cert-allowed-cn peer-cert-allowed-hostname peer-crl-file "
         "tls-min-version tls-max-version cipher-suites log-level log-format debug config-file feature-gates",
-        "these work like raftkv's own settings",
+        "these flags work like raftkv's own settings",
     ),
     Rule(
         Treatment.ALWAYS_ON,
         "initial-corrupt-check corrupt-check-time compact-hash-check-enabled compact-hash-check-time "
         "InitialCorruptCheck CompactHashCheck",
-        f"the leader compares the nodes' hashes every {CORRUPTION_CHECK_S:g} s, which cannot be shortened, and a "
-        "second after a node connects; the node does not wait for that before it serves",
+        f"the leader compares hashes of the nodes' data every {CORRUPTION_CHECK_S:g} s (this interval cannot be "
+        "shortened) and one second after a node connects; a node starts serving without waiting for the comparison",
     ),
     Rule(
         Treatment.ALWAYS_ON,
         "enable-lease-checkpoint enable-lease-checkpoint-persist LeaseCheckpoint LeaseCheckpointPersist",
-        "leases expire despite leader changes and restarts",
+        "leader changes and restarts do not keep a lease from expiring",
     ),
     Rule(
         Treatment.ALWAYS_ON,
@@ -93,12 +93,12 @@ RULES: Final = (
         "FastLeaseKeepAlive PriorityRequest SetMemberLocalAddr",
         "raftkv has no such mechanism to tune",
     ),
-    Rule(Treatment.NO_EFFECT, "max-learners", "a cluster has one learner at a time", harmless=("1",)),
+    Rule(Treatment.NO_EFFECT, "max-learners", "a cluster can have only one learner at a time", harmless=("1",)),
     Rule(
         Treatment.NO_EFFECT,
         "logger log-output log-outputs log-package-levels enable-log-rotation log-rotation-config-json "
         "warning-apply-duration warning-unary-request-duration",
-        "a node logs to stderr, as --log-level and --log-format say",
+        "a node logs to stderr; configure the log with --log-level and --log-format",
         harmless=("false", "zap", "default", "stderr"),
     ),
     Rule(
@@ -131,7 +131,7 @@ RULES: Final = (
         "discovery-keepalive-timeout discovery-key discovery-password discovery-proxy discovery-request-timeout "
         "discovery-srv-name discovery-user proxy-dial-timeout proxy-failure-wait proxy-read-timeout "
         "proxy-refresh-interval proxy-write-timeout",
-        "automatic TLS, discovery and the proxy are not in use",
+        "raftkv has no automatic TLS, discovery or proxy mode",
     ),
     Rule(
         Treatment.REFUSED,

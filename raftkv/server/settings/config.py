@@ -87,7 +87,9 @@ def _option(default: T, help_text: str, **metadata: Any) -> T:
 class NodeConfig:
     """The settings of one node. Every field is checked; an invalid one raises `ConfigError`."""
 
-    name: str = field(metadata={"help": "This node's name, as in --initial-cluster. Use letters, digits and . _ -"})
+    name: str = field(
+        metadata={"help": "This node's name, as in --initial-cluster. Use letters, digits, '.', '_' and '-'."}
+    )
     data_dir: Path = field(metadata={"help": "Directory for this node's log and state; created if missing."})
     listen_client: str = _option(
         "127.0.0.1:2379",
@@ -97,7 +99,8 @@ class NodeConfig:
     listen_client_http_urls: str = _option(
         "",
         "Serve HTTP (the JSON gateway, /version, /metrics and the health checks) on these comma-separated addresses, "
-        "and only gRPC on --listen-client. They use the client port's TLS settings, unless they begin with http://.",
+        "and only gRPC on --listen-client. An address uses the client port's TLS settings unless it begins with "
+        "http://.",
     )
     listen_peer: str = _option(
         "127.0.0.1:2380",
@@ -125,8 +128,8 @@ class NodeConfig:
     )
     initial_cluster_state: Literal["new", "existing"] = _option(
         "new",
-        "With `new`, a node without data may form a new cluster. With `existing`, it never does, and waits for the "
-        "running cluster: use that after the cluster's first start, and after `raftkv member add`.",
+        "With `new`, a node without data may form a new cluster. With `existing`, it waits for the running cluster "
+        "instead. Use `existing` after the cluster's first start, and after `raftkv member add`.",
         choices=("new", "existing"),
     )
     initial_cluster_token: str = _option(
@@ -139,15 +142,18 @@ class NodeConfig:
     )
     rejoin: bool = _option(
         False,
-        "After a disk replacement, rejoin the cluster automatically, without `raftkv member replace`. The same holds "
-        "after damage, if a majority runs without the node. A node without data that is not a member asks to be added.",
+        "Rejoin the cluster automatically after a disk replacement, without `raftkv member replace`. A node with "
+        "damaged files also rejoins, if a majority is running without it. A node that has no data and is not a member "
+        "asks to be added.",
     )
     listen_metrics: str = _option(
         "",
         "Serve /metrics, /health, /livez and /readyz on these comma-separated host:port addresses instead of on "
         "--listen-client. An address with https:// uses the client port's TLS settings.",
     )
-    listen_metrics_urls: str = _option("", "Like --listen-metrics, but --listen-client serves these pages too.")
+    listen_metrics_urls: str = _option(
+        "", "Like --listen-metrics, but the metrics and health checks also remain available on --listen-client."
+    )
     cors: str = _option(
         "", "Origins whose web pages may call this node over HTTP, such as https://app.example.com; * allows all."
     )
@@ -176,36 +182,36 @@ class NodeConfig:
         "", "Accept a connection from another node only if its certificate has one of these common names."
     )
     peer_cert_exact_cn: bool = _option(
-        False, "Split --peer-cert-allowed-cn only at commas, so that a name with a space does not admit its words."
+        False, "Split --peer-cert-allowed-cn only at commas, so that 'etcd peer' is one name, not two."
     )
     peer_cert_allowed_hostname: str = _option("", "Like --client-cert-allowed-hostname, for other nodes.")
     peer_crl_file: str = _option("", "Like --client-crl-file, for other nodes.")
     tls_min_version: Literal["TLS1.2", "TLS1.3"] = _option(
-        "TLS1.2", "The oldest TLS version that this node speaks.", choices=("TLS1.2", "TLS1.3")
+        "TLS1.2", "The oldest TLS version that this node allows.", choices=("TLS1.2", "TLS1.3")
     )
     tls_max_version: Literal["TLS1.2", "TLS1.3"] = _option(
-        "TLS1.3", "The newest TLS version that this node speaks.", choices=("TLS1.2", "TLS1.3")
+        "TLS1.3", "The newest TLS version that this node allows.", choices=("TLS1.2", "TLS1.3")
     )
     cipher_suites: str = _option(
         "",
-        "The allowed cipher suites of TLS 1.2, by Go's names, such as TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256. As in "
-        "etcd, the suites of TLS 1.3 cannot be restricted.",
+        "The allowed TLS 1.2 cipher suites, named as in Go, such as TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256. As in "
+        "etcd, the TLS 1.3 suites cannot be restricted.",
     )
     allow_plaintext: bool = _option(
         False,
         "Also accept plaintext connections, and connect in plaintext to nodes that have no TLS yet. Use this while "
         "migrating a cluster to TLS.",
     )
-    tick_ms: int = _option(TICK_MS, "The interval between ticks of the Raft clock.", unit="ms", least=1, most=1000)
+    tick_ms: int = _option(
+        TICK_MS, "The resolution of the clock that times heartbeats and elections.", unit="ms", least=1, most=1000
+    )
     heartbeat_ms: int = _option(
         50, "The interval between the leader's heartbeats.", unit="ms", least=1, most=60_000, etcd="heartbeat-interval"
     )
     election_ms: int = _option(
         400,
-        "The base election timeout, which must be at least five heartbeat intervals. A newly started node uses 1 to 2 "
-        "times this value. Later the node adapts its timeout to the observed gaps between the leader's messages. The "
-        "adapted timeout is at least three heartbeat intervals and at most 4 times this value. A leader steps down if "
-        "it has no contact with a majority for the base timeout, or in its first minute for a longer adapted one.",
+        "The base election timeout: how long a follower waits for a silent leader before it starts an election. Must "
+        "be at least five heartbeat intervals. Each node adapts its actual timeout to the network.",
         unit="ms",
         least=5,
         most=600_000,
@@ -252,7 +258,7 @@ class NodeConfig:
     )
     grpc_keepalive_min_time: float = _option(
         5.0,
-        "A client that keeps pinging at shorter intervals is disconnected.",
+        "The shortest allowed interval between a client's pings. A client that keeps pinging faster is disconnected.",
         duration="5s",
         least=0.001,
         most=86_400.0,
@@ -272,24 +278,24 @@ class NodeConfig:
     )
     max_response_bytes: int = _option(
         512 * MIB,
-        "The largest response that this node builds. With 64 MiB more, it is also the limit on all responses that wait "
-        "for their clients. Read larger ranges in pages.",
+        "The maximum size of a response. Read larger ranges in pages. All responses that clients have not read yet "
+        "may together use this much memory plus 64 MiB.",
         unit="bytes",
         least=16 * MIB,
         most=2000 * MIB,
     )
     index_bytes_max: int = _option(
         64 * MIB,
-        "The memory for the index of live keys and for their encoded values. A key takes 160 bytes and its length. "
-        "Keys beyond the limit are read from the disk.",
+        "The memory limit for the index of current keys and their cached values. Each key takes 160 bytes plus its "
+        "length. Keys that do not fit are read from disk.",
         unit="bytes",
         least=MIB,
         most=1 << 40,
     )
     client_requests_per_s: int = _option(
         0,
-        "This node's limit on requests per second from each client. A client is identified by its user, or else by "
-        "its address. 0 means no limit.",
+        "This node's limit on requests per second from each user or, without authentication, from each IP address. 0 "
+        "means no limit.",
         least=0,
         most=1 << 30,
     )
@@ -312,8 +318,8 @@ class NodeConfig:
     )
     strict_auth: bool = _option(
         False,
-        "While authentication is enabled, require a user for the member list and the status, and root for the auth "
-        "status and the list of leases.",
+        "While authentication is enabled, require a login to read the member list or a node's status, and the root "
+        "role to read the auth status or list leases.",
     )
     bcrypt_cost: int = _option(
         10, "The bcrypt cost of new password hashes. Adding 1 doubles the hashing time.", least=4, most=16
@@ -328,14 +334,15 @@ class NodeConfig:
     ready_timeout: float = _option(
         0.0,
         "Under systemd, report readiness after this long even without a quorum, so that the machine finishes booting. "
-        "0 means never.",
+        "With 0, the node waits for a quorum.",
         duration="0",
         least=0.0,
         most=86_400.0,
     )
     backup_max_age: float = _option(
         0.0,
-        "Report `backup_overdue` if no backup has been taken from this node for this long. 0 means never.",
+        "Report the condition `backup_overdue` if no backup has been taken from this node for this long. 0 disables "
+        "the check.",
         duration="0",
         least=0.0,
         most=31_536_000.0,

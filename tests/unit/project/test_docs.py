@@ -35,12 +35,24 @@ COMMAND = re.compile(r"(?:^ *\$ |^ {2}|^ {4}|`)raftkv ([a-z][^`#|;&\n]*)", re.MU
 
 
 def settings() -> str:
-    """The table of a node's settings, as docs/operate/configuration.md has to have it."""
-    lines = ["| Setting | Default | Description |", "|---|---|---|"]
+    """The tables of a node's settings, as docs/operate/configuration.md has to have them."""
+    heading_before = {
+        "name": "Addresses and membership",
+        "cert_file": "TLS",
+        "tick_ms": "Timing",
+        "max_request_bytes": "Requests and memory",
+        "auth_token": "Authentication",
+        "apply_lag_max": "Health",
+        "snapshot_entries": "Storage",
+        "log_level": "Logging",
+    }
+    lines = []
     for each in fields(NodeConfig):
         rule = each.metadata
         if rule.get("hidden"):
             continue
+        if heading := heading_before.get(each.name):
+            lines += ["", f"### {heading}", "", "| Setting | Default | Description |", "|---|---|---|"]
         names = f"`--{each.name.replace('_', '-')}`"
         if "etcd" in rule:
             names += f", `--{rule['etcd']}`"
@@ -49,7 +61,9 @@ def settings() -> str:
             default = "" if each.default_factory is not MISSING else "required"
         elif isinstance(default, int) and not isinstance(default, bool):
             default = f"{default:,}"
-        text = rule["help"] + (f" In {rule['unit']}." if rule.get("unit") else "")
+        if "unit" in rule:
+            default = f"{default} {rule['unit']}"
+        text = re.sub(r"--[a-z-]+", r"`\g<0>`", rule["help"])
         lines.append(f"| {names} | {default if default is not False else 'off'} | {text} |".replace("|  |", "| |"))
     return "\n".join(lines)
 
