@@ -76,12 +76,16 @@ class _Sender(threading.Thread):
 class Scheduler(beat.Scheduler):
     """Sends the entries of `beat_schedule` from one of several instances, and keeps last run times in the cluster.
 
-    It connects by the `RAFTKV_` variables. The application's settings `raftkv_name` (by default `celery/APP`) and
-    `raftkv_ttl` (10 seconds) are the `name` and `ttl` of its `JobGroup`. `raftkv_skip_after_change` is the option
-    `skip_after_change` of `ScheduledTask`, for crontabs.
+    The scheduler connects using the `RAFTKV_` variables, and reads these Celery settings:
 
-    If a retired entry is put back, its times before the start of the instance that has it are skipped. They are made up
-    for only if the instance that lacked the entry was already running when it was added, as in a rolling deployment.
+    - `raftkv_name`: instances with the same name share a schedule. The default is `celery/APP`.
+    - `raftkv_ttl`: the seconds until a dead or hung instance is replaced. The default is 10.
+    - `raftkv_skip_after_change`: whether a changed crontab skips a run that would come soon after its last run, like
+      `skip_after_change` of `ScheduledTask`. The default is True.
+
+    If you remove an entry and add it again, the runs that were due before the new instance started are skipped. A
+    rolling deployment is the exception: if the instance that lacked the entry was already running when the entry was
+    first added, an overdue run is sent.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
@@ -192,7 +196,7 @@ class Scheduler(beat.Scheduler):
             return False
         self._sender = None
         if sender.trouble:
-            LOG.error("beat: Out of the election for %s, because %s", self._name, sender.trouble)
+            LOG.error("beat: This instance cannot be active for %s, because %s", self._name, sender.trouble)
             self._probe_at = time.monotonic() + (TICK_MAX_S if self._is_active else RETRY_AFTER_REFUSAL_S)
             self._is_active, self._heard_at = False, -math.inf
             self.__dict__.pop("producer", None)

@@ -36,22 +36,26 @@ LOG: Final = logging.getLogger("apscheduler.jobstores.raftkv")
 
 
 class JobStore(BaseJobStore):
-    """Keeps jobs in the cluster. Of all running schedulers with this store, one runs them and the others stand by.
+    """Keeps jobs in the cluster. One of the schedulers that share the job store runs the jobs. The others stand by.
 
     Jobs are stored as pickles: whoever may write below `<name>/` can run code in all of these processes.
 
-    A job never fires for a time at or before its last firing, even if a worker stores such a time again. The store
-    remembers this for a day after a job has finished or was removed.
+    A job never runs for a scheduled time at or before that of its last run, even if a worker stores such a time again.
+    The job store remembers the last run for a day after a job has finished or was removed.
 
-    The active process keeps all jobs in memory, and looks at each whenever one changes, except for finished one-off
-    jobs. A child of a fork can manage jobs through its parent's scheduler. It stands by only under gevent's monkey
-    patching, which also prints harmless tracebacks for the greenlets that `gunicorn --preload` has copied.
+    The active process keeps all jobs in memory. Whenever a job changes, the process scans all jobs except finished
+    one-off jobs.
+
+    A forked child can manage jobs through the scheduler that it inherited, but never becomes the active process. The
+    exception is gevent's monkey patching, under which the scheduler keeps running in the child. With
+    `gunicorn --preload`, gevent then prints harmless tracebacks for the copied greenlets.
 
     Args:
         name: schedulers that use the same name share the jobs. All keys begin with `<name>/`.
-        client: by default, the store has its own, which connects by the `RAFTKV_` variables.
-        ttl: seconds after which another process takes over from an unresponsive one.
-        pickle_protocol: all processes must be able to read it.
+        client: a blocking client, which you must close. By default, the job store creates a client from the `RAFTKV_`
+            variables.
+        ttl: the seconds until a dead or hung process is replaced.
+        pickle_protocol: the protocol for storing jobs. All processes must be able to read it.
     """
 
     def __init__(
@@ -74,13 +78,13 @@ class JobStore(BaseJobStore):
         return f"<raftkv JobStore {self._name!r}>"
 
     def start(self, scheduler: Any, alias: str) -> None:
-        """Campaign whenever the scheduler is running and not paused."""
+        """Compete to be the active process whenever the scheduler is running and not paused."""
         self.shutdown()  # the scheduler's last start may have failed halfway
         super().start(scheduler, alias)
         self._dispatch()
 
     def shutdown(self) -> None:
-        """Hand over to another process. Jobs that are still running stay reserved."""
+        """Hand over to another process. Jobs that are still running count toward `max_instances` there."""
         dispatcher, self._dispatcher = self._dispatcher, None
         if dispatcher is not None:
             dispatcher.stop(close_client=self._owns_client)

@@ -78,6 +78,8 @@ class IdempotencyMiddleware:
     without a key pass through. The statuses 400, 409 and 422 are those of the IETF draft *The Idempotency-Key HTTP
     Header Field*.
 
+    A key has 1 to 255 printable ASCII characters. It needs quotes only if it contains a space, a comma or a quote.
+
     A retry gets 422 if it differs from the first request in its method, path, query or body, or in one of these:
 
     - The host, which is the name in `X-Forwarded-Host` or `Forwarded`, or else in `Host`.
@@ -85,30 +87,38 @@ class IdempotencyMiddleware:
     - Without `user`, the credentials: the TLS client certificate, cookies, and headers such as `Authorization`,
       `X-Api-Key` and `X-Consumer-Id`.
 
+    The boundary of a multipart body may differ, because clients choose a new boundary for each attempt.
+
+    A handler keeps running after its caller has disconnected, so that a retry finds the response. A shutdown waits up
+    to 10 s for such handlers. A request that is waiting for a thread, such as a `def` handler or Django's synchronous
+    middleware, is not canceled by `cancel_after`, and its response is stored.
+
     Args:
         app: the ASGI application.
-        client: a client that you close. By default, the middleware connects by the RAFTKV_ variables at the first
-            request with a key, and closes that client at shutdown.
-        name: the records are keys under `<name>/.once/`. Each service needs its own name.
-        user: returns the verified ID of the user (`str`, `int` or `UUID`) from the ASGI scope, or None; it may be
-            async. Each user has separate keys. Requests without a user share theirs.
+        client: a client, which you must close. Its namespace also applies to `attempt.write`. By default, the
+            middleware creates a client from the `RAFTKV_` variables at the first request with a key, and closes that
+            client at shutdown.
+        name: responses are stored under `<name>/.once/`. Each service needs its own name.
+        user: a function that returns the user's verified ID (`str`, `int` or `UUID`) from the ASGI scope, or None. It
+            may be async. Each user has separate idempotency keys, and all requests without a user share one set.
         required: whether a request without a key gets 400. May be a function of the scope.
-        methods: requests with other methods pass through.
-        store: whether a response with this status is stored, also that of an `HTTPException`. If it is not, a retry
-            runs the handler again.
-        keep: seconds to keep a response, or up to 10% longer; None keeps it forever. The key then counts as new.
-        ttl: seconds after which the keys of a dead worker are released. A live worker keeps them however long its
-            handler takes, even if that blocks the event loop.
-        cancel_after: seconds for which a handler may go on after its caller has gone; None is forever. It is then
-            cancelled, unless it waits for a thread, and an error in the log names its key. This repeats, and the key
-            stays taken, until the handler and the tasks that it started have ended.
+        methods: the HTTP methods to handle. Requests with other methods pass through.
+        store: a function that decides from the status whether a response is stored, including the response to an
+            `HTTPException`. If the response is not stored, a retry runs the handler again.
+        keep: the seconds to keep a response, or None to keep it forever. It may stay up to 10% longer. Afterwards, a
+            request with the same key counts as new.
+        ttl: the seconds until the idempotency keys of a dead worker are released. A live worker keeps a key however
+            long the handler takes, even if the handler blocks the event loop.
+        cancel_after: the seconds for which a handler may run after its caller has disconnected, or None for no limit.
+            The middleware then cancels the handler and logs an error with the key. It repeats this until the handler
+            and all its tasks have stopped. Until then, retries get 409.
         request_bytes_max: a request with a key and a longer body gets 413. The body is read into memory before the
             handler runs.
         response_bytes_max: a longer response, headers included, is sent but not kept, and a retry gets 410. At most
             1 MiB. Together with the handler's writes, it must fit the cluster's limit for a request.
         docs_url: the `type` of error bodies: your API's page about idempotency keys.
         strict: whether a retry also gets 422 if it differs in any other header, except those for tracing, request
-            IDs, retry counts, client addresses and transport. If not, a warning names such a header.
+            IDs, retry counts, client addresses and transport. If False, such a difference is only logged.
         varying_headers: further headers in which a retry may differ. This does not exempt the credentials.
 
     Raises:

@@ -94,7 +94,7 @@ class Etcd3Client(WatchCalls):
         self._sdk_timeout_s = timeout
 
     def close(self) -> None:
-        """End the watches and close the connections. Leases and locks last until they expire."""
+        """Stop the watches and close the connections. Leases and locks last until they expire."""
         self._sdk_callbacks.cancel_all()
         self._sdk_root.close()
 
@@ -124,7 +124,7 @@ class Etcd3Client(WatchCalls):
         return self._range(key, None, serializable=serializable)
 
     def get(self, key: Text, **options: Any) -> tuple[bytes, KVMetadata] | tuple[None, None]:
-        """Return a key's value and metadata, or None twice."""
+        """Return a key's value and metadata, or (None, None) if the key does not exist."""
         pairs = self.get_response(key, **options).pairs()
         return pairs[0] if pairs else (None, None)
 
@@ -215,12 +215,12 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def revoke_lease(self, lease_id: int) -> None:
-        """End a lease and delete its keys."""
+        """Revoke a lease and delete its keys."""
         self.sdk.revoke_lease(lease_id)
 
     @translated()
     def refresh_lease(self, lease_id: int) -> Iterator[etcdrpc.LeaseKeepAliveResponse]:
-        """Restart a lease's TTL. The one response has a `TTL` of 0 if the lease is gone."""
+        """Restart a lease's TTL. The single response has a `TTL` of 0 if the lease is gone."""
         ttl = self.sdk.loop_thread.run(self._refresh(lease_id))
         return (response for response in [etcdrpc.LeaseKeepAliveResponse(lease_id, ttl)])
 
@@ -298,7 +298,7 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def status(self) -> Status:
-        """Return the status of the client's own node."""
+        """Return the status of the first named host that answers."""
         endpoint, status = self._own_node()
         members = self.sdk.cluster.members(linearizable=False, endpoint=endpoint)
         leader = next((self._member(each) for each in members if each.id == status.leader), None)
@@ -306,17 +306,17 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def defragment(self) -> None:
-        """Make the client's own node release unused disk space."""
+        """Make the first named host that answers release unused disk space."""
         self.sdk.maintenance.defragment(endpoint=self._own_node()[0], timeout=self.timeout)
 
     @translated()
     def hash(self) -> int:
-        """Return the hash of the keys of the client's own node."""
+        """Return the hash of the keys of the first named host that answers."""
         return self.sdk.maintenance.hash_kv(endpoint=self._own_node()[0])[0].hash
 
     @translated()
     def snapshot(self, file_obj: IO[bytes]) -> None:
-        """Write a snapshot of the client's own node to a binary file."""
+        """Write a snapshot of the first named host that answers to a binary file."""
         for chunk in self.sdk.maintenance.snapshot(endpoint=self._own_node()[0], timeout=self.timeout):
             file_obj.write(chunk)
 
@@ -341,7 +341,7 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def disarm_alarm(self, member_id: int = 0) -> list[Alarm]:
-        """Deactivate NOSPACE for a member, or for all. Return the alarms that this has ended."""
+        """Deactivate NOSPACE for a member, or for all. Return the alarms that were cleared."""
         alarms = [alarm for alarm in self.list_alarms(alarm_type="no space") if member_id in (0, alarm.member_id)]
         self.sdk.maintenance.disarm([raftkv.Alarm(alarm.member_id, "NOSPACE") for alarm in alarms])
         return alarms

@@ -32,7 +32,7 @@ class PutEvent(Event):
 
 
 class DeleteEvent(Event):
-    """A key was deleted, or its lease ended."""
+    """A key was deleted, or its lease expired or was revoked."""
 
 
 def _response_of(batch: raftkv.WatchBatch) -> WatchResponse:

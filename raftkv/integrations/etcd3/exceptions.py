@@ -21,7 +21,7 @@ __all__ = [
 
 
 class Etcd3Exception(Exception):
-    """The base class. As in python-etcd3, most refusals are not among these, but `grpc.RpcError`."""
+    """The base class. As in python-etcd3, most refusals raise `grpc.RpcError` instead."""
 
 
 class WatchTimedOut(Etcd3Exception):
@@ -51,7 +51,7 @@ class PreconditionFailedError(Etcd3Exception):
 
 
 class RevisionCompactedError(Etcd3Exception):
-    """A watch needs events that are gone. It can start again at `compacted_revision`."""
+    """A watch needs events that were compacted. It can start again at `compacted_revision`."""
 
     def __init__(self, compacted_revision: int) -> None:
         super().__init__(compacted_revision)

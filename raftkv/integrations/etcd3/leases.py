@@ -21,11 +21,11 @@ class Lease:
         self.etcd_client = cast("Etcd3Client", etcd_client)  # without one, it only stands for its ID
 
     def revoke(self) -> None:
-        """End the lease and delete its keys."""
+        """Revoke the lease and delete its keys."""
         self.etcd_client.revoke_lease(self.id)
 
     def refresh(self) -> list[LeaseKeepAliveResponse]:
-        """Restart the TTL. The one response has a `TTL` of 0 if the lease is gone."""
+        """Restart the TTL. The single response has a `TTL` of 0 if the lease is gone."""
         return list(self.etcd_client.refresh_lease(self.id))
 
     @property
@@ -40,5 +40,5 @@ class Lease:
 
     @property
     def keys(self) -> list[bytes]:
-        """The keys that end with it."""
+        """The keys that are attached to the lease."""
         return self.etcd_client.get_lease_info(self.id).keys

@@ -34,22 +34,22 @@ class Member:
         return f"Member {self.id}: peer urls: {self.peer_urls}, client urls: {self.client_urls}"
 
     def remove(self) -> None:
-        """Take it out of the cluster."""
+        """Remove the member from the cluster."""
         self.etcd_client.remove_member(self.id)
 
     def update(self, peer_urls: Sequence[str]) -> None:
-        """Change where the other members reach it."""
+        """Change the member's peer URLs."""
         self.etcd_client.update_member(self.id, peer_urls)
 
     @property
     def active_alarms(self) -> Iterator[Alarm]:
-        """Its own alarms, and those for all members."""
+        """The member's alarms, and the alarms that concern all members."""
         return self.etcd_client.list_alarms(self.id)
 
 
 @dataclass(unsafe_hash=True)
 class Status:
-    """What a member reports about itself. `leader` is None while it knows none."""
+    """What a member reports about itself. `leader` is None while the member knows no leader."""
 
     version: str
     db_size: int

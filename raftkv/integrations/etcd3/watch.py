@@ -101,7 +101,7 @@ class WatchCalls:
         )
 
     def cancel_watch(self, watch_id: int) -> None:
-        """End a watch that has a callback, unless it has ended already."""
+        """Stop a watch that has a callback. Do nothing if the watch has already stopped."""
         self._sdk_callbacks.cancel(watch_id)
 
     def watch_prefix_response(self, key_prefix: Text, **options: Any) -> tuple[Iterator[WatchResponse], Cancel]:

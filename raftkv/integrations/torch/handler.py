@@ -57,7 +57,7 @@ class Handler(rendezvous.RendezvousHandler):
         self._failure: Exception | None = None
         self._closed = False
         if parameters.run_id == "none":
-            LOG.warning("no --rdzv-id was given, so this agent joins any other job on the cluster that has none")
+            LOG.warning("no --rdzv-id was given, so this agent joins any other job that was started without an ID")
 
         prefix = f"{parameters.get('prefix', 'torchrun/')}{quote(parameters.run_id, safe='')}/"
         with contextlib.ExitStack() as cleanup, _connection_errors():

@@ -51,15 +51,19 @@ _open_stores: Final[set[Store]] = set()
 class Store(dist.Store):
     """A thread-safe store that is shared by all processes that give the same prefix.
 
+    It has the methods of `torch.distributed.Store`, except those for queues. Each write is applied exactly once, on
+    etcd too. A value must fit the cluster's size limit for a request (see docs/operate/limits.md).
+
     Args:
-        prefix: what its keys in the cluster begin with.
-        client: by default, a client of its own that connects by the RAFTKV_ variables.
-        timeout: how long a call waits for a key or for the cluster; zero waits forever.
-        ttl: the keys are deleted this many seconds after the last store with this prefix was closed or has died.
+        prefix: the prefix of the store's keys in the cluster.
+        client: a blocking client. By default, the store creates a client from the `RAFTKV_` variables.
+        timeout: how long a call waits for a key or for the cluster. Zero means no limit.
+        ttl: the keys expire this many seconds after the last store with this prefix was closed or its process died.
 
     Raises:
         torch.distributed.DistStoreError: a key did not appear in time.
-        torch.distributed.DistNetworkError: the cluster was unavailable all that time. A write may have been applied.
+        torch.distributed.DistNetworkError: the cluster was unavailable until the timeout. A write may have been
+            applied.
     """
 
     def __init__(

@@ -1,21 +1,25 @@
-"""Checks a recorded history of client operations against raftkv's consistency guarantees.
+"""Checks a recording of client operations against raftkv's consistency guarantees.
 
     history = History()
-    with history.call("put", "colour", "green") as call:
-        call.answer(client.put("colour", "green"))  # records the result
-    with history.call("get", "colour") as call:
-        call.answer(client.get("colour"))
+    with history.call("put", "color", "green") as call:
+        call.answer(client.put("color", "green"))  # records the result
+    with history.call("get", "color") as call:
+        call.answer(client.get("color"))
     verdict = check(history)
     assert verdict.ok, str(verdict)
 
 The checkers use only what clients observed, and no server state. They order changes by revision, so they need no
-search. A history must meet these conditions:
+search. A recording (the class `History`) must meet these conditions:
 
-- Keys are initially absent, and the history contains every write to them.
+- Keys are initially absent, and the recording contains every write to them.
 - All timestamps come from one clock.
 - Each put has a unique value. If several calls with unknown outcomes could explain a change, the checkers assume the
   harmless case.
 - A transaction or range is recorded as one operation per key. Atomicity is not checked.
+
+You can record the calls of `Client` and `AsyncClient`, from any number of threads and tasks. To check several
+processes, call `history.save(path)` in each, and pass all files to `raftkv chaos check`. Programs in other languages
+can write such files too. `Operation` describes the format.
 """
 
 from raftkv.testing.checkers.history import History, Operation

@@ -26,9 +26,9 @@ Outcome = Literal["ok", "failed", "unknown"]
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Operation:
-    """One action or observation of a client. In a history file, it is one line with a JSON object.
+    """One action or observation of a client. In a saved recording, it is one line with a JSON object.
 
-    Each has `kind`, and `start` and `end` in seconds. `outcome` is "ok" (the default), "failed" or "unknown", and
+    Each line has `kind`, and `start` and `end` in seconds. `outcome` is "ok" (the default), "failed" or "unknown", and
     `client` is a name for messages. The other fields depend on the kind:
 
     - "put": `key`, `value` and `revision`; optionally `if_revision`, `lease`, and `lock` with `fence`.
@@ -111,7 +111,7 @@ class _LeaseLike(Protocol):
 
 
 class History:
-    """An unordered collection of operations. Multiple tasks and threads may record into it concurrently.
+    """A recording: an unordered collection of operations. Tasks and threads may record into it concurrently.
 
     Args:
         clock: the time source, which all clients must share. All processes on one machine share the default clock.
@@ -201,7 +201,7 @@ class History:
 
     @classmethod
     def load(cls, *paths: Path | str) -> History:
-        """Load files written by `save` and merge them into one history.
+        """Load files written by `save` and merge them into one recording.
 
         Raises:
             OSError: a file cannot be read.

@@ -1,4 +1,4 @@
-"""Runs all consistency checkers on a recorded history of client operations."""
+"""Runs all consistency checkers on a recording of client operations."""
 
 from __future__ import annotations
 
