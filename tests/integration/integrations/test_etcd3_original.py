@@ -72,6 +72,8 @@ def test_only_the_listed_differences(kind, tmp_path):
     absent = [ABSENT.intersection(name.split(".")) or {name} for name in theirs.keys() - ours.keys()]
     assert set().union(*absent) == ABSENT
     manual = (ROOT / "docs/build/etcd3.md").read_text().partition("## Differences")[2]
+    details = (ROOT / "docs/internals/integrations.md").read_text()
+    manual += details.partition("## Differences from python-etcd3")[2].partition("\n## ")[0]
     words = [*(words for words, _ in allowed.values()), *(f"`{name}`" for name in ABSENT if not name.endswith("stub"))]
     assert [each for each in words if each not in manual] == []
 
