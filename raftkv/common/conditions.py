@@ -43,7 +43,7 @@ _ROWS: Final = (
     # Alarms. Every member reports them.
     Condition(
         "nospace", "critical", "The NOSPACE alarm is active, so the cluster refuses writes that need space.",
-        "If disks are full, free space on them, and the alarm ends by itself. Otherwise raise --quota-backend-bytes, "
+        "If disks are full, free space on them, and the alarm clears itself. Otherwise raise --quota-backend-bytes, "
         f"or delete keys and run {_COMPACT}. Then run `raftkv alarm disarm`.",
         "out-of-space", alarm="NOSPACE",
     ),
@@ -61,22 +61,22 @@ _ROWS: Final = (
     # Reasons for not serving.
     Condition(
         "starting", "warning", "The node has not finished starting.",
-        "Wait. If it lasts, read the node's log.",
+        "Wait. If this persists, read the node's log.",
         "a-node-is-not-ready", 300, reason="starting",
     ),
     Condition(
         "stopping", "warning", "The node is stopping.",
-        "Wait. If it lasts, read the node's log, then kill the process and start it again.",
+        "Wait. If this persists, read the node's log, then kill the process and start it again.",
         "a-node-is-not-ready", 300, reason="stopping",
     ),
     Condition(
         "restoring", "warning", "The node is installing a snapshot, or has many entries left to apply.",
-        "Wait. If it lasts, look for apply_slow in the node's log, and check its disk and processor.",
+        "Wait. If this persists, look for apply_slow in the node's log, and check its disk and processor.",
         "a-node-is-not-ready", 300, reason="restoring",
     ),
     Condition(
         "no_state_yet", "warning", "The node is empty and has not received the cluster's data.",
-        "Wait. If it lasts, look for peer_unreachable and snapshot_failed in the leader's log.",
+        "Wait. If this persists, look for peer_unreachable and snapshot_failed in the leader's log.",
         "a-node-is-not-ready", 300, reason="no state yet",
     ),
     Condition(
@@ -116,12 +116,12 @@ _ROWS: Final = (
     ),
     Condition(
         "replica_differs", "critical", "The node's data differs from that of the majority.",
-        "The node repairs itself once a majority of the voters is sound. Start or upgrade the other members.",
+        "The node repairs itself once a majority of the voters has intact data. Start or upgrade the other members.",
         "replicas-differ", reason="replica differs",
     ),
     Condition(
-        "another_history", "critical", "The node's data stems from another bootstrap, restore or recovery.",
-        "To give up its data, run `raftkv member replace NAME` against the running cluster.",
+        "another_history", "critical", "The node's data comes from another bootstrap, restore or recovery.",
+        "To replace its data with the cluster's, run `raftkv member replace NAME` against the running cluster.",
         "a-node-has-other-data", 60, reason="another history",
     ),
     Condition(
@@ -136,40 +136,40 @@ _ROWS: Final = (
     ),
     # The node may still serve.
     Condition(
-        "election_withheld", "critical", "The node elects no leader, because a member has committed entries it lacks.",
+        "election_withheld", "critical", "The node withholds its vote, because it lacks committed log entries.",
         f"Start the members that are down. If their data is lost, stop all nodes and run {RECOVER}.",
         "no-leader", 60,
     ),
     Condition(
         "replicas_disagree", "critical", "The members' data differs, and no majority agrees on it.",
-        "Start the members that are down. If it lasts, compare them with `raftkv endpoint hashkv --cluster`, and run "
-        f"{RECOVER} on the correct one.",
+        "Start the members that are down. If this persists, compare the members with "
+        f"`raftkv endpoint hashkv --cluster`, and run {RECOVER} on the member with the correct data.",
         "replicas-differ",
     ),
     Condition(
-        "replica_damaged", "critical", "The node's data is damaged, so it gives no snapshots or backups.",
-        "The node repairs itself if a majority of the voters is sound, up and upgraded. Otherwise stop all nodes and "
-        f"run {RECOVER}, on a sound member if there is one. That drops keys which had been deleted. If it cannot "
-        "read the data, restore a backup.",
+        "replica_damaged", "critical", "The node's data is damaged, so it cannot provide snapshots or backups.",
+        "The node repairs itself if a majority of the voters is intact, running and upgraded. Otherwise stop all "
+        f"nodes and run {RECOVER}, on an intact member if there is one. The recovery drops deleted keys that have "
+        "reappeared. If it cannot read the data, restore a backup.",
         "stored-data-is-damaged",
     ),
     Condition(
         "rejoined_after_damage", "warning", "The node's files were damaged, so it has set them aside and rejoined.",
-        "Check the disk. Then move the preserved-… directories that replica_set_aside names in the node's log out of "
-        "its data directory.",
+        "Check the disk. Then move the preserved-… directories out of the data directory. The log event "
+        "replica_set_aside names them.",
         "a-node-cannot-run-because-of-damage",
     ),
     Condition(
         "scrub_overdue", "warning", "The node has not finished a check of its stored data for three hours.",
         "Look for scrub_postponed in its log, and free space on its disk. Otherwise restart the node "
-        "whose pass `raftkv doctor -o json` shows as running.",
+        "whose scrub `raftkv doctor -o json` shows as running.",
         "the-scrub-has-stopped",
     ),
     Condition(
         "disk_full", "critical", "The node's disk is full, so writes depend on a majority of the others.",
         "Free space on the disk or enlarge it, and the node resumes by itself. If the data has filled it, "
         f"delete keys and run {_COMPACT}, then `raftkv defrag --cluster`. If only this node stays full, the others "
-        "take writes, and the data now fits twice, restart it with an empty data directory and "
+        "take writes, and its disk can now hold twice the data, restart it with an empty data directory and "
         "run `raftkv member replace NAME`.",
         "out-of-space", reason="disk full",
     ),
@@ -240,7 +240,7 @@ _ROWS: Final = (
     ),
     Condition(
         "backup_overdue", "warning", "No backup has been taken from the node within --backup-max-age.",
-        "Fix the backup job, as with `systemctl status raftkv-backup`. "
+        "Fix the backup job; under systemd, see `systemctl status raftkv-backup`. "
         "Meanwhile, run `raftkv snapshot save FILE --endpoints ADDRESS` with the node's address.",
         "backups-have-stopped", 600,
     ),

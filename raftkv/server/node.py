@@ -108,7 +108,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
         if make_room_to_start(config.data_dir):
             structlog.get_logger().error(
                 "ballast_released",
-                detail="the disk is full, so the node has given up the space that it keeps for starting",
+                detail="the disk is full, so the node has released the space that it reserves for starting",
                 way_out="free space on this disk now; if it fills up again first, the node cannot start",
             )
         while (exit_code := uvloop.run(_serve(config, tls, systemd))) in (RESTART, JOIN_ANEW):
@@ -191,7 +191,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd) -> int:
     if storage.was_recreated:
         log.warning(
             "store_begun_anew",
-            detail="the old store belonged to a cluster that never formed, and --initial-cluster has changed",
+            detail="the old data belonged to a cluster that never formed, and --initial-cluster has changed",
         )
     if storage.is_copy:
         log.warning("store_copied", detail="this data directory is a copy and lacks any later changes to the original")

@@ -184,7 +184,7 @@ def take_damage_note(data_dir: Path) -> str:
         (data_dir / DAMAGE_NOTE_NAME).unlink()
     except OSError:
         return ""
-    return fault or "damage has ended the previous process"  # a full disk may leave the note empty
+    return fault or "the previous process exited because of damaged data"  # a full disk may leave the note empty
 
 
 def state_directories(data_dir: Path) -> list[Path]:

@@ -34,7 +34,7 @@ READ_ONLY_ADVICE = (
     "in a container, put it on a volume; otherwise check how its disk is mounted"
 )
 
-OTHER_CAUSE_ADVICE = "this is no sign of damage; remove the cause, and start the node again"
+OTHER_CAUSE_ADVICE = "this is not a sign of damage; remove the cause, and start the node again"
 
 # What reading a missing, truncated or unreadable file fails with.
 _DAMAGE_ERRORS = ("ENOENT", "EINVAL", "EIO", "EBADMSG", "EUCLEAN")

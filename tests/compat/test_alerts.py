@@ -242,7 +242,7 @@ def test_a_node_hangs_as_it_starts_or_stops(virtual, fires, name, operator):
 
     fires(cause())
     operator.find(name)
-    operator.is_told("Wait. If it lasts")
+    operator.is_told("Wait. If this persists")
     virtual.network.heal()
     operator.restart(operator.member())
     operator.sees_it_clear()

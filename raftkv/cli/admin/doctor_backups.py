@@ -65,7 +65,7 @@ def backup_line(survey: Survey) -> str:
     """Describe the newest backup. Return "" if the members do not tell, as etcd and older nodes do not."""
     if (backup := last_backup(survey)) is None:
         knows = any(answer.facts and answer.facts.HasField("last_backup_time") for _, _, answer in survey.nodes)
-        return "Last backup: none on record." if knows else ""
+        return "Last backup: none recorded." if knows else ""
     when = "ago" if backup.age_seconds >= 0 else "in the future"
     return f"Last backup: {age_text(abs(backup.age_seconds))} {when}, from {backup.member}."
 

@@ -189,7 +189,7 @@ def _silent(survey: Survey) -> Iterator[Finding]:
             remedy = "Start the members that are down, or run `raftkv doctor` with root's --cert and --key."
             yield Finding("login_stuck", "critical", summary, remedy, (answer.address,), details=(answer.error,))
         elif answer.address not in explained:
-            summary = f"The endpoint gives no status ({answer.error})."
+            summary = f"The endpoint did not report its status ({answer.error})."
             remedy = "Start its node or read its log, or correct --endpoints and the TLS options."
             yield Finding(
                 "endpoint_unreachable", "warning" if survey.nodes else "critical", summary, remedy, (answer.address,)

@@ -15,7 +15,7 @@ _PHRASES: dict[Result, str] = {
     "sound": "consistent, but not compared yet, on",
     "differs": "different data on",
     "damaged": "damaged data on",
-    "none": "no pass yet on",
+    "none": "not checked yet on",
 }
 
 
@@ -55,7 +55,7 @@ def scrub_line(survey: Survey) -> str:
     """Describe the last passes. Return "" if no member scrubs, as etcd and older nodes do not."""
     found = scrubs(survey)
     ages = [each.age_seconds for each in found if each.age_seconds is not None]
-    running = " A pass is running." if any(each.is_running for each in found) else ""
+    running = " A scrub is running." if any(each.is_running for each in found) else ""
     if not ages:
         return f"Last scrub: none since the nodes started.{running}" if found else ""
     phrases = _PHRASES | {"sound": "consistent data on"} if len(survey.members) == 1 else _PHRASES

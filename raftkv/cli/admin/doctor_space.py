@@ -12,13 +12,13 @@ ABOUT_THE_QUOTA = ("nospace", "database_full", "quota_filling")
 FOLDERS_MAX = 5
 
 _DEAD_LETTERS = "dead letters, which stay until you take them from the queue's dead_letters"
-_QUEUE = "items of a queue, which a quota on the prefix bounds"
+_QUEUE = "items of a queue; limit them with a quota on the prefix"
 _RECORDS = {  # the first match counts
     b".saga/": "sagas; limit them with Saga(keep=...), and remove the finished ones with delete_finished()",
     b".once/": "stored results; limit them with keep= of once() or of the idempotency middleware",
     b".log/snapshots/": "snapshots of event logs; remove old ones with delete_snapshots()",
     b".log/parts/": "snapshots of event logs; remove old ones with delete_snapshots()",
-    b".log/": "event logs, which are kept until you delete a log's prefix; a quota on the prefix bounds them",
+    b".log/": "event logs, which are kept until you delete a log's prefix; limit them with a quota on the prefix",
     b".queue/dlq/": _DEAD_LETTERS,
     b".priority-queue/dlq/": _DEAD_LETTERS,
     b".queue/": _QUEUE,

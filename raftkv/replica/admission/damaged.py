@@ -28,7 +28,7 @@ class DamagedMember(NamedTuple):
         if answer.header.cluster_id != self.cluster_id:
             return f"it is in cluster {answer.header.cluster_id:x}, and the data is of cluster {self.cluster_id:x}"
         if self.can_compare_history(answer) and answer.history != self.history_id:
-            return "its data stems from another bootstrap, restore or recovery"
+            return "its data comes from another bootstrap, restore or recovery"
         names = {member.ID: member.name for member in answer.members}
         if self.node_id not in names:
             return f"its cluster has no member {self.node_id:x}"

@@ -393,11 +393,11 @@ class Gate:
             problem = "this cluster has started from copies or lost writes, which this node's version would ignore"
             return GreetingRefusal(f"{problem}: {_UPGRADE_ADVICE}")
         if not greeting.level and raft.store_records:
-            problem = "this cluster records its members' stores, which this node's version does not support"
+            problem = "this cluster registers data directories, which this node's version does not support"
             return GreetingRefusal(f"{problem}: {_UPGRADE_ADVICE}")
         if self._is_foreign(sender, greeting):
             return GreetingRefusal(
-                "another history: the nodes' data stems from different bootstraps, restores or recoveries"
+                "another history: the nodes' data comes from different bootstraps, restores or recoveries"
             )
         if not self._may(Act.TALK):
             return GreetingRefusal(f"this node is out of service: {self.standing.reason}")

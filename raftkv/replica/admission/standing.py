@@ -22,7 +22,7 @@ class Remedy(enum.Enum):
     REPLACE = "run `raftkv member replace NAME` against a node of the running cluster, or start this node with --rejoin"
     GIVE_WAY = (
         "to join the running cluster, run `raftkv member replace NAME` against one of its nodes; this node then keeps "
-        "its present data in preserved-*. If it is no member there, start it with an empty data directory, and with "
+        "its present data in preserved-*. If it is not a member there, start it with an empty data directory, and with "
         "--join in place of --initial-cluster. To go on with this node's data instead, stop all nodes and run "
         "`raftkv recover` on its data directory"
     )
@@ -35,8 +35,9 @@ class Remedy(enum.Enum):
         "the data directories that are left"
     )
     CHOOSE = (
-        "start the members that are down: a cluster that survives in a majority wins. Otherwise stop all nodes, and "
-        "give all of them the same data, with `raftkv recover` or with `raftkv snapshot restore` of one backup"
+        "start the members that are down: the cluster resumes if a majority of its voters still has its data. "
+        "Otherwise stop all nodes, and give all of them the same data, with `raftkv recover` "
+        "or with `raftkv snapshot restore` of one backup"
     )
 
 
@@ -62,32 +63,33 @@ REMOVED = Standing(
 UNRECORDED = Standing(
     NOT_ON_RECORD,
     "store_not_on_record",
-    "the data directory is not the one on record for this member: it is new, a copy, or has been rolled back. The node "
+    "the data directory is not registered for this member: it is new, a copy, or has been rolled back. The node "
     "still replicates the log, but its votes and acknowledgements do not count",
     Remedy.REPLACE,
 )
 UNRECORDED_WITHOUT_LEADER = UNRECORDED._replace(
-    detail=f"{UNRECORDED.detail}. The cluster has no leader that could take it in again",
+    detail=f"{UNRECORDED.detail}. The cluster has no leader that could readmit it",
     remedy=Remedy.START_OR_RECOVER,
 )
 WITHHOLDS_VOTE = Standing(
     "",
     "election_withheld",
-    "a running member has committed entries that this node lacks, so this node elects no leader without them",
+    "a running member has committed entries that this node lacks, so this node votes only for a candidate "
+    "that has them",
     Remedy.START_OR_RECOVER,
 )
 BESIDE_RUNNING_CLUSTER = Standing(
     OTHER_HISTORY,
     "other_history",
-    "this node's data stems from another bootstrap, restore or recovery than the cluster that runs at its members' "
-    "addresses. It serves nothing, and keeps its data",
+    "this node's data comes from another bootstrap, restore or recovery than the cluster that runs at its members' "
+    "addresses. The node does not serve clients, and keeps its data",
     Remedy.GIVE_WAY,
 )
 BESIDE_OTHER_DATA = Standing(
     OTHER_HISTORY,
     "other_history",
     "another member has data of another bootstrap, restore or recovery, or has committed other entries, because a disk "
-    "was rolled back, and neither side has a leader. This node serves nothing, and keeps its data",
+    "was rolled back, and neither side has a leader. This node does not serve clients, and keeps its data",
     Remedy.CHOOSE,
 )
 AHEAD_OF_CLUSTER = Standing(

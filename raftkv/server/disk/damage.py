@@ -15,7 +15,7 @@ def damage_in(error: BaseException) -> str:
     if isinstance(error, StoreDamaged | CorruptRecord):
         return "" if has_other_cause(error.fault) else f"{error.path}: {error.fault}"
     if isinstance(error, WriteFailed) and error.is_damage:
-        return "a merge has met a damaged table"
+        return "a LevelDB compaction found a damaged table"
     if isinstance(error, StateDamaged) and not isinstance(error, StateFormatUnknown):
         return f"the state is inconsistent: {error}"
     return ""
@@ -29,8 +29,8 @@ def note_damage(machine: StateMachine, problem: str) -> None:
     structlog.get_logger().error(
         "replica_damaged",
         reason=problem,
-        detail="this node's stored data is damaged, so the node gives no snapshots or backups",
-        way_out="a sound majority of the voters repairs it; without one, run `raftkv doctor`",
+        detail="this node's stored data is damaged, so the node cannot provide snapshots or backups",
+        way_out="the node is repaired if a majority of the voters has intact data; otherwise, run `raftkv doctor`",
     )
 
 

@@ -222,7 +222,7 @@ class MemberChanges:
             # empty for a healthy voter. `progress` is None if the member is the leader itself.
             if not member.standing and (progress is None or (progress.active and progress.on_record)):
                 raise NotReplaceable(
-                    f"{_name_of(member)} still uses the store on record, so there is nothing to replace"
+                    f"{_name_of(member)} already votes with its current data directory, so there is nothing to replace"
                 )
             await self._propose(ConfChangeKind.JOIN, member_id, deadline)
         node.members.invite(member_id)

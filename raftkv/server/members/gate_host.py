@@ -117,7 +117,7 @@ class NodeGateHost:
             "store_lost",
             peer=f"{witness:x}",
             has=self._raft.log.durable,
-            detail="the data directory was rolled back: it lacks a term or entries that this peer has seen there",
+            detail="the data directory was rolled back: it lacks a term or entries that this peer knows it had",
         )
         return self._storage.renew_store()
 

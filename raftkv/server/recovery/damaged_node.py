@@ -56,11 +56,11 @@ async def give_up_data(config: NodeConfig, environment: Environment, fault: str)
     if len(copies := set_aside.damaged_copies(directory)) >= COPIES_MAX:
         raise DataKept(
             f"it has been damaged {len(copies)} times before, so this disk is probably failing",
-            f"start the node on a new disk; if the cause is mended, move {', '.join(path.name for path in copies)} "
+            f"start the node on a new disk; if the cause is fixed, move {', '.join(path.name for path in copies)} "
             "out of the data directory, and start it again",
         )
     if (owner := readable_owner(directory / "log")) is None:
-        raise DataKept("nothing readable says which cluster it belongs to")
+        raise DataKept("the cluster ID in the data directory cannot be read")
     history = History()
     with contextlib.suppress(StateDamaged):
         history = History.decode(readable_history(directory / "log"))
@@ -94,7 +94,7 @@ async def confirm(
                 if status.code is not grpc.StatusCode.UNIMPLEMENTED:  # --join may name either port
                     problems[address] = status.reason
             except DecodeError:
-                problems[address] = "it is no raftkv node"
+                problems[address] = "it is not a raftkv node"
             except OSError as error:
                 problems[address] = describe_connection_error(error)
             else:

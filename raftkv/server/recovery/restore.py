@@ -53,8 +53,8 @@ from raftkv.storage.snapshots.backup import Backup, ShowProgress
 from raftkv.storage.state_store import StateStore
 
 _RECOVERED_TWICE = (
-    "this is the result of an earlier recovery, whose replaced-… directory is gone. The new node begins another "
-    "history than the nodes of that recovery. To join them, give that replaced-… directory as OLD_DIR"
+    "this is the result of an earlier recovery, whose replaced-… directory is gone. The new node cannot form a "
+    "cluster with the nodes of that recovery. To join them, give that replaced-… directory as OLD_DIR"
 )
 
 
@@ -346,7 +346,7 @@ def _as_restore_failed(source: Path, data_dir: Path) -> Iterator[None]:
 def _inconsistent(file: Path, error: StateInconsistent) -> RestoreFailed:
     return RestoreFailed(
         f"{file}: the node that gave this backup had damaged data: {error}. Use another member's backup, or "
-        "`raftkv snapshot restore`, which mends the keys and names them"
+        "`raftkv snapshot restore`, which repairs the keys and lists them"
     )
 
 

@@ -205,7 +205,7 @@ def _check_comparable(candidates: Sequence[_OpenedSurvivor]) -> None:
         raise StoreForeign(path, problem, "specify directories from a single cluster")
     advice = "recover from it alone to see how much data it has, then from the others without it"
     if conflict.reason == "history":
-        raise StoreForeign(path, f"stems from another bootstrap, restore or recovery than {other_path}", advice)
+        raise StoreForeign(path, f"comes from another bootstrap, restore or recovery than {other_path}", advice)
     raise StoreUnusable(path, f"cannot be compared with the others: {'; '.join(one.damage)}", advice)
 
 

@@ -23,7 +23,7 @@ from raftkv.server.process.tls import NodeTls
 DATABASE_FULL: Final = 0.95
 """A fraction of the quota. It lies above `space.NEAR_QUOTA`, at which a healthy node drops old history."""
 CERTIFICATES_LISTED_MAX: Final = 5
-_HISTORY_UNCHECKED: Final = "; it is unchecked whether that data has the cluster's history, so keep it if in doubt"
+_HISTORY_UNCHECKED: Final = "; that data may come from another bootstrap, restore or recovery, so keep it if in doubt"
 
 
 class NodeConditions:

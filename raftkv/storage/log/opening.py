@@ -260,7 +260,7 @@ def check_identity(engine: Engine, identity: Identity, *, create: bool) -> Ident
                 raise StoreDamaged(path, "the record with the identity is missing", DAMAGED_STORE_ADVICE)
             raise StoreForeign(path, "a LevelDB, but not a raftkv log", "point --data-dir at the node's own directory")
         if not create:
-            fault = "the store was never fully initialized (it has no identity)"
+            fault = "the data directory was never fully initialized (it has no identity)"
             raise StoreMissing(path, fault, "remove the data directory and start over as a new node")
         return None
     version = keys.identity_version(value)

@@ -67,14 +67,14 @@ def test_a_member_with_an_emptied_directory_is_replaced() -> None:
         lost, endpoint = next(name for name in cluster.names if name != leader), cluster.endpoint(leader)
         until(lambda: votes(client, lost), "everybody votes")
         code, _, error = ask_raftkv(endpoint, "member", "replace", lost)
-        assert (code, "still uses the store on record" in error) == (1, True), error
+        assert (code, "already votes with its current data directory" in error) == (1, True), error
         cluster.stop(lost)
         shutil.rmtree(cluster.layout.data(lost))
         cluster.restart(lost, wait=False)
         until(lambda: "store not on record" in ask_raftkv(endpoint, "member", "list")[1], "the list names it")
         code, out, error = ask_raftkv(endpoint, "member", "replace", lost)
         assert code == 0, error
-        assert "taken in again" in out
+        assert "readmitted to cluster" in out
         until(lambda: votes(client, lost), "it votes again")
         assert not any(member.standing for member in client.cluster.members())
         with raftkv.Client(cluster.endpoint(lost), timeout=30) as one:

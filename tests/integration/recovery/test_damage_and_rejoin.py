@@ -132,7 +132,7 @@ def test_the_first_node_of_a_cluster_and_one_that_has_joined_it(tmp_path, patter
             operator = Operator(nodes.client.values())
             finding = str(operator.find("rejoined_after_damage"))
             (copy,) = site.copies(name)
-            assert (copy.name in finding, "unchecked" in finding) == (True, not is_checked), finding
+            assert (copy.name in finding, "keep it if in doubt" in finding) == (True, not is_checked), finding
             copy.rename(tmp_path / copy.name)
             operator.sees_it_clear()
 
@@ -179,7 +179,7 @@ def test_what_is_no_reason_to_give_up_data(site, tmp_path):
     assert "or start the node with --rejoin" in nodes.refusal("n3")
 
     watermark = (directory / "log.watermark").rename(tmp_path / "watermark")
-    assert "nothing readable says which cluster it belongs to" in nodes.refusal("n3", *FLAGS)
+    assert "the cluster ID in the data directory cannot be read" in nodes.refusal("n3", *FLAGS)
     watermark.rename(directory / "log.watermark")
 
     for number in range(3):

@@ -132,7 +132,7 @@ def test_only_a_backup_that_was_saved_counts_and_a_restart_keeps_its_time(tmp_pa
         with nodes.running("n1") as client:
             client.put("key", "value")
             assert "No space left" in save(endpoint, "/dev/full", "--overwrite", code=1)
-            assert "Last backup: none on record." in ask_raftkv(endpoint, "doctor")[1]
+            assert "Last backup: none recorded." in ask_raftkv(endpoint, "doctor")[1]
             assert metric(endpoint, METRIC) == 0
             save(endpoint, tmp_path / "backup", "--overwrite")
             saved_at = metric(endpoint, METRIC)

@@ -51,7 +51,7 @@ def test_a_version_that_would_ignore_what_the_cluster_has_is_refused(feature: st
 def test_the_first_version_is_refused_once_stores_are_on_record() -> None:
     first = Greeting(cluster_id=5)
     assert isinstance(node(LEGACY, ConfState((1, 2, 3)))[0].admit(2, first), PeerCaller)
-    assert "records its members' stores" in node(LEGACY)[0].admit(2, first).reason
+    assert "registers data directories" in node(LEGACY)[0].admit(2, first).reason
 
 
 @pytest.mark.parametrize(("store", "yours", "is_admitted"), [(20, 99, True), (21, 10, True), (21, 99, False)])

@@ -36,7 +36,7 @@ def test_damage_that_a_merge_has_met_is_reported_and_known_at_the_next_start(sta
         state.compact()
     state.close()
     with closing(StateStore.open(tmp_path, create=False)) as reopened:
-        assert "merge" in reopened.damage.fault
+        assert "LevelDB compaction" in reopened.damage.fault
 
 
 def test_a_lack_of_descriptors_is_no_damage(tmp_path):

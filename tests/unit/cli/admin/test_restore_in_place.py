@@ -150,11 +150,11 @@ def test_a_recovery_in_place_gives_the_same_state_for_every_node_and_every_repet
 
 
 def test_a_recovery_warns_if_the_replaced_data_has_been_taken_away(data):
-    assert "another history" not in recover_in_place("n3", data, data)[0]
-    assert "another history" not in recover_in_place("n2", data.with_name("n2"), data)[0]
+    assert "cannot form a cluster" not in recover_in_place("n3", data, data)[0]
+    assert "cannot form a cluster" not in recover_in_place("n2", data.with_name("n2"), data)[0]
     [replaced] = data.glob("replaced-*")
     replaced.rename(data.with_name("kept"))
-    assert "another history" in recover_in_place("n1", data.with_name("n1"), data)[0]
+    assert "cannot form a cluster" in recover_in_place("n1", data.with_name("n1"), data)[0]
 
 
 def test_two_survivors_are_recovered_in_place_one_after_the_other(data, tmp_path):

@@ -182,7 +182,7 @@ async def test_only_a_member_whose_store_is_lost_is_replaced(
 ) -> None:
     ask = pb.MemberReplaceRequest(ID=n2)
     error = await failure(served.cluster.MemberReplace(ask))
-    assert error.details() == "raftkv: n2 still uses the store on record, so there is nothing to replace"
+    assert error.details() == "raftkv: n2 already votes with its current data directory, so there is nothing to replace"
     await replace_disk(three[1].member)
     monkeypatch.setattr(automatic_changes, "_promote_learners", lambda *_: None)  # so that n4 stays a learner
     joiner = virtual.add(4, join=served.address)
