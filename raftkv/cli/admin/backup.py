@@ -33,7 +33,7 @@ def _check_target(ctx: click.Context, param: click.Parameter, value: str) -> Pat
     type=click.IntRange(min=1),
     metavar="N",
     is_eager=True,
-    help="FILE is a directory. Name the backup after the time, and then delete all but the newest N.",
+    help="Treat FILE as a directory: save a backup with a timestamp as its name, and delete all but the newest N.",
 )
 @click.option(
     "--min-free",
@@ -43,9 +43,13 @@ def _check_target(ctx: click.Context, param: click.Parameter, value: str) -> Pat
 @click.option(
     "--compact",
     is_flag=True,
-    help="Leave out the history, which a restore discards. etcd and nodes before 0.6.0 send it anyway.",
+    help="Leave out the keys' history, which a restore discards anyway. etcd ignores this option.",
 )
-@click.option("--no-confirm", is_flag=True, help="Let the backup count only after `raftkv snapshot confirm`.")
+@click.option(
+    "--no-confirm",
+    is_flag=True,
+    help="Do not tell the node that the backup succeeded; run `raftkv snapshot confirm` later.",
+)
 @client_command
 def save(
     settings: Settings,
@@ -56,18 +60,20 @@ def save(
     compact: bool,
     no_confirm: bool,
 ) -> None:
-    """Save the state of the first endpoint to FILE. A failed save leaves no partial file.
+    """Save a backup from the first endpoint to FILE.
 
-    The node reads its data once before it sends the first byte. The file appears, with mode 600, only once it is
-    verified and on disk.
+    The node reads all its data once before it starts sending. FILE appears, with mode 600, only when the backup is
+    verified and on disk, so a failed save leaves no partial file.
 
     If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
-    NEW_FILE`. A streamed backup is complete only if the exit code is 0, so keep the previous one until then.
+    NEW_FILE`. A streamed backup is complete only if the exit code is 0, so keep the previous backup until then.
 
-    With --keep, the node needs a quorum. Only files that are named after a time are deleted, and those dated in the
-    future count as the oldest. The partial file of a killed run is removed too. If the disk is short of space, the
-    oldest backups are deleted early, with a warning, but never the newest one that is intact. If that would not make
-    enough room, the command fails and deletes nothing.
+    With --keep, the node must have a quorum, so that stale backups cannot replace good ones. The command deletes only
+    files with names such as 20260301T101500Z.backup, and the partial files of killed runs. A backup that is dated in
+    the future counts as the oldest.
+
+    If the disk is short of space, --keep deletes the oldest backups early and prints a warning. It never deletes the
+    newest intact backup to make room. If it cannot make enough room, the command fails and deletes nothing.
     """
     from raftkv.cli.printing.file_output import file_writer, is_stream
     from raftkv.cli.signals import exit_on_signals
@@ -90,13 +96,13 @@ def save(
 @click.command("confirm", cls=ClientCommand)
 @client_command
 def confirm(settings: Settings) -> None:
-    """Tell the first endpoint that a backup of it is safely stored.
+    """Tell the first endpoint that its backup is safely stored.
 
-    Run this after `raftkv snapshot save - --no-confirm | ...` has succeeded, with the same endpoints. A pipe that fails
-    then does not silence the alert for overdue backups.
+    Run this after `raftkv snapshot save - --no-confirm | ...` has succeeded, with the same endpoints. The node then
+    records only backups that reached their destination, so a failing pipe triggers the alert for overdue backups.
     """
     if error := _confirm(settings):
-        raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; the backup is not on record")
+        raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; the node has not recorded the backup")
 
 
 def _confirm(settings: Settings) -> RaftkvError | None:

@@ -30,18 +30,21 @@ set -e"""
 @click.option(
     "--from-revision",
     type=click.IntRange(min=1),
-    metavar="N",
-    help="The first revision to export. Defaults to the first one that the cluster lacks.",
+    metavar="REVISION",
+    help="The first revision to export. Defaults to the first revision that the cluster lacks.",
 )
 @output_option
 def command(directory: Path, from_revision: int | None, output: str | None) -> None:
-    """Print the writes that the cluster lacks, from the directory DIR that a LOST_WRITES alarm names.
+    """Export the writes that a LOST_WRITES alarm names.
 
-    The result is a shell script that applies them again, with one transaction for each revision, split at 128 keys or
-    1.5 MiB. Keys with a lease, and deletions by a lease's expiry, are commented out. With `-o json`, it is one line for
-    each change.
+    DIR is the preserved-… directory that `raftkv alarm list` shows. The command prints a shell script that applies the
+    lost writes again. Review the script before you run it, because it overwrites any newer values of its keys.
 
-    DIR is not modified, and its node may run. A temporary copy of DIR is made in TMPDIR.
+    The script has one transaction for each revision, or several if the revision exceeds 128 keys or 1.5 MiB. Keys with
+    a lease, and deletions caused by a lease's expiry, are commented out. With `-o json`, the command prints one JSON
+    line for each change instead.
+
+    The command works on a temporary copy of DIR in TMPDIR. It does not modify DIR, and the node may keep running.
     """
     with explain_missing_package("reading preserved data"):
         from raftkv.server.recovery import preserved

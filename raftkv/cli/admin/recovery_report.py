@@ -50,7 +50,7 @@ def report(recovered: Recovered) -> str:
 
 def describe_mending(mended: Mended) -> Iterator[str]:
     """Yield the lines that say what was wrong with the data, and which keys were changed."""
-    yield f"The data was damaged: {mended.problem}. Prefer a sound member's, if you have it."
+    yield f"The data was damaged: {mended.problem}. If another member has intact data, use that instead."
     yield from (f"  key dropped, because it was deleted or has no value: {escaped(key)}" for key in mended.dropped)
     yield from (f"  key set to its latest value: {escaped(key)}" for key in mended.revived)
 
@@ -86,9 +86,9 @@ def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
         quoted = shlex.quote(str(path))
         yield f"Writes in {path}, which its node set aside. They may have been acknowledged, and were not read."
         yield f"  Export them with `raftkv lost-writes {quoted}`; if it asks for --from-revision, 1 exports everything."
-        yield f"  Or begin with that data instead: `raftkv recover {quoted} --data-dir NEW`."
+        yield f"  Or recover from that data instead: `raftkv recover {quoted} --data-dir NEW`."
     if survivor.has_majority:  # the user supplied the directories of a majority of the old cluster's nodes
-        yield "Nothing, unless one of these directories was set back in place, as by a volume snapshot. They are a"
+        yield "Nothing, unless one of these directories was rolled back, for example to a volume snapshot. They are a"
         yield "majority of the old cluster, so every acknowledged write is in one of them. You need no new cluster:"
         yield "you can simply restart the nodes, which preserves sessions, watches and revisions."
         return
@@ -98,7 +98,7 @@ def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
         "a lost disk or a later backup would show them."
     )
     for path in survivor.not_on_record if survivor.others else ():
-        yield f"{path} does not count towards a majority: it is not on record as a voter's directory, or is a copy."
+        yield f"{path} does not count towards a majority: it is a copy, or is not a voter's registered directory."
 
 
 def _effects_on_clients(recovered: Recovered) -> Iterator[str]:

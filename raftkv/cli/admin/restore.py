@@ -45,7 +45,7 @@ _token_option = click.option(
     default="raftkv-cluster",
     show_default=True,
     envvar="RAFTKV_INITIAL_CLUSTER_TOKEN",
-    help="The cluster token, as for `raftkv node`. A new token keeps the old cluster's nodes out.",
+    help="The cluster token, as for `raftkv node`. With a new token, old nodes cannot disturb the new cluster.",
 )
 _input_file = click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True)
 _file_argument = click.argument("file", type=_input_file)
@@ -66,10 +66,13 @@ def check_file_name(ctx: click.Context, param: click.Parameter, value: Path) -> 
 @_skip_hash_option
 @output_option
 def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
-    """Verify FILE, a backup or a snapshot of etcd, and show a summary. Use "-" for stdin.
+    """Verify a backup and show a summary of it.
 
-    The check includes whether the backup's keys, history and leases agree with each other. The hash is a prefix of the
-    backup's SHA-256. The key count excludes deleted keys.
+    FILE is a backup or a snapshot of etcd. Use "-" for stdin. The command verifies the checksum, and checks that a
+    backup's keys, history and leases agree with each other.
+
+    The summary has the start of the backup's SHA-256 hash, its revision, the number of keys (without deleted keys), and
+    its size.
     """
     refuse_on_windows("snapshot status")
     with explain_missing_package("reading a snapshot"):
@@ -109,13 +112,15 @@ def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
 @click.option(
     "--bump-revision",
     type=int,
-    metavar="N",
+    metavar="REVISIONS",
     help="Add this to the revision, and compact all history. It must be more than the number of revisions since the "
     f"backup.  [default: {_BUMP_REVISION_DEFAULT}; none for a snapshot of etcd]",
 )
 @_skip_hash_option
 def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **options: Any) -> None:
-    """Create a node's data directory for a new cluster from FILE, a backup or a snapshot of etcd. Use "-" for stdin.
+    """Create a data directory for a new cluster from a backup.
+
+    FILE is a backup or a snapshot of etcd. Use "-" for stdin.
 
     Stop the old cluster first. Run this command once for each node; only --name and --data-dir differ. Then start the
     nodes with `raftkv node` and the same --name, --data-dir, --initial-cluster and --initial-cluster-token.
@@ -179,10 +184,12 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
 @click.option("--format", type=click.Choice(["etcd"]), default="etcd", expose_value=False, help="The only format.")
 @click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
 def export(backup: Path, file: Path, overwrite: bool) -> None:
-    """Convert BACKUP, from `raftkv snapshot save`, into FILE, a snapshot that etcd 3.4 or later restores.
+    """Convert a backup into a snapshot that etcd can restore.
 
-    Keys, history, revisions, leases, users and roles carry over. Whatever etcd cannot hold is reported on stderr. Use
-    "-" for stdin or stdout.
+    BACKUP is a file from `raftkv snapshot save`, and FILE is the snapshot to write, for etcd 3.4 or later. Use "-" for
+    stdin or stdout.
+
+    Keys, history, revisions, leases, users and roles are kept. Data that etcd cannot store is reported on stderr.
     """
     refuse_on_windows("snapshot export")
     with explain_missing_package("exporting a snapshot"):
@@ -244,7 +251,7 @@ def _print_notes(converted: Converted) -> None:
     type=int,
     default=_BUMP_REVISION_DEFAULT,
     show_default=True,
-    metavar="N",
+    metavar="REVISIONS",
     help="Add this to the revision. It must be more than the number of revisions that OLD_DIR may lack.",
 )
 @click.option("--salvage", is_flag=True, help="If OLD_DIR is damaged, recover the readable part.")
@@ -262,20 +269,26 @@ def recover(
 
     OLD_DIR is the data directory of a surviving node, which must be stopped. OLD_DIR is not modified; the recovered
     data is written to --data-dir. If you pass several directories, the directory with the most up-to-date log is used.
-    With --replace, --data-dir may be OLD_DIR itself, as on a dedicated data disk. Until its node starts, OLD_DIR then
-    still stands for the old data, so the command can be repeated.
+    With --replace, --data-dir may be OLD_DIR itself, as on a dedicated data disk. You can repeat the command until the
+    node is started: it then reads the old data from the subdirectory replaced-….
 
     Writes that never reached the surviving node are lost. If a majority of the nodes can still be started, start them
     instead, which loses nothing.
 
-    For a cluster of several nodes, give --initial-cluster and run this command once for each node; only --name and
-    --data-dir differ. Otherwise, a node that is started with its old --initial-cluster fails and names the setting to
-    use. If you recover the same OLD_DIR again after the new cluster has run, give a greater --bump-revision.
+    By default, the new cluster has one node. Start it with the options that the command prints, because the node
+    rejects its old --initial-cluster. For a cluster of several nodes, give --initial-cluster and run this command once
+    for each node, changing only --name and --data-dir.
 
-    OLD_DIR may be mounted read-only. Directories of different histories are rejected; recover each separately to see
-    what it contains. A damaged directory is rejected too, with a report of how much is readable. Pass it alone with
-    --salvage to recover the intact part of its log, or just its state. If power fails during --replace, repeat the
-    command, which may then ask for the subdirectory replaced-… as OLD_DIR.
+    If you recover the same OLD_DIR again after the new cluster has run, give a greater --bump-revision. Otherwise
+    revisions and fencing tokens will repeat.
+
+    OLD_DIR may be mounted read-only. All directories must have the same lineage, that is, descend from the same
+    bootstrap, restore or recovery. If they do not, recover each directory separately to see what it contains.
+
+    The command rejects a damaged directory, and reports how much of it is readable. Pass that directory alone with
+    --salvage to recover the intact part of its log, or only the data that the node had already applied.
+
+    If power fails during --replace, repeat the command. It may ask you to give the subdirectory replaced-… as OLD_DIR.
     """
     with explain_missing_package("recovering a cluster"):
         from raftkv.server.recovery.restore import RecoverConfig
