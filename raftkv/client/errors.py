@@ -52,11 +52,11 @@ class RaftkvError(Exception):
     def __str__(self) -> str:
         details = []
         if self.endpoint is not None:
-            details = [self.endpoint, "1 attempt" if self.attempts == 1 else f"{self.attempts} attempts"]
+            node = f"asked {self.member_name} at {self.endpoint}" if self.member_name else self.endpoint
+            details = [node, "1 attempt" if self.attempts == 1 else f"{self.attempts} attempts"]
         if self.limit_s is not None:
             details.append(f"time limit {round(self.limit_s, 2):g} s")
-        text = f"{self.message} ({', '.join(details)})" if details else self.message
-        return f"{text}; asked {self.member_name}" if self.member_name else text
+        return f"{self.message} ({', '.join(details)})" if details else self.message
 
 
 class ConfigError(RaftkvError):
@@ -83,6 +83,12 @@ class InvalidRequest(RaftkvError):
 
 class RequestTooLarge(InvalidRequest):
     """The request, or the response it asks for, exceeds a size limit."""
+
+    def __str__(self) -> str:
+        # `message` keeps the server's exact text, because programs written for etcd match it.
+        if self.message.startswith(("grpc: received message larger than max", "etcdserver: request is too large")):
+            return f"{super().__str__()}; send a smaller request, or raise --max-request-bytes on the nodes"
+        return super().__str__()
 
 
 class FutureRevision(InvalidRequest):

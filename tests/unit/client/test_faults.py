@@ -110,6 +110,22 @@ def test_errors_carry_what_the_trailers_say():
     )
     assert isinstance(error, RequestTooLarge)
     assert error.field == "key"
+    assert "--max-request-bytes" not in str(error)
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "has_hint"),
+    [
+        (Code.RESOURCE_EXHAUSTED, "grpc: received message larger than max (3000034 vs. 2097152)", True),
+        (Code.INVALID_ARGUMENT, "etcdserver: request is too large", True),
+        (Code.RESOURCE_EXHAUSTED, "CLIENT: Received message larger than max (9 vs. 4)", False),
+    ],
+)
+def test_an_oversized_request_names_the_setting_and_keeps_the_servers_message(code, text, has_hint):
+    error = error_from_fault(fault_from_status(code, text, ()), endpoint="e:1", attempts=1)
+    assert error.message == text
+    assert str(error).startswith(text)
+    assert ("--max-request-bytes" in str(error)) == has_hint
 
 
 @given(

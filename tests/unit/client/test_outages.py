@@ -229,8 +229,11 @@ async def test_hooks_logs_and_errors_name_the_member(virtual, caplog):
         await lose_quorum(virtual)
         (survivor,) = [each for each in virtual.members if each.is_up]
         await asyncio.sleep(2)
-        with pytest.raises(NoLeaderInTime, match=f"asked {survivor.name}$") as raised:
+        with pytest.raises(NoLeaderInTime, match=QUORUM) as raised:
             await client.get("k")
+        assert str(raised.value).startswith(
+            f"{raised.value.message} (asked {survivor.name} at {raised.value.endpoint}, "
+        )
         assert raised.value.member_name == failures[-1].name == survivor.name
 
 

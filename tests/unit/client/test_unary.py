@@ -873,7 +873,7 @@ async def test_a_call_that_ran_out_of_time_names_its_limit_and_who_did_not_answe
     node = cluster.nodes[0]
     client = make_client(node)
     node.script = tools.holding(asyncio.Event(), "Range", "Put")
-    with pytest.raises(DeadlineExceeded, match=rf"\({node.endpoint}, 1 attempt, time limit 0\.3 s\)"):
+    with pytest.raises(DeadlineExceeded, match=rf"\(asked n1 at {node.endpoint}, 1 attempt, time limit 0\.3 s\)"):
         await client.get("k", timeout=0.3)
-    with pytest.raises(OutcomeUnknown, match=rf"\({node.endpoint}, 1 attempt, time limit 0\.3 s\)"):
+    with pytest.raises(OutcomeUnknown, match=rf"\(asked n1 at {node.endpoint}, 1 attempt, time limit 0\.3 s\)"):
         await client.put("k", "v", timeout=0.3)
