@@ -54,11 +54,11 @@ _COMMANDS = {
     "bench": ("Cluster", "admin.bench:bench", "Measure throughput and latency: put, get, txn, lock, watch."),
     "hash": ("Cluster", "admin.endpoint:hashkv", "Compare the content hash of each endpoint."),
     "endpoint": ("Cluster", "admin.endpoint:endpoint", "Run status, health or hashkv with etcdctl's syntax."),
-    "member": ("Cluster", "admin.member:member", "Show the members."),
+    "member": ("Cluster", "admin.member:member", "List, add, remove and replace members."),
     "move-leader": ("Cluster", "admin.member:move_leader", "Transfer leadership to another member."),
     "alarm": ("Cluster", "admin.maintenance:alarm", "List or clear alarms."),
     "defrag": ("Cluster", "admin.maintenance:defrag", "Reclaim unused disk space."),
-    "snapshot": ("Cluster", "admin.maintenance:snapshot", "Full backups: save, status, restore."),
+    "snapshot": ("Cluster", "admin.maintenance:snapshot", "Full backups: save, status, restore, export, confirm."),
     "recover": ("Cluster", "admin.restore:recover", "Rebuild a cluster that has permanently lost its quorum."),
     "lost-writes": ("Cluster", "admin.lost_writes:command", "Export the writes that a LOST_WRITES alarm names."),
     "demo": ("On this machine", "local.demo:command", "Watch five nodes lose their leader three times."),
@@ -100,7 +100,7 @@ _GUESSED_AS = {
 }
 _NOTES_ON_GUESSES = {
     "cluster status": "For a cluster on other machines, `raftkv doctor` lists the members and their roles.",
-    "lock": "A lock is released when its holder ends: press Ctrl-C there. `raftkv locks` lists the holders.",
+    "lock": "A lock is released when its holder exits, for example on Ctrl-C. `raftkv locks` lists the holders.",
 }
 
 

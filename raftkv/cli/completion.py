@@ -60,12 +60,20 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 def command(shell: str) -> None:
     """Print a script that makes SHELL complete commands, options, keys and nodes.
 
-    Keys and members are completed only if the cluster responds within 0.3 s, and keys only if at most 1,000 match.
+    For bash, add this line to ~/.bashrc:
 
-    \b
-    bash: eval "$(raftkv completion bash)" in ~/.bashrc
-    zsh:  eval "$(raftkv completion zsh)" in ~/.zshrc, after compinit
-    fish: raftkv completion fish > ~/.config/fish/completions/raftkv.fish
+        eval "$(raftkv completion bash)"
+
+    For zsh, add this line to ~/.zshrc, after compinit:
+
+        eval "$(raftkv completion zsh)"
+
+    For fish, run this command once:
+
+        raftkv completion fish > ~/.config/fish/completions/raftkv.fish
+
+    Keys and members are completed only if the cluster responds within 0.3 s. Keys are not completed if more than 1,000
+    keys match.
     """
     root = click.get_current_context().find_root().command
     completion_class = get_completion_class(shell)

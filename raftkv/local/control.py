@@ -248,7 +248,7 @@ def start_nodes(directory: Path, target: str) -> list[str]:
     rows = fetch_status(directory)
     words, known = {word.strip() for word in target.split(",")}, tuple(row.name for row in rows)
     if unknown := words - {*known, "leader", "followers", "all"}:
-        raise UnknownNode(min(unknown), known)
+        raise UnknownNode(min(unknown), known, accepts_roles=True)
     names = [row.name for row in rows if row.process == "exited" and words & {row.name, "followers", "all"}]
     return list(ask_cluster(directory, "restart", target=",".join(names))) if names else []
 

@@ -90,12 +90,18 @@ class NotReady(LocalClusterError):
 
 
 class UnknownNode(LocalClusterError):
-    """No node matches `target`, the text with which the user chose a node, such as "n2" or "leader"."""
+    """No node matches `target`, the text with which the user chose a node, such as "n2" or "leader".
 
-    def __init__(self, target: str, names: tuple[str, ...], reason: str = "no such node") -> None:
+    With `accepts_roles`, the message also suggests `leader`, `followers` and `all`.
+    """
+
+    def __init__(
+        self, target: str, names: tuple[str, ...], reason: str = "no such node", *, accepts_roles: bool = False
+    ) -> None:
         self.target = target
         self.names = names
-        super().__init__(f"{target!r}: {reason}; the nodes are {', '.join(names)}")
+        roles = "; you can also use `leader`, `followers` or `all`" if accepts_roles else ""
+        super().__init__(f"{target!r}: {reason}; the nodes are {', '.join(names)}{roles}")
 
 
 class ClusterRunning(LocalClusterError):

@@ -337,7 +337,7 @@ class AsyncLocalCluster:
             elif word in self._processes:
                 names.append(word)
             else:
-                raise UnknownNode(word, self.names)
+                raise UnknownNode(word, self.names, accepts_roles=True)
         return list(dict.fromkeys(names))
 
     async def kill(self, target: str) -> list[str]:

@@ -64,9 +64,15 @@ def _load_options(command: F) -> F:
     options: list[Callable[[F], F]] = [
         _count_option("--callers", 32, 10_000, "Concurrent requests."),
         _count_option("--clients", 1, 1000, "SDK clients, each with its own connections."),
-        _count_option("--rate", None, 1_000_000, "Requests per second in all. Without it, callers never pause."),
+        _count_option("--rate", None, 1_000_000, "Total requests per second. By default, callers never pause."),
         shown("--duration", "duration_s", type=_Period(), default="10s", help="How long to measure."),
-        shown("--warmup", "warmup_s", type=_Period(allow_zero=True), default="2s", help="Unmeasured load before that."),
+        shown(
+            "--warmup",
+            "warmup_s",
+            type=_Period(allow_zero=True),
+            default="2s",
+            help="How long to send load before measuring.",
+        ),
         click.option("--prefix", default="", callback=_check_prefix, help="Write below this prefix, such as app/."),
     ]
     for option in reversed(options):
@@ -83,21 +89,30 @@ def _data_options(command: F) -> F:
 def bench() -> None:
     """Measure the throughput and latency of a raftkv or etcd cluster.
 
-    Without --rate, each caller sends its next request when it has a response. That finds the highest throughput, but
-    the percentiles leave out the requests that a stall would have delayed (coordinated omission). With --rate, latency
-    counts from when a request was due, which shows what users would see at that load. It includes failed requests, and
-    unfinished ones with their wait so far: those still unsent a second after the end, or unanswered at Ctrl-C.
+        raftkv bench put --callers 64 --duration 30s
+
+    This example finds the highest write throughput of 64 concurrent callers. Each caller sends its next request as soon
+    as it has a response. The latencies of such a run are optimistic, because the callers send nothing while the cluster
+    stalls (coordinated omission). To see the latency that users would get at a given load, set a fixed rate:
+
+        raftkv bench put --rate 1000
+
+    With --rate, latency is measured from the time when a request was due, and includes failed requests. A request that
+    is still unsent a second after the run, or unanswered at Ctrl-C, counts with the time that it has waited so far.
+
     Percentiles are rounded up by at most 1%. The SDK retries within --timeout, so a failover or a rate limit may show
     as latency rather than as errors.
 
-    Callers share one SDK client, which batches their requests to raftkv. To model separate processes, raise --clients.
-    The command needs no `server` extra. It uses one core, and warns if it needed more than 80% of it; then run several
-    copies. On Linux, it also warns if other processes kept it waiting for a core.
+    The callers share one SDK client, which batches their requests to raftkv. To model separate processes, raise
+    --clients. The command uses one core, and warns if it needed more than 80% of that core. In that case, run several
+    copies at once. On Linux, it also warns if other processes kept it waiting for a core. It does not need the `server`
+    extra.
 
-    A run writes only below `raftkv-bench-RANDOM/`, after any --prefix. It deletes its keys and leases at the end, also
-    after Ctrl-C or SIGTERM, and prints the results so far. If the deletion fails, it prints a command for it. The keys'
-    history takes disk space until the cluster is compacted. The exit code is 1 if no request succeeded or keys remain,
-    and otherwise 128 plus the signal's number after a signal.
+    Cleanup: a run writes only keys under `raftkv-bench-RANDOM/`, which is appended to any --prefix. It deletes its keys
+    and leases and prints its results even after Ctrl-C or SIGTERM. If the deletion fails, it prints a command that
+    deletes the remaining keys. The keys' history takes disk space until the next compaction.
+
+    The exit code is 1 if no request succeeded or if keys remain. Otherwise it is 0, or 128+N after signal N.
     """
 
 
@@ -136,16 +151,16 @@ def txn(settings: Settings, **options: Any) -> None:
 
 
 @bench.command()
-@click.option("--contended", is_flag=True, help="All callers want the same lock, instead of one each.")
+@click.option("--contended", is_flag=True, help="Make all callers compete for the same lock.")
 @_load_options
 @client_command
 def lock(settings: Settings, contended: bool, **options: Any) -> None:
-    """Acquire and release a lock. A wait ends after --timeout."""
+    """Acquire and release a lock. A caller gives up waiting for the lock after --timeout."""
     _bench(settings, workloads.Locks(contended), keys=1, value_size=0, **options)
 
 
 @bench.command()
-@_count_option("--watchers", 10, 10_000, "Separate watches on all keys.")
+@_count_option("--watchers", 10, 10_000, "Number of watches. Each watch covers all keys.")
 @_load_options
 @_data_options
 @client_command

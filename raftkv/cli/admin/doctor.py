@@ -35,22 +35,33 @@ _MEMBER_COLUMNS = ("name", "endpoint", "role", "version")
 @click.command(cls=ClientCommand)
 @client_command
 def doctor(settings: Settings) -> int:
-    """Ask every member for problems and risks, and say how to fix each.
+    """Check every member for problems and risks, and say how to fix them.
 
-    One endpoint is enough, and no leader is needed. Nothing is changed. While authentication is enabled, run it as the
-    user root. The exit code is 1 if anything but a note was found.
+        raftkv doctor --endpoints 10.0.0.1:2379
 
-    The commands in a remedy repeat your --endpoints, TLS and --user flags, without the password. For the local cluster
-    in $RAFTKV_CLUSTER_DIR or the default directory, they are `raftkv cluster start`, `resume` or `heal`.
+    This example finds all members through one node, and prints each finding with its severity (critical, warning or
+    note) and a fix. The exit code is 1 if there is a critical finding or a warning.
 
-    With `-o json`, the output is one object. Its `healthy` and `members` are as in the text, and each of its `findings`
-    has `name`, `severity`, `summary`, `remedy`, `members`, `details` and `manual`.
+    The command changes nothing, and works even if the cluster has no leader. If authentication is enabled, run it as
+    the user root.
 
-    `last_backup` has `member` and `age_seconds`, or is null. Each of the `running_backups` has `member`, `age_seconds`,
-    `idle_seconds` (since its client last read), `sent_bytes` and `total_bytes`.
+    The suggested commands repeat your --endpoints, TLS and --user flags, without the password, so that you can paste
+    them. For the local cluster in $RAFTKV_CLUSTER_DIR or the default directory, doctor suggests `raftkv cluster start`,
+    `resume` or `heal`.
 
-    `last_scrub` has `member`, `age_seconds`, `index`, `is_running` and `result` for each member. The result is
-    `agrees`, `differs`, `damaged`, `sound` (not compared with another member) or `none`.
+    With `-o json`, the output is one object with the following fields.
+
+    `healthy` is true if the exit code is 0. `members` lists the `name`, `endpoint`, `role` and `version` of each
+    member.
+
+    `findings` lists the `name`, `severity`, `summary`, `remedy`, `members`, `details` and `manual` of each finding.
+
+    `last_backup` has the fields `member` and `age_seconds`, or is null. Each entry of `running_backups` has `member`,
+    `age_seconds`, `idle_seconds` (the time since the backup's client last read data), `sent_bytes` and `total_bytes`.
+
+    `last_scrub` describes each member's latest scrub, which is a background check of its stored data. Each entry has
+    `member`, `age_seconds`, `index`, `is_running` and `result`. The result is `agrees`, `differs`, `damaged`, `sound`
+    (intact, but not compared with another member) or `none`.
     """
     from raftkv.cli.admin.doctor_backups import backup_line, last_backup, running_backups, running_lines
     from raftkv.cli.admin.doctor_findings import diagnose

@@ -33,9 +33,13 @@ _cluster_option = click.option(
 def status(settings: Settings, all_members: bool) -> int:
     """Show the state of each endpoint.
 
-    A terminal gets a table with names and versions. A pipe, or `-o simple`, gets etcdctl's lines. For etcd, the version
-    is that of its API. Active alarms are named too, and a warning on stderr names nodes that listen beyond loopback
+    On a terminal, the command prints a table with names and versions. In a pipe, or with `-o simple`, it prints the
+    same lines as etcdctl. For an etcd server, the version shown is the API version.
+
+    The command also lists the active alarms. It warns on stderr about nodes that listen on a non-loopback address
     without TLS or authentication.
+
+    For a local cluster, the command also lists the nodes that are down or paused, and says how to bring them back.
     """
     from raftkv.cli.common.calls import NodeClient, query_endpoints
 
@@ -79,10 +83,15 @@ def status(settings: Settings, all_members: bool) -> int:
 @_cluster_option
 @client_command
 def health(settings: Settings, all_members: bool) -> int:
-    """Check the health of each endpoint with a linearizable read, and name the active alarms.
+    """Check the health of each endpoint.
 
-    The exit code is 1 if a read fails or an alarm is active. Two alarms leave an endpoint healthy, and are only named
-    on stderr: LOST_WRITES, and CORRUPT for another member's replica, provided that you may read the key `health`.
+    The command makes a linearizable read at each endpoint, and lists the active alarms. The exit code is 1 if a read
+    fails or an alarm is active.
+
+    Two alarms are only reported on stderr, and do not make an endpoint unhealthy. One is LOST_WRITES. The other is a
+    CORRUPT alarm about another member, provided that you have permission to read the key `health`.
+
+    For a local cluster, the command also lists the nodes that are down or paused, and says how to bring them back.
     """
     from raftkv.cli.admin.node_health import Health, alarms_text, check_health
     from raftkv.cli.common.calls import query_endpoints
@@ -130,7 +139,8 @@ def health(settings: Settings, all_members: bool) -> int:
 def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
     """Show the content hash of each endpoint. Equal hashes at the same revision mean equal content.
 
-    Without --timeout, this waits for as long as the work advances.
+    Unless you set --timeout, the command gives up only after a minute without progress. etcd reports no progress, so on
+    etcd the command waits until the server stops answering. You can interrupt the command and repeat it.
     """
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.long_calls import call_each_endpoint

@@ -65,7 +65,8 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
 def defrag(settings: Settings, all_members: bool) -> int:
     """Release each endpoint's unused disk space to the file system.
 
-    Without --timeout, this waits for as long as the work advances.
+    Unless you set --timeout, the command gives up only after a minute without progress. etcd reports no progress, so on
+    etcd the command waits until the server stops answering. You can interrupt the command and repeat it.
     """
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.admin.endpoint import target_endpoints

@@ -29,15 +29,16 @@ _COLUMNS = ("ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER")
 
 @click.group(cls=ClientGroup)
 def member() -> None:
-    """Show, add, change and remove members."""
+    """List, add, remove and replace members."""
 
 
 @member.command("list")
 @client_command
 def member_list(settings: Settings) -> None:
-    """Show the members.
+    """List the members.
 
-    A terminal gets a table with roles and versions. A pipe, or `-o simple`, gets etcdctl's lines.
+    On a terminal, the command prints a table with roles and versions. In a pipe, or with `-o simple`, it prints the
+    same lines as etcdctl.
     """
     response = _fetch_members(settings)
     rows = [
@@ -162,14 +163,15 @@ def member_promote(settings: Settings, target: str) -> None:
 def member_replace(settings: Settings, target: str) -> None:
     """Let MEMBER rejoin after its disk was lost or replaced.
 
-    MEMBER is the name or hexadecimal id of a member that is listed as `store not on record`.
+    MEMBER is a name or a hexadecimal id. Use this command when `raftkv member list` shows the member as
+    `store not on record`, which means that its data directory is not the one that the cluster has registered.
     """
     from raftkv._pb import cluster_pb2
     from raftkv.client.methods import MEMBER_REPLACE
 
     request = cluster_pb2.MemberReplaceRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
     response = _write(settings, MEMBER_REPLACE, request)
-    done = f"Member {request.ID:x} is taken in again in cluster {response.header.cluster_id:x}"
+    done = f"Member {request.ID:x} readmitted to cluster {response.header.cluster_id:x}"
     hint = with_connection("It will vote again once its node is running and has caught up; see `raftkv member list`.")
     print_answer(settings.output, simple=[done, hint], json=response)
 

@@ -19,7 +19,7 @@ import click
 from raftkv._pb import quota_pb2
 from raftkv.cli.common.calls import call_cluster
 from raftkv.cli.common.hints import with_connection
-from raftkv.cli.common.options import INT64_MAX, Settings, SuggestingGroup, client_command
+from raftkv.cli.common.options import INT64_MAX, Int64, Settings, SuggestingGroup, client_command
 from raftkv.cli.common.ranges import argument_bytes  # returns the bytes that the user typed, even if they are not UTF-8
 from raftkv.cli.common.user_input import not_empty
 from raftkv.cli.long_calls import write_to_cluster
@@ -58,13 +58,18 @@ def quota() -> None:
 
 @quota.command("set")
 @click.argument("prefix", callback=not_empty)
-@click.option("--keys", "max_keys", type=click.IntRange(1, INT64_MAX), metavar="N", help="Maximum number of keys.")
+@click.option("--keys", "max_keys", type=Int64(1), metavar="N", help="Maximum number of keys.")
 @click.option("--bytes", "max_bytes", type=Size(), help="Maximum total size of keys and values, such as 64M.")
 @client_command
 def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: int | None) -> None:
-    """Set the quota for keys that begin with PREFIX. Replaces any existing quota, so an omitted limit is removed.
+    """Set the quota for keys that begin with PREFIX.
+
+    The new quota replaces any existing quota of PREFIX, so a limit that you omit is removed.
 
     In a SIZE, K, M, G and KiB are powers of 1024, whereas kB and MB are powers of 1000.
+
+    Unless you set --timeout, the command gives up only after a minute without progress. You can interrupt the command
+    and repeat it.
     """
     if max_keys is None and max_bytes is None:
         raise click.UsageError("give --keys, --bytes or both; `raftkv quota delete` removes a quota")

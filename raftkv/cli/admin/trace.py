@@ -32,16 +32,16 @@ BAR_WIDTH: Final = 40
 
 @click.group(cls=SuggestingGroup)
 def trace() -> None:
-    """Make one request, and show its steps as a waterfall.
+    """Make one request, and show how long each of its steps takes.
 
-    The node that receives the request measures `serve`, from arrival to response, and `apply`, the execution of the log
-    entry. If it is a follower, `forward` is its round trip to the leader.
+    The node that receives the request measures `serve` (from arrival to response) and `apply` (executing the log
+    entry). If that node is a follower, `forward` is its round trip to the leader.
 
-    The leader measures `propose`, the wait for a log entry, `disk`, the sync of that entry, and `quorum`, the wait for
-    a majority. `disk` is "unfinished" if a majority was faster. For a read, `quorum` is the receiver's wait for the
-    leader's confirmation.
+    The leader measures `propose` (waiting for the request to enter the log), `disk` (syncing the log entry) and
+    `quorum` (waiting for a majority). `disk` is shown as "unfinished" if a majority stored the entry before the leader
+    did. For a read, `quorum` is the time that the receiving node waits for the leader's confirmation.
 
-    No collector or extra package is needed.
+    The command needs no tracing collector and no extra package.
     """
 
 

@@ -58,7 +58,8 @@ class CronCommand(ClientCommand):
     "--skip-after-change/--no-skip-after-change",
     default=True,
     show_default=True,
-    help="After a change of SCHEDULE, skip its first time if the last run was at most half a period earlier.",
+    help="After SCHEDULE changes, skip the first run if it is due at most half a period after the last run. "
+    "A daily job that moves from 02:00 to 04:00 then does not run twice that day.",
 )
 @click.option(
     "--drain",
@@ -95,28 +96,36 @@ def cron(
     max_runtime: float | None,
     **options: Any,
 ) -> int:
-    """Run COMMAND at each time of SCHEDULE, in only one of the processes that use this NAME.
+    """Run COMMAND on a schedule, on one of several machines.
 
-    SCHEDULE is a quoted crontab expression such as '30 2 * * MON-FRI', a nickname such as @daily, or an interval such
-    as '@every 90s'. The cluster records each run; 'raftkv jobs' shows a failed one with its exit code and the end of
-    its stderr.
+        raftkv cron nightly-report '30 2 * * *' -- ./report.sh
 
-    COMMAND runs without a shell, stdin or terminal, and with these environment variables: RAFTKV_JOB (NAME),
-    RAFTKV_JOB_TIME (the scheduled time, such as 2026-03-02T01:30:00+00:00), RAFTKV_FENCE (a fencing token that
-    increases with each leader), RAFTKV_GUARD (the value for --guard in put, del and txn), and the others that
-    'raftkv lock' sets. Its output passes through.
+    Start this example on each machine, and leave it running. The processes that use the same NAME elect a leader, and
+    only the leader runs ./report.sh, every day at 02:30 UTC. If the leader dies, another process takes over.
 
-    SIGINT, SIGTERM and SIGHUP are forwarded to COMMAND's process group. Once COMMAND has ended, another process takes
-    over, and this one exits with 0. The run is recorded as interrupted, even if COMMAND exits with 0, and subprocesses
-    that outlive COMMAND by --grace are killed. With --drain, the signal is forwarded only after that time or at a
-    second signal, and a run that ends earlier keeps its own outcome.
+    SCHEDULE is a quoted crontab expression such as `'30 2 * * MON-FRI'`, a nickname such as `@daily`, or an interval
+    such as `'@every 90s'`. The cluster records each run. For a failed run, `raftkv jobs show NAME` prints the exit code
+    and the end of COMMAND's stderr.
 
-    If leadership is lost, the run is interrupted too, and this process stands by again. If COMMAND is killed by a
-    signal N that this process did not send, the run has failed with the code 128+N. If this process is killed, COMMAND
-    gets SIGTERM on Linux, but its subprocesses do not. Ctrl-Z is refused during a run.
+    Environment: COMMAND runs without a shell, stdin or terminal, and its output appears on raftkv's stdout and stderr.
+    It gets the variables RAFTKV_JOB (NAME), RAFTKV_JOB_TIME (the scheduled time, such as 2026-03-02T01:30:00+00:00),
+    RAFTKV_FENCE (a fencing token that increases with each leader), RAFTKV_GUARD (the value for --guard in put, del and
+    txn), and the other variables that `raftkv lock` sets.
 
-    The exit code is 1 if the cluster rejects the user, and 126 or 127 if COMMAND cannot be run at the start. Outages,
-    alarms and later gaps in the user's permissions are waited out, and --timeout limits only the calls to the cluster.
+    Signals: raftkv forwards SIGINT, SIGTERM and SIGHUP to COMMAND's process group. Once COMMAND has exited, another
+    process takes over, and raftkv exits with 0. The run is recorded as interrupted, even if COMMAND exits with 0.
+    Subprocesses that still run --grace after COMMAND has exited are killed. Ctrl-Z is refused during a run.
+
+    Use --drain to give a run time to finish. raftkv then forwards a signal only after that time, or when a second
+    signal arrives. A run that finishes earlier is recorded with its real outcome.
+
+    Failures: if this process loses leadership, it interrupts the run and waits to be elected again. If something else
+    kills COMMAND with signal N, the run is recorded as failed with the code 128+N. If raftkv itself is killed, COMMAND
+    gets SIGTERM on Linux, but its subprocesses do not.
+
+    Exit codes: raftkv exits with 1 if the cluster rejects the user, and with 126 or 127 if it finds at startup that
+    COMMAND cannot be run. It keeps retrying during outages and alarms, and if the user loses a permission later.
+    --timeout limits only the calls to the cluster. To limit COMMAND, use --max-runtime.
     """
     from raftkv.cli.common.child import check_command
     from raftkv.cli.coordination.cron_runner import Limits, run_on_schedule

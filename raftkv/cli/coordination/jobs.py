@@ -35,11 +35,11 @@ class JobsGroup(SuggestingGroup):
 def jobs() -> None:
     """Show and control the jobs of `raftkv cron`, ScheduledTask, LeaderTask, Celery beat and APScheduler.
 
-    The jobs of a client with a namespace have that namespace in front of their names.
+    If a job's client uses a namespace, the job's name begins with that namespace.
 
-    Control characters in names and errors are escaped, also in a pipe, so that a job or run takes one line. `-o json`
-    has the exact texts: the attributes of `raftkv.recipes.Job`, with times in ISO 8601, and `name_base64` for a name
-    that is not UTF-8.
+    Control characters in names and errors are escaped, even in a pipe, so that each job or run takes one line. For the
+    exact texts, use `-o json`. It prints the attributes of `raftkv.recipes.Job`, with times in ISO 8601, and with
+    `name_base64` for a name that is not UTF-8.
     """
 
 
@@ -83,10 +83,10 @@ def show(settings: Settings, name: str) -> None:
 @click.argument("name")
 @client_command
 def run(settings: Settings, name: str) -> None:
-    """Ask a scheduled job's runner for one extra run, even if the job is paused.
+    """Request one extra run of a scheduled job, even if it is paused.
 
-    This does not wait for the run; `raftkv jobs show` has its outcome. If a run is in progress, the extra one starts
-    after it.
+    The command does not wait for the run. Use `raftkv jobs show` to see the outcome. If a run is in progress, the extra
+    run starts after it.
     """
     _print_change(settings, _call(settings, lambda jobs: jobs.run_now(argument_bytes(name))), "a run is requested")
 
@@ -111,9 +111,10 @@ def resume(settings: Settings, name: str) -> None:
 @click.argument("name")
 @client_command
 def remove(settings: Settings, name: str) -> None:
-    """Forget a job and its history.
+    """Delete a job and its run records.
 
-    Stop its processes first, unless the job is retired, which means that its scheduler no longer has it.
+    First stop the processes that run the job. That is not necessary for a retired job, which is a job that was removed
+    from its scheduler.
     """
     _call(settings, lambda jobs: jobs.remove(argument_bytes(name)))
     text = _name(settings, argument_bytes(name))
@@ -127,9 +128,12 @@ def remove(settings: Settings, name: str) -> None:
 def check(settings: Settings, names: tuple[str, ...], prefix: bool) -> int:
     """Exit with 1 if a job needs attention. Without a NAME, check all jobs.
 
-    A job needs attention if its last run failed, was interrupted or was missed, if it is more than a minute overdue,
-    or if no process is left to run it. So does a job whose last outcome or next time is unknown. A NAME that matches
-    no job and a cluster that does not answer also give 1. A retired job counts only if it is named in full.
+    A job needs attention if its last run failed, was interrupted or was missed, if it is more than a minute overdue, or
+    if no process is left to run it. A job also needs attention if its last outcome or its next scheduled time is
+    unknown.
+
+    The exit code is also 1 if a NAME matches no job, or if the cluster does not answer. A retired job, which is a job
+    that was removed from its scheduler, is checked only if you give its full name.
     """
 
     async def examine(jobs: Jobs) -> list[tuple[bytes, str | None]]:

@@ -51,7 +51,11 @@ def lease() -> None:
 @click.argument("ttl", type=TimeToLive())
 @client_command
 def grant(settings: Settings, ttl: float) -> None:
-    """Grant a lease of TTL seconds (or 2m, 1h). A TTL below the cluster's minimum is increased to it."""
+    """Grant a lease that expires after TTL.
+
+    TTL is a number of seconds, or a duration such as 2m or 1h. A TTL below the cluster's minimum is raised to that
+    minimum.
+    """
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
     from raftkv.client.connections.routing import RoutingPurpose
@@ -97,6 +101,7 @@ def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
     """Keep a lease alive until Ctrl-C.
 
     Renews the lease every TTL/3, through any available node. Exits with code 1 if the lease expires or is revoked.
+    Ctrl-C does not revoke the lease, but leaves it to expire.
     """
     from raftkv.cli.coordination.lease_renewal import renewals
 

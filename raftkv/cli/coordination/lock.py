@@ -80,20 +80,33 @@ def lock(
 ) -> int:
     """Hold the lock NAME until Ctrl-C, or while COMMAND runs.
 
-    Without COMMAND, the lock's key is printed. SIGINT or SIGTERM releases the lock, and the exit code is 0. It is
-    1 if the lock was not acquired or was lost.
+        raftkv lock report --wait 30s -- ./report.sh
 
-    COMMAND runs with these environment variables: RAFTKV_LOCK_KEY, RAFTKV_FENCE (a fencing token that increases with
-    each holder), RAFTKV_GUARD (the value for --guard in put, del and txn), RAFTKV_ENDPOINTS, and etcdctl's
-    ETCD_LOCK_KEY and ETCD_LOCK_REV. If the lock is lost, COMMAND gets SIGTERM, and SIGKILL after --grace.
+    This example waits up to 30 seconds for the lock "report", runs ./report.sh, and releases the lock.
 
-    Exits with COMMAND's exit code, or 128+N if signal N killed COMMAND. The exit code is 124 if --wait expired, 125 if
-    the lock was lost or could not be acquired for another reason, and 126 or 127 if COMMAND cannot be run, in which
-    case the lock is not requested. If signal N arrives during the wait, the request is withdrawn and the code is 128+N.
+    If the lock is lost, COMMAND gets SIGTERM, and SIGKILL after --grace. That may be too late to stop a write, so pass
+    `--guard "$RAFTKV_GUARD"` to put, del and txn inside COMMAND. The cluster then rejects the writes of a former
+    holder.
 
-    Signals go to COMMAND and to its subprocesses that stay in its process group. After a signal, the lock is released
-    only when they have all ended; those that outlive COMMAND by --grace are killed. On Linux, COMMAND gets SIGTERM if
-    this process is killed, but its subprocesses do not.
+    Environment: besides RAFTKV_GUARD, COMMAND gets RAFTKV_FENCE (a fencing token that increases with each holder),
+    RAFTKV_LOCK_KEY and RAFTKV_ENDPOINTS. It also gets etcdctl's ETCD_LOCK_KEY and ETCD_LOCK_REV. ETCD_LOCK_REV is
+    always the fencing token, whereas etcdctl may set a later revision.
+
+    Exit codes: raftkv exits with COMMAND's exit code, or with 128+N if signal N killed COMMAND or interrupted the wait
+    for the lock. The exit code is 124 if --wait expired, and 125 if the lock was lost or could not be acquired for
+    another reason. If COMMAND cannot be run, raftkv exits with 126 or 127 without requesting the lock.
+
+    Without COMMAND, raftkv prints the lock's key and holds the lock until SIGINT or SIGTERM. It then exits with 0. The
+    exit code is 1 if the lock was not acquired or was lost.
+
+    Signals: raftkv forwards signals to COMMAND and to the subprocesses in COMMAND's process group. It then releases the
+    lock only when all of them have exited, and kills subprocesses that still run --grace after COMMAND has exited. In a
+    terminal, a signal to the whole shell job, as from `kill %1`, reaches COMMAND twice.
+
+    Subprocesses can keep running without the lock in three cases. First, raftkv leaves them alone if COMMAND exits by
+    itself, or exits with 0 after Ctrl-C or SIGHUP. Second, in a terminal, raftkv cannot find an orphaned subprocess
+    that has removed RAFTKV_GUARD from its environment. Third, if raftkv itself is killed, only COMMAND gets SIGTERM,
+    and only on Linux.
     """
     if not command:
         from raftkv.cli.coordination.lock_runner import hold_until_signal

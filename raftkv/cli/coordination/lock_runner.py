@@ -106,7 +106,9 @@ async def _acquire(lock: Lock, signals: Signals, note_after_s: float | None) -> 
     logger.addHandler(errors)  # the SDK names a key that will never leave the queue by itself
     acquire_task.add_done_callback(lambda _: logger.removeHandler(errors))
     if not await _wait_for_first(acquire_task, signals.first_signal, timeout_s=note_after_s):
-        click.echo("Note: still waiting for the lock; --timeout limits each request, and --wait the wait", err=True)
+        click.echo(
+            "Note: still waiting for the lock; --timeout limits each request, so use --wait to limit the wait", err=True
+        )
         await _wait_for_first(acquire_task, signals.first_signal)
     if not signals.first_signal.done():
         await acquire_task

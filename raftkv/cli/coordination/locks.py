@@ -27,12 +27,16 @@ _FIELDS = ("Name", "Kind", "State", "Owner", "Fence", "Lease", "TTL")
 def locks(settings: Settings, prefix: str) -> None:
     """List the locks, or those whose names begin with PREFIX, with their holders and waiters.
 
-    Elections, semaphores and the other recipes that have a queue are listed too. This reads the names of all keys
-    under PREFIX, so give one on a large store, or if you may read only some of the keys. The list is as of one
-    revision. Note that `raftkv lock list` takes the lock named "list".
+    The list includes elections, semaphores and the other recipes in which processes wait in line. It shows the state at
+    a single revision.
 
-    In `-o json`, each lock has a `name`, `kind`, `limit`, `behind` (a nested lock that comes first) and `queue`, whose
-    entries have `owner`, `holds`, `mode`, `fence`, `lease` and `ttl`.
+    The command reads the names of all keys under PREFIX. Give a PREFIX if the cluster has many keys, or if you have
+    permission to read only some keys. Do not confuse this command with `raftkv lock list`, which acquires a lock named
+    "list".
+
+    With `-o json`, each lock has the fields `name`, `kind`, `limit`, `behind` and `queue`. `behind` names a nested lock
+    that this lock is waiting for, such as a/b for the lock a. Each entry of `queue` has the fields `owner`, `holds`,
+    `mode`, `fence`, `lease` and `ttl`.
     """
     from raftkv.cli.common.calls import create_client, run_coroutine
     from raftkv.client import PermissionDenied

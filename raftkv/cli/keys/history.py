@@ -34,7 +34,7 @@ def history(settings: Settings, key: str, **options: Any) -> None:
     A note on stderr says if --limit or a compaction has cut the list off. Values are escaped to fit one line. For the
     exact bytes, use the output format 'json', or `raftkv get --raw` with a --rev just before the next change.
 
-    Here, --timeout applies to each request, and defaults to 30 s.
+    For this command, --timeout applies to each request, and defaults to 30 s.
     """
     from raftkv.cli.keys.pages import connect
 

@@ -77,7 +77,7 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
     If VALUE is omitted or "-", the value is read from stdin. Omitting VALUE while stdin is empty is an error. To write
     an empty value, pass '' as VALUE, or pass "-" with an empty stdin. If VALUE starts with "-", put "--" before it.
 
-    If --if-absent or --if-revision does not hold, nothing is written, and the exit code is 4.
+    If the condition of --if-absent or --if-revision does not hold, nothing is written, and the exit code is 4.
     """
     from raftkv.cli.common.calls import call_cluster
     from raftkv.client.connections.routing import RoutingPurpose
@@ -232,9 +232,12 @@ def range_request(key: str, range_end: str | None, options: dict[str, Any]) -> k
 )
 @client_command
 def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> None:
-    """Read a key, or the range from KEY up to RANGE_END.
+    """Read a key, or the range from KEY up to but excluding RANGE_END.
 
     With --raw, the exit code is 1 if the key does not exist.
+
+    A pipe or a file receives keys and values unchanged. On a terminal, unprintable bytes are shown as hexadecimal
+    escapes. Line breaks and tabs are escaped too, unless you pass --raw.
     """
     from raftkv.cli.common.calls import call_cluster
     from raftkv.client.connections.routing import RoutingPurpose
@@ -304,7 +307,15 @@ def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> 
 @guard_option
 @client_command
 def delete(settings: Settings, key: str, range_end: str | None, **options: Any) -> None:
-    """Delete a key, or the range from KEY up to RANGE_END. Prints how many keys were deleted."""
+    """Delete a key, or the range from KEY up to but excluding RANGE_END.
+
+    The command prints how many keys it deleted. An empty KEY with --prefix deletes every key, and the command asks for
+    confirmation only on a terminal.
+
+    Unless you set --timeout, the deletion of a range gives up only after a minute without progress. etcd reports no
+    progress, so on etcd the command waits until the server stops answering or has no leader. You can interrupt the
+    command and repeat it.
+    """
     from raftkv.cli.common.calls import call_cluster
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import DELETE_RANGE
@@ -355,7 +366,9 @@ def _guarded_delete(
 def compact(settings: Settings, revision: int, physical: bool, if_needed: bool) -> None:
     """Discard the history before REVISION. The latest value of every key is kept.
 
-    Without --timeout, --physical waits for as long as the work advances.
+    Unless you set --timeout, --physical gives up only after a minute without progress. etcd reports no progress, so on
+    etcd the command waits until the server stops answering or has no leader. You can interrupt the command and repeat
+    it with --if-needed.
     """
     from raftkv._pb import kv_pb2
     from raftkv.cli import long_calls

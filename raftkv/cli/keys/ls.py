@@ -27,19 +27,20 @@ Name = tuple[str, bytes]
 @click.command(cls=ClientCommand)
 @click.argument("folder", default="", shell_complete=complete_keys)
 @click.option("-r", "-R", "--recursive", is_flag=True, help="List every key below FOLDER.")
-@click.option("-s", "--size", is_flag=True, help="Show the keys and bytes in each, and the bytes of their history.")
+@click.option("-s", "--size", is_flag=True, help="Show each entry's key count, current size and history size.")
 @client_command
 def ls(settings: Settings, folder: str, recursive: bool, size: bool) -> None:
     """List the keys and folders in FOLDER, or at the top level.
 
-    A folder is a prefix that ends with "/". Names are printed in full, in byte order, and as of one revision. If
-    they may contain line breaks, use `-o json`, which prints one object per name.
+    A folder is a prefix that ends with "/". Names are printed in full and in byte order, and are all read at the same
+    revision. If names may contain line breaks, use `-o json`, which prints one object per name.
 
-    With --size, the bytes are those that count toward the storage quota, including about 100 bytes of overhead for each
-    version of a key. Deleted keys are listed while they have history. The node reads every version in the folder in the
-    background, so writes during the scan may or may not count. `-o json` then has `keys`, `bytes` and `history_bytes`.
+    --size shows the bytes that count toward the storage quota, including about 100 bytes of overhead for each version
+    of a key. It also lists deleted keys that still have history. The node reads every version in the folder in the
+    background, so writes during this scan may or may not be counted. With `-o json`, the figures are in the fields
+    `keys`, `bytes` and `history_bytes`.
 
-    Here, --timeout applies to each request, and defaults to 30 s.
+    For this command, --timeout applies to each request, and defaults to 30 s.
     """
     from raftkv.cli.keys.pages import connect
     from raftkv.cli.keys.sizes import print_sizes

@@ -13,7 +13,7 @@ import click
 
 from raftkv.cli.common.completers import complete_keys
 from raftkv.cli.common.errors import print_error
-from raftkv.cli.common.options import INT64_MAX, ClientCommand, Settings, client_command
+from raftkv.cli.common.options import ClientCommand, Int64, Settings, client_command
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.user_input import stdin_bytes
 from raftkv.cli.printing import output
@@ -34,18 +34,21 @@ EXIT_PARTLY_WRITTEN = 3  # 1 would promise that nothing changed
 @click.command(cls=ClientCommand)
 @click.argument("prefix", shell_complete=complete_keys)
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), default="-")
-@click.option("--rev", type=click.IntRange(0, INT64_MAX), default=0, help="Export this revision; 0 means the latest.")
+@click.option("--rev", type=Int64(0), default=0, help="Export this revision; 0 means the latest.")
 @click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
 @click.option("--dry-run", is_flag=True, help="Only count the keys and bytes.")
 @client_command
 def export(settings: Settings, prefix: str, file: Path, rev: int, overwrite: bool, dry_run: bool) -> None:
     """Write the keys that begin with PREFIX to FILE or stdout, as JSON Lines.
 
-    All keys are read at one revision, and the export fails if that revision is compacted meanwhile. A PREFIX of ''
-    exports every key. FILE appears only once it is complete. In a pipe, a failed read adds a last line that
-    `raftkv import` rejects, but a signal does not, so check the exit code.
+    Each line has the fields `key` and `value`, or `key_base64` and `value_base64` for data that is not text. A PREFIX
+    of '' exports every key. All keys are read at one revision, and the export fails if that revision is compacted
+    meanwhile. FILE appears only once it is complete.
 
-    Here, --timeout applies to each request, and defaults to 30 s.
+    When you export to a pipe, check the exit code. After a failed read, the export writes a last line that
+    `raftkv import` rejects. However, an export that a signal has stopped looks complete to `raftkv import`.
+
+    For this command, --timeout applies to each request, and defaults to 30 s.
     """
     from raftkv.cli.printing.file_output import is_stream
     from raftkv.cli.signals import exit_on_signals
@@ -114,7 +117,11 @@ def _export(
 @click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True), required=False)
 @click.option("--dry-run", is_flag=True, help="Check everything and count the changes, but write nothing.")
 @click.option("--prefix", default="", metavar="PREFIX", help="Import only the keys that begin with PREFIX.")
-@click.option("--to", metavar="PREFIX", help="Replace --prefix with this one, or put it before every key.")
+@click.option(
+    "--to",
+    metavar="PREFIX",
+    help="Replace --prefix in each key with PREFIX. Without --prefix, prepend PREFIX to each key.",
+)
 @click.option("--skip-existing", is_flag=True, help="Never change a key that exists.")
 @click.option("--with-leased", is_flag=True, help="Also import keys that had a lease. They will never expire.")
 @click.option(
@@ -127,19 +134,22 @@ def _export(
 def import_(settings: Settings, file: Path | None, dry_run: bool, **options: Any) -> int:
     """Write the keys in FILE or stdin to the cluster.
 
-    Reads the output of `raftkv export`, `etcdctl get -w json` and `consul kv export`, also if it is pretty-printed.
-    Before it writes, it checks the whole input, including permissions and the cluster's size limits, and names the
-    first bad line. You must be allowed to read and write the keys, and $TMPDIR needs room for a copy of the input.
+    The input is the output of `raftkv export`, `etcdctl get -w json` or `consul kv export`, and may be pretty-printed.
+    You need permission to read and write the keys, and $TMPDIR needs room for a copy of the input.
 
-    A key that exists with another value is overwritten and detached from its lease. One with the same value is left
-    alone, and no key is deleted. Keys that had a lease are skipped, and Consul's flags are dropped, each with a
-    warning. The input is rejected if it has two different values for a key. So is etcd's output without any values, as
-    from --keys-only, unless you pass `--format etcd`.
+    A key that exists with a different value is overwritten and detached from its lease. A key that already has the same
+    value is left alone, and no key is deleted. The command skips keys that had a lease when they were exported, and
+    drops Consul's flags. It prints a warning in both cases.
+
+    Before it writes, the command checks the whole input, including permissions and the cluster's size limits, and
+    reports the first bad line. It rejects input that has two different values for one key. It also rejects etcdctl
+    output in which no key has a value, because that is what --keys-only prints. If the values really are empty, pass
+    `--format etcd`.
 
     An import is not atomic: it writes up to 128 keys per transaction, in key order. If it is stopped, it reports how
     many keys it has written, and is safe to repeat.
 
-    Here, --timeout applies to each request, and defaults to 30 s.
+    For this command, --timeout applies to each request, and defaults to 30 s.
     """
     import sqlite3
 

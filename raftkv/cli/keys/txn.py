@@ -56,14 +56,17 @@ _COMMANDS = {"put": kv.put, "get": kv.get, "del": kv.delete}
 def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> None:
     """Run one transaction, read from stdin.
 
-    \b
-    Enter the comparisons, success operations and failure operations, separated by empty lines:
+    The input has three sections, separated by empty lines: the comparisons, the operations to run if all comparisons
+    hold, and the operations to run otherwise. This input changes the greeting if it is "hello", and otherwise reads it:
+
         value("greeting") = "hello"
-    \b
+
         put greeting "good bye"
-    \b
+
         get greeting
-    Targets: value, version (ver), create (c), mod (m), lease. Commands: put, get, del with their options.
+
+    A comparison can test value, version (or ver), create (or c), mod (or m) and lease. An operation is put, get or del,
+    with the options of that command.
 
     An oversized transaction that consists of one put without options is sent as a plain put, which is slightly smaller.
     """

@@ -6,7 +6,7 @@ import click
 
 from raftkv.cli.common.completers import complete_keys
 from raftkv.cli.common.hints import warn_of_options_after_command
-from raftkv.cli.common.options import ClientCommand, Settings, client_command
+from raftkv.cli.common.options import ClientCommand, Int64, Settings, client_command
 from raftkv.cli.common.ranges import parse_key_range
 
 
@@ -62,7 +62,7 @@ class WatchCommand(ClientCommand):
 @click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
 @click.option(
     "--rev",
-    type=click.IntRange(0, (1 << 63) - 1),
+    type=Int64(0),
     default=0,
     help="The first revision to show; 0 shows only new changes.",
 )
@@ -96,11 +96,14 @@ def watch(
 
     COMMAND runs once per change, sequentially and without stdin. As with etcdctl, its environment contains
     ETCD_WATCH_EVENT_TYPE ("PUT" or "DELETE"), ETCD_WATCH_KEY and ETCD_WATCH_VALUE, all double-quoted with Go's escapes.
-    ETCD_WATCH_REVISION is the store's revision at delivery, which several changes may share.
+    ETCD_WATCH_REVISION is the cluster's revision when the change was delivered, so several changes may share it.
 
     The watch exits with code 1 if COMMAND fails or a value is too large for a variable (128 KiB on Linux), and with 126
-    or 127 if COMMAND cannot be run. Signal N is forwarded to COMMAND, and once COMMAND has ended, the watch exits with
+    or 127 if COMMAND cannot be run. Signal N is forwarded to COMMAND, and once COMMAND has exited, the watch exits with
     128+N.
+
+    Unlike etcdctl, this command never leaves COMMAND running after a signal, has no interactive mode, and does not
+    print `progress notify` with `-o json`.
     """
     if len(set(filters)) == 2:
         raise click.UsageError("--filter noput and --filter nodelete together leave nothing to show; choose one")

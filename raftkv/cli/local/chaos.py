@@ -84,11 +84,20 @@ def _parse_command(ctx: click.Context, param: click.Parameter, text: str | None)
     "name", shell_complete=lambda _, __, typed: [name for name in scenarios.names() if name.startswith(typed)]
 )
 @click.option("--duration", "duration_s", type=Duration(), help="Override the scenario's duration; at most 1h.")
-@click.option("-n", "--nodes", type=click.IntRange(1, MEMBERS_MAX), help="Override the scenario's node count.")
-@click.option("--clients", type=click.IntRange(1, scenarios.CLIENTS_MAX), help="Override the scenario's client count.")
+@click.option(
+    "-n", "--nodes", type=click.IntRange(1, MEMBERS_MAX), metavar="N", help="Override the scenario's node count."
+)
+@click.option(
+    "--clients",
+    type=click.IntRange(1, scenarios.CLIENTS_MAX),
+    metavar="N",
+    help="Override the scenario's client count.",
+)
 @click.option("--seed", type=int, help="Random seed, to repeat the faults of an earlier run.")
 @click.option("--report", "report_file", type=_OUTPUT_FILE, help="The HTML report.  [default: chaos-NAME.html]")
-@click.option("--history", "history_file", type=_OUTPUT_FILE, help="Save the history, for `raftkv chaos check`.")
+@click.option(
+    "--history", "history_file", type=_OUTPUT_FILE, help="Save the run's recording, for `raftkv chaos check`."
+)
 @click.option(
     "--mistake",
     "mistakes",
@@ -121,7 +130,7 @@ def run(
     """Run a scenario and show the verdict. NAME is a built-in scenario or a TOML file.
 
     Starts a temporary cluster unless you pass --local, --dir or --endpoints, even if RAFTKV_ENDPOINTS is set.
-    The exit code is 1 after a violation, and 2 if there is no verdict.
+    The exit code is 1 if a guarantee was violated, and 2 if the check reached no verdict.
     """
     from raftkv.chaos.run import Run
     from raftkv.client import RaftkvError
@@ -178,9 +187,10 @@ def run(
 @click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path))
 @output_option
 def check_files(files: Sequence[Path], **options: str | None) -> int:
-    """Check a history, which may be split across several FILES.
+    """Check the recording of an earlier run.
 
-    The exit code is 1 after a violation, and 2 if there is no verdict.
+    The recording, which `raftkv chaos run --history` saves, may be split across several FILES. The exit code is 1 if a
+    guarantee was violated, and 2 if the check reached no verdict.
     """
     from raftkv.testing.checkers import History, check
 

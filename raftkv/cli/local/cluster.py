@@ -27,7 +27,7 @@ from raftkv.cli.common import completers
 from raftkv.cli.common.options import FORMATS, Duration, SuggestingGroup
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
-from raftkv.cli.printing.down_nodes import down_lines, fetch_down_lines, heal_lines
+from raftkv.cli.printing.down_nodes import down_lines, fetch_down_lines, fetch_running_names, heal_lines
 from raftkv.cli.printing.live_text import LiveText, screen_size
 from raftkv.cli.signals import run_until_signal
 from raftkv.common.cluster_size import MEMBERS_MAX
@@ -83,14 +83,16 @@ def cluster() -> None:
     """Run a cluster on this machine.
 
     `up` starts the cluster, and the other commands control it from any terminal. A TARGET is a node (n2), a list of
-    nodes (n1,n3), `leader`, `followers` or `all`. The commands that signal or start nodes take several.
+    nodes (n1,n3), `leader`, `followers` or `all`. The commands kill, stop, pause, resume, restart, start and power-cut
+    accept several targets.
 
-    The cluster's directory has cluster.json, with the nodes, ports and control socket, and each node's NAME/node.log
-    and NAME/data. It keeps its ports and number of nodes, so for another size, remove the cluster or use another --dir.
-    A user without a home directory must give one.
+    The cluster's directory (--dir) contains each node's log and data, in NAME/node.log and NAME/data. The file
+    cluster.json records the nodes, their ports and the control socket. A cluster keeps its ports and its number of
+    nodes, so to change them, remove the cluster or use another --dir. If you have no home directory, you must choose a
+    directory with --dir or RAFTKV_CLUSTER_DIR.
 
-    The nodes exit with their supervisor process, even if it is killed. Outside Linux, a paused node exits once it is
-    resumed.
+    A supervisor process, which `up` starts, runs the nodes. The nodes exit when the supervisor exits or is killed. On
+    systems other than Linux, a paused node exits only once it is resumed.
     """
 
 
@@ -99,12 +101,14 @@ def cluster() -> None:
     "-n",
     "--nodes",
     type=click.IntRange(1, MEMBERS_MAX),
+    metavar="N",
     help="Number of nodes.  [default: the value saved in --dir, or 5]",
 )
 @_directory_option
 @click.option(
     "--base-port",
     type=click.IntRange(0, 65535),
+    metavar="PORT",
     help="First port, or 0 to pick free ports. Each node uses a client port and a peer port.  "
     "[default: the value saved in --dir, or 2379]",
 )
@@ -372,7 +376,10 @@ def _export_lines(layout: Layout) -> list[str]:
     "--watch", is_flag=True, help="Keep refreshing the table until Ctrl-C. Only with the default output format."
 )
 def status(directory: Path | None, output_format: str, watch: bool) -> None:
-    """Show the nodes: role, term, commit and applied index, lag, memory."""
+    """Show the state of each node.
+
+    The table includes the role, term, commit index, applied index, lag and memory use.
+    """
     from raftkv.local.control import fetch_status
 
     directory = _resolve_directory(directory)
@@ -409,7 +416,13 @@ def _status_lines(directory: Path, rows: Sequence[NodeRow], width: int = sys.max
 @click.argument("node", shell_complete=completers.nodes)
 @_directory_option
 @click.option(
-    "-n", "--lines", type=click.IntRange(min=0), default=50, show_default=True, help="Number of recent lines to show."
+    "-n",
+    "--lines",
+    type=click.IntRange(min=0),
+    metavar="N",
+    default=50,
+    show_default=True,
+    help="Number of recent lines to show.",
 )
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C, even if the log is rotated.")
 @click.option("--raw", is_flag=True, help="Print the JSON lines unformatted.")
@@ -466,12 +479,16 @@ def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable
             other = {"stop": "down", "kill": "down", "restart": "start"}.get(name)
             hint = f" Or did you mean `{command_text(other, directory)}`?" if other else ""
             raise click.UsageError(f"Missing argument 'TARGET': a node such as n1, leader, followers or all.{hint}")
+        unaffected = fetch_running_names(directory) if name == "resume" else set()
         names: list[str] = ask_cluster(directory, name, target=target)
         if not names:
             click.echo(f"Error: {target}: not running", err=True)
             _print_down_nodes(directory)
             return 1
-        click.echo(f"{past_tense} {', '.join(names)}")
+        if affected := [each for each in names if each not in unaffected]:
+            click.echo(f"{past_tense} {', '.join(affected)}")
+        else:
+            click.echo("no node is paused" if target == "all" else f"{target}: not paused")
         _print_down_nodes(directory)
         if name in ("restart", "resume"):
             _follow_catch_up(directory, names)
@@ -484,9 +501,10 @@ def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable
 @click.argument("targets", metavar="[TARGET]...", nargs=-1, shell_complete=completers.targets)
 @_directory_option
 def start(targets: tuple[str, ...], directory: Path | None) -> None:
-    """Start the nodes that are down, or only those among the TARGETs.
+    """Start the nodes that are down.
 
-    They keep their data. Running and paused nodes are left alone. To start the cluster itself, use `up`.
+    With TARGETs, only those nodes are started. The nodes keep their data. Running and paused nodes are left alone. To
+    start the cluster itself, use `up`.
     """
     from raftkv.local.control import start_nodes
 

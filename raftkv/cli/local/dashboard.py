@@ -70,8 +70,8 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
     """Show the cluster live in a browser, until Ctrl-C.
 
     The page shows the nodes and their messages, failover timelines, keys, jobs, locks and leases. For a cluster started
-    by `raftkv cluster up`, it also has buttons that kill nodes and cut the network, each with the fault's default
-    amounts.
+    by `raftkv cluster up`, it also has buttons that kill nodes and inject faults. A button uses the same default AMOUNT
+    as the matching `raftkv cluster` command.
     """
     with explain_missing_package("the dashboard"):
         import raftkv.dashboard.routes  # noqa: F401 - report a missing library before anything is started

@@ -34,16 +34,21 @@ STEADY_LOAD_S = 1.0  # seconds that the load runs before each kill
 
 @click.command("demo")
 @click.argument("scenario", type=click.Choice(["orders"]), required=False, metavar="[orders]")
-@click.option("-n", "--nodes", type=click.IntRange(3, 9), default=5, show_default=True, help="Number of nodes.")
+@click.option(
+    "-n", "--nodes", type=click.IntRange(3, 9), metavar="N", default=5, show_default=True, help="Number of nodes."
+)
 @click.option(
     "--kills",
     "kill_count",
     type=click.IntRange(1, 50),
+    metavar="N",
     default=3,
     show_default=True,
     help="How many times to kill the leader.",
 )
-@click.option("--base-port", type=click.IntRange(0, 65535), default=0, help="First port, or 0 to pick free ports.")
+@click.option(
+    "--base-port", type=click.IntRange(0, 65535), metavar="PORT", default=0, help="First port, or 0 to pick free ports."
+)
 @click.option("--stay", is_flag=True, help="Leave the cluster running at the end, until Ctrl-C.")
 @click.option("--open", "open_page", is_flag=True, help="Open a live web dashboard. Implies --stay.")
 def command(scenario: str | None, nodes: int, kill_count: int, base_port: int, stay: bool, open_page: bool) -> int:

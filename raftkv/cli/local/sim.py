@@ -16,7 +16,7 @@ from raftkv.sim.playground.play import play
     "sim", epilog="\b\nLessons:\n" + "\n".join(f"  {name:14}{lesson.title}" for name, lesson in LESSONS.items())
 )
 @click.argument("lesson", type=click.Choice([*LESSONS, *LESSON_ALIASES]), default="raft", metavar="[LESSON]")
-@click.option("--seed", type=click.IntRange(min=0), default=1, show_default=True, help="Random seed.")
+@click.option("--seed", type=click.IntRange(min=0), metavar="N", default=1, show_default=True, help="Random seed.")
 @page_options  # adds --listen (the web server's address) and --no-open (do not open a browser)
 def command(lesson: str, seed: int, listen: str, no_open: bool) -> None:
     """Learn Raft and Paxos in a browser, in simulated time.
@@ -24,8 +24,9 @@ def command(lesson: str, seed: int, listen: str, no_open: bool) -> None:
     You can run time forwards and backwards, and inject a fault at any moment. No real nodes are started. A run
     can be extended to 30 simulated seconds.
 
-    log-repair, lost-entry and safe-entry play figures of the Raft paper, and also answer to figure-7, figure-8 and
-    figure-8e. They and split-vote disable pre-vote and check-quorum. Paxos is only for teaching; nodes never run it.
+    log-repair, lost-entry and safe-entry replay figures of the Raft paper, and have the aliases figure-7, figure-8 and
+    figure-8e. These three lessons and split-vote run without Raft's pre-vote and check-quorum extensions. Paxos is
+    only for teaching; nodes never run it.
     """
     with explain_missing_package("the simulator's page"):
         from raftkv.dashboard.routes import simulator_routes

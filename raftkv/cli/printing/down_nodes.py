@@ -56,15 +56,25 @@ def explain_trouble(asked: Iterable[str], silent: Collection[str]) -> tuple[list
     return lines, {word for row in rows for word in (row.name, given[row.client])}
 
 
+def fetch_running_names(directory: Path) -> set[str]:
+    """Return the names of the nodes that are known to be neither down nor paused."""
+    return {node["name"] for node in _overview(directory)["nodes"] if node["process"] == "running"}
+
+
 def _stopped_nodes_and_faults(directory: Path) -> tuple[list[NodeRow], list[dict[str, Any]]]:
     """Ask the supervisor, which need not wait for any node. Both lists are empty if it does not answer."""
-    from raftkv.local.control import ask_cluster
-    from raftkv.local.errors import LocalClusterError
     from raftkv.local.status import NodeRow
 
-    try:
-        overview = ask_cluster(directory, "overview", timeout_s=2.0)
-    except LocalClusterError:
-        return [], []
+    overview = _overview(directory)
     stopped = [NodeRow.from_dict(node) for node in overview["nodes"] if node["process"] != "running"]
     return stopped, overview.get("faults", [])
+
+
+def _overview(directory: Path) -> dict[str, Any]:
+    from raftkv.local.control import ask_cluster
+    from raftkv.local.errors import LocalClusterError
+
+    try:
+        return dict(ask_cluster(directory, "overview", timeout_s=2.0))
+    except LocalClusterError:
+        return {"nodes": []}

@@ -39,11 +39,12 @@ def test_a_detached_cluster_is_used_disturbed_and_ended_from_other_terminals(ter
     assert "SIGKILL" in terminal.run("cluster", "status")
     assert terminal.run("get", "greeting") == "greeting\nhello\n"
     assert "no such node" in terminal.run("cluster", "pause", "n9", code=1)
+    assert "`leader`, `followers` or `all`" in terminal.run("cluster", "kill", "follower", code=1)
     assert terminal.run("cluster", "restart", leader) == f"restarted {leader}\n"
     follower = terminal.one_with("follower")
     assert terminal.run("cluster", "pause", follower) == f"paused {follower}\n"
     assert next(row["process"] for row in terminal.rows() if row["name"] == follower) == "paused"
-    assert terminal.run("cluster", "resume", follower) == f"resumed {follower}\n"
+    assert terminal.run("cluster", "resume", "all") == f"resumed {follower}\n"
     assert terminal.run("cluster", "stop", follower) == f"stopped {follower}\n"
     assert "not running" in terminal.run("cluster", "kill", follower, code=1)
     pids = terminal.pids()

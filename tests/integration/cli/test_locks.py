@@ -99,5 +99,5 @@ def test_a_wait_longer_than_timeout_names_the_option_wait(endpoints, terminal, b
         waiter = terminal.start(
             "lock", name, "--endpoints", ",".join(endpoints), "--timeout", "2s", "--", "echo", "ran"
         )
-        assert "--wait" in waiter.stderr.readline()
+        assert "use --wait to limit the wait" in waiter.stderr.readline()
     assert (waiter.stdout.read(), waiter.wait(60)) == ("ran\n", 0)

@@ -107,7 +107,7 @@ def test_a_remedy_gets_the_connection_flags_but_no_password(monkeypatch: pytest.
         ("server", "Did you mean 'cluster up'?"),
         ("kill leader", "Did you mean 'cluster kill'?"),
         ("leader", "Did you mean 'cluster status'?"),
-        ("unlock x", "released when its holder ends"),
+        ("unlock x", "released when its holder exits"),
         ("help statsu", "Did you mean 'status'?"),
         ("cluster list", "Did you mean 'status'?"),
         ("cluster strat", "Did you mean 'start'?"),
@@ -141,8 +141,33 @@ def test_a_supervisor_without_start_restarts_only_what_is_down(monkeypatch: pyte
 
     monkeypatch.setattr(control, "ask_cluster", supervisor_of_0_5)
     assert [control.start_nodes(tmp_path, target) for target in ("all", "n2,n4", "n3")] == [["n1", "n4"], ["n4"], []]
-    with pytest.raises(UnknownNode):
+    with pytest.raises(UnknownNode, match="n4; you can also use `leader`, `followers` or `all`"):
         control.start_nodes(tmp_path, "n9")
+
+
+@pytest.mark.parametrize(
+    ("target", "n2_state", "text"),
+    [
+        ("all", "paused", "resumed n2"),
+        ("n2", "paused", "resumed n2"),
+        ("n1", "paused", "n1: not paused"),
+        ("all", "running", "no node is paused"),
+        ("all", None, "resumed n1, n2"),  # the supervisor gives no overview
+    ],
+)
+def test_resume_names_only_paused_nodes(target: str, n2_state: str | None, text: str, monkeypatch, tmp_path) -> None:
+    def supervisor(directory: Path, operation: str, **_: object) -> object:
+        if operation == "resume":
+            return ["n1", "n2"] if target == "all" else [target]
+        if n2_state is None:
+            raise LocalClusterError("no answer")
+        states = {"n1": "running", "n2": n2_state}
+        return {"nodes": [NodeRow(name, state, "silent", "", "").as_dict() for name, state in states.items()]}
+
+    monkeypatch.setattr(control, "ask_cluster", supervisor)
+    monkeypatch.setattr("raftkv.cli.local.cluster._follow_catch_up", lambda *_: None)
+    done = run("cluster", "resume", target, "--dir", tmp_path)
+    assert (done.returncode, done.stdout) == (0, f"{text}\n")
 
 
 @pytest.mark.parametrize(
