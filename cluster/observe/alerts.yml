@@ -164,7 +164,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: The node's data stems from another bootstrap, restore or recovery."
+          summary: "{{ $labels.instance }}: The node's data comes from another bootstrap, restore or recovery."
           runbook: docs/operate/troubleshooting.md#a-node-has-other-data
 
       - alert: RaftkvAheadOfCluster
@@ -187,7 +187,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: The node elects no leader, because a member has committed entries it lacks."
+          summary: "{{ $labels.instance }}: The node withholds its vote, because it lacks committed log entries."
           runbook: docs/operate/troubleshooting.md#no-leader
 
       - alert: RaftkvReplicasDisagree
@@ -313,7 +313,7 @@ groups:
         expr: raftkv_condition{job=~"raftkv.*", condition="replica_damaged"} == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: The node's data is damaged, so it gives no snapshots or backups."
+          summary: "{{ $labels.instance }}: The node's data is damaged, so it cannot provide snapshots or backups."
           runbook: docs/operate/troubleshooting.md#stored-data-is-damaged
 
       - alert: RaftkvScrubOverdue

@@ -44,7 +44,7 @@ def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
     if raft.conf.founders:  # the members that must agree to form a new cluster; empty once it is formed
         raise ConfChangePending("the cluster is still being formed")
     if raft.reunion:  # only the change that carries `reunion_context` may end it
-        raise ConfChangePending("the copied data directories are not on record yet")
+        raise ConfChangePending("the copied data directories are not registered yet")
     if raft.conf.stores and change.changes:
         # The change adds or removes members. Attach up-to-date records of the voters' stores to it.
         change = replace(change, stores=stores.records_for_change(raft, change))

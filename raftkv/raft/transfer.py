@@ -49,7 +49,7 @@ def start(raft: Raft, target: NodeId, why: str = "") -> None:
         raise InvalidTransferee(target, "cannot lead yet: the cluster is still being formed")
     # A store that is not on record may lack votes and entries that the voter has promised to keep.
     if not raft.progress[target].on_record:
-        raise InvalidTransferee(target, "cannot lead: its store is not the one on record")
+        raise InvalidTransferee(target, "cannot lead: its data directory is not registered")
     if target in raft.room.left_out:
         raise InvalidTransferee(target, "cannot lead: its disk is full")
     if raft.lead_transferee:

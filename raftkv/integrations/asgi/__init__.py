@@ -91,7 +91,7 @@ class IdempotencyMiddleware:
 
     A handler keeps running after its caller has disconnected, so that a retry finds the response. A shutdown waits up
     to 10 s for such handlers. A request that is waiting for a thread, such as a `def` handler or Django's synchronous
-    middleware, is not canceled by `cancel_after`, and its response is stored.
+    middleware, is not cancelled by `cancel_after`, and its response is stored.
 
     Args:
         app: the ASGI application.

@@ -132,7 +132,7 @@ class TestAcknowledgements:
         cluster = recorded()
         cluster[2].lose_disk()
         cluster.tick(2)
-        with pytest.raises(InvalidTransferee, match="not the one on record"):
+        with pytest.raises(InvalidTransferee, match="data directory is not registered"):
             cluster[1].raft.transfer_leadership(2)
         cluster[1].raft.transfer_leadership(3)
         cluster.settle()
