@@ -90,6 +90,7 @@ nav:
       - operate/backups.md
       - operate/upgrading.md
       - operate/compatibility.md
+      - operate/earlier-versions.md
       - operate/migrating.md
       - operate/etcd-flags.md
       - operate/doctor.md
@@ -100,6 +101,12 @@ nav:
       - internals/raft.md
       - internals/membership.md
       - internals/storage.md
+      - internals/client.md
+      - internals/locks.md
+      - internals/host-process.md
+      - internals/integrations.md
+      - internals/dashboard.md
+      - internals/benchmarks.md
       - internals/invariants.md
       - internals/verification.md
       - internals/contributing.md
