@@ -1,7 +1,7 @@
 """All that the SDK, the recipes and the adapters do to the process in which they run.
 
 No other module of theirs may handle a signal, hook into a fork or the exit, or change the environment. The manual lists
-the effects in `docs/build/frameworks.md`. Forks, the exit and the environment are here, signals in `sigterm`,
+the effects in `docs/internals/host-process.md`. Forks, the exit and the environment are here, signals in `sigterm`,
 `wakeup` and `ctrl_c`.
 """
 

@@ -121,7 +121,7 @@ def member_remove(settings: Settings, target: str) -> None:
     request = cluster_pb2.MemberRemoveRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
     response = _write(settings, MEMBER_REMOVE, request)
     done = f"Member {request.ID:x} removed from cluster {response.header.cluster_id:x}"
-    hint = "Stop its node; its data directory is no longer needed."
+    hint = "Stop its node. Keep its data directory until the remaining members are healthy."
     print_answer(settings.output, simple=[done, hint], json=response)
 
 

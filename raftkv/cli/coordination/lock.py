@@ -103,10 +103,10 @@ def lock(
     lock only when all of them have exited, and kills subprocesses that still run --grace after COMMAND has exited. In a
     terminal, a signal to the whole shell job, as from `kill %1`, reaches COMMAND twice.
 
-    Subprocesses can keep running without the lock in three cases. First, raftkv leaves them alone if COMMAND exits by
-    itself, or exits with 0 after Ctrl-C or SIGHUP. Second, in a terminal, raftkv cannot find an orphaned subprocess
-    that has removed RAFTKV_GUARD from its environment. Third, if raftkv itself is killed, only COMMAND gets SIGTERM,
-    and only on Linux.
+    Subprocesses can keep running without the lock. raftkv leaves them alone if they have left COMMAND's process group,
+    if COMMAND exits by itself, or if COMMAND exits with 0 after Ctrl-C or SIGHUP. In a terminal, raftkv cannot find an
+    orphaned subprocess that has removed RAFTKV_GUARD from its environment. If raftkv itself is killed, only COMMAND
+    gets SIGTERM, and only on Linux.
     """
     if not command:
         from raftkv.cli.coordination.lock_runner import hold_until_signal

@@ -60,13 +60,13 @@ RULES: Final = (
         Treatment.ALWAYS_ON,
         "initial-corrupt-check corrupt-check-time compact-hash-check-enabled compact-hash-check-time "
         "InitialCorruptCheck CompactHashCheck",
-        f"the leader compares hashes of the nodes' data every {CORRUPTION_CHECK_S:g} s (this interval cannot be "
-        "shortened) and one second after a node connects; a node starts serving without waiting for the comparison",
+        f"the leader compares hashes of the nodes' data every {CORRUPTION_CHECK_S:g} s, which is a fixed interval, "
+        "and one second after a node connects; unlike etcd, a starting node does not wait for this check",
     ),
     Rule(
         Treatment.ALWAYS_ON,
         "enable-lease-checkpoint enable-lease-checkpoint-persist LeaseCheckpoint LeaseCheckpointPersist",
-        "leader changes and restarts do not keep a lease from expiring",
+        "the leader records the remaining time of an abandoned lease, so it expires even if leaders keep changing",
     ),
     Rule(
         Treatment.ALWAYS_ON,
@@ -93,7 +93,12 @@ RULES: Final = (
         "FastLeaseKeepAlive PriorityRequest SetMemberLocalAddr",
         "raftkv has no such mechanism to tune",
     ),
-    Rule(Treatment.NO_EFFECT, "max-learners", "a cluster can have only one learner at a time", harmless=("1",)),
+    Rule(
+        Treatment.NO_EFFECT,
+        "max-learners",
+        "a cluster allows one learner, plus new members that are catching up",
+        harmless=("1",),
+    ),
     Rule(
         Treatment.NO_EFFECT,
         "logger log-output log-outputs log-package-levels enable-log-rotation log-rotation-config-json "

@@ -5,7 +5,7 @@ A peer of another history is a *rival*. Its streams are refused. `STATES` says w
 Only an operator makes a node give up data that may hold acknowledged writes: by an invitation (`member replace`), or
 with --rejoin if the node's history is the later one. The data is preserved.
 
-docs/operate/membership.md has the reasons. Times are in Raft's ticks.
+docs/internals/membership.md has the reasons. Times are in Raft's ticks.
 """
 
 from __future__ import annotations
