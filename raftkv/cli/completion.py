@@ -58,7 +58,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 @click.command("completion")
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def command(shell: str) -> None:
-    """Print a script that makes SHELL complete commands, options, keys and nodes.
+    """Print a script that makes your shell complete commands, options, keys and nodes.
 
     For bash, add this line to ~/.bashrc:
 
@@ -68,7 +68,9 @@ def command(shell: str) -> None:
 
         eval "$(raftkv completion zsh)"
 
-    For fish, run this command once:
+    For fish, run these commands once:
+
+        mkdir -p ~/.config/fish/completions
 
         raftkv completion fish > ~/.config/fish/completions/raftkv.fish
 

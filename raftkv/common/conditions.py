@@ -131,8 +131,8 @@ _ROWS: Final = (
     ),
     Condition(
         "not_a_member", "warning", "The node was removed from the cluster, or was never added.",
-        "Stop the node. To reuse the machine, empty its data directory and run `raftkv node` with --join. "
-        "Keep any preserved-… directories, which may hold writes that the cluster lacks.",
+        "Stop the node. Move any preserved-… directories elsewhere, because they may hold writes that the cluster "
+        "lacks. To reuse the machine, empty its data directory and run `raftkv node` with --join.",
         "a-node-has-other-data", 300, reason="not a member",
     ),
     # The node may still serve.

@@ -98,8 +98,8 @@ def save(
 def confirm(settings: Settings) -> None:
     """Tell the first endpoint that its backup is safely stored.
 
-    Run this after `raftkv snapshot save - --no-confirm | ...` has succeeded, with the same endpoints. The node then
-    records only backups that reached their destination, so a failing pipe triggers the alert for overdue backups.
+    Run this after `raftkv snapshot save - --no-confirm | ...` has succeeded, with the same endpoints. The node does
+    not record an unconfirmed backup, so a failing pipe triggers the alert for overdue backups.
     """
     if error := _confirm(settings):
         raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; the node has not recorded the backup")

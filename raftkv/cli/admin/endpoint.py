@@ -89,7 +89,8 @@ def health(settings: Settings, all_members: bool) -> int:
     fails or an alarm is active.
 
     Two alarms are only reported on stderr, and do not make an endpoint unhealthy. One is LOST_WRITES. The other is a
-    CORRUPT alarm about another member, provided that you have permission to read the key `health`.
+    CORRUPT alarm about another member. If you lack permission to read the key `health`, however, every CORRUPT alarm
+    makes the endpoint unhealthy.
 
     For a local cluster, the command also lists the nodes that are down or paused, and says how to bring them back.
     """

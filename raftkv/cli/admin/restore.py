@@ -286,7 +286,7 @@ def recover(
     bootstrap, restore or recovery. If they do not, recover each directory separately to see what it contains.
 
     The command rejects a damaged directory, and reports how much of it is readable. Pass that directory alone with
-    --salvage to recover the intact part of its log, or only the data that the node had already applied.
+    --salvage to recover what is readable: the data that the node had already applied, and any intact part of its log.
 
     If power fails during --replace, repeat the command. It may ask you to give the subdirectory replaced-… as OLD_DIR.
     """

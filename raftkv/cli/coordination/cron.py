@@ -114,7 +114,7 @@ def cron(
 
     Signals: raftkv forwards SIGINT, SIGTERM and SIGHUP to COMMAND's process group. Once COMMAND has exited, another
     process takes over, and raftkv exits with 0. The run is recorded as interrupted, even if COMMAND exits with 0.
-    Subprocesses that still run --grace after COMMAND has exited are killed. Ctrl-Z is refused during a run.
+    Remaining subprocesses have the --grace period to exit, and are then killed. Ctrl-Z is refused during a run.
 
     Use --drain to give a run time to finish. raftkv then forwards a signal only after that time, or when a second
     signal arrives. A run that finishes earlier is recorded with its real outcome.

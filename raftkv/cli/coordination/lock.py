@@ -92,16 +92,16 @@ def lock(
     RAFTKV_LOCK_KEY and RAFTKV_ENDPOINTS. It also gets etcdctl's ETCD_LOCK_KEY and ETCD_LOCK_REV. ETCD_LOCK_REV is
     always the fencing token, whereas etcdctl may set a later revision.
 
-    Exit codes: raftkv exits with COMMAND's exit code, or with 128+N if signal N killed COMMAND or interrupted the wait
-    for the lock. The exit code is 124 if --wait expired, and 125 if the lock was lost or could not be acquired for
+    With COMMAND, raftkv exits with COMMAND's exit code, or with 128+N if signal N killed COMMAND or interrupted the
+    wait for the lock. The exit code is 124 if --wait expired, and 125 if the lock was lost or could not be acquired for
     another reason. If COMMAND cannot be run, raftkv exits with 126 or 127 without requesting the lock.
 
     Without COMMAND, raftkv prints the lock's key and holds the lock until SIGINT or SIGTERM. It then exits with 0. The
     exit code is 1 if the lock was not acquired or was lost.
 
     Signals: raftkv forwards signals to COMMAND and to the subprocesses in COMMAND's process group. It then releases the
-    lock only when all of them have exited, and kills subprocesses that still run --grace after COMMAND has exited. In a
-    terminal, a signal to the whole shell job, as from `kill %1`, reaches COMMAND twice.
+    lock only when all of them have exited. Once COMMAND has exited, its subprocesses have the --grace period to exit,
+    and are then killed. In a terminal, a signal to the whole shell job, as from `kill %1`, reaches COMMAND twice.
 
     Subprocesses can keep running without the lock. raftkv leaves them alone if they have left COMMAND's process group,
     if COMMAND exits by itself, or if COMMAND exits with 0 after Ctrl-C or SIGHUP. In a terminal, raftkv cannot find an

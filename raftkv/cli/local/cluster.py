@@ -488,7 +488,7 @@ def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable
         if affected := [each for each in names if each not in unaffected]:
             click.echo(f"{past_tense} {', '.join(affected)}")
         else:
-            click.echo("no node is paused" if target == "all" else f"{target}: not paused")
+            click.echo(f"resumed no node; already running: {', '.join(names)}")
         _print_down_nodes(directory)
         if name in ("restart", "resume"):
             _follow_catch_up(directory, names)

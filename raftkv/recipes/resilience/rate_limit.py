@@ -49,7 +49,7 @@ from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
-from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
+from raftkv.recipes.support.names import Named, check_count, quoted, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RETENTION_SLACK_FRACTION, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import raise_on_timeout
@@ -456,4 +456,4 @@ class RateLimit(Named):
             problem, hint = "the stored value is not a token bucket", ""
         # Forget the value. If the key still exists, the next compare-and-swap fails and returns the current value.
         self._cached_bucket = _NO_BUCKET
-        raise ConfigError("rate", f"{problem}; use another name, or delete {self._key!r}{hint}")
+        raise ConfigError("rate", f"{problem}; use another name, or delete {quoted(self._key)}{hint}")

@@ -55,6 +55,14 @@ def id_as_text(id: object, parameter: str) -> str:
     return str(id)
 
 
+def quoted(key: bytes) -> str:
+    """Return a Python literal for `key`, which a user can paste into a call."""
+    try:
+        return repr(key.decode())
+    except UnicodeDecodeError:
+        return repr(key)
+
+
 async def store_or_check_setting(
     client: AsyncClient, key: bytes, number: int, parameter: str, *, allow_change: bool | None = None
 ) -> None:
@@ -73,13 +81,12 @@ async def store_or_check_setting(
         except ConditionFailed as error:
             stored_item = error.current  # the existing key and its value
             if stored_item is not None and stored_item.value != b"%d" % number and not allow_change:
-                key_text = key.decode(errors="backslashreplace")
-                name = key_text.partition("/.")[0]
+                name = quoted(key.partition(b"/.")[0])
                 stored = stored_item.value.decode() if stored_item.value.isdigit() else repr(stored_item.value)
-                text = f"{name!r} was created with {parameter}={stored}, not {number}. "
+                text = f"{name} was created with {parameter}={stored}, not {number}. "
                 if allow_change is not None:
                     text += f"Pass allow_change=True to use {number}. "
-                text += f"To change the stored value, delete the key {key_text!r} while {name!r} is not in use."
+                text += f"To change the stored value, delete the key {quoted(key)} while {name} is not in use."
                 raise ConfigError(parameter, text) from None
         except OutcomeUnknown:
             if attempt == WRITE_ATTEMPTS_MAX - 1:

@@ -302,6 +302,7 @@ class NodeConfig:
     client_bytes_per_s: int = _option(
         0,
         "Like --client-requests-per-s, but limits request and response bytes per second. 0 means no limit.",
+        unit="bytes",
         least=0,
         most=1 << 40,
     )

@@ -150,8 +150,8 @@ def test_a_supervisor_without_start_restarts_only_what_is_down(monkeypatch: pyte
     [
         ("all", "paused", "resumed n2"),
         ("n2", "paused", "resumed n2"),
-        ("n1", "paused", "n1: not paused"),
-        ("all", "running", "no node is paused"),
+        ("n1", "paused", "resumed no node; already running: n1"),
+        ("all", "running", "resumed no node; already running: n1, n2"),
         ("all", None, "resumed n1, n2"),  # the supervisor gives no overview
     ],
 )

@@ -534,6 +534,13 @@ async def test_a_recipe_without_allow_change_names_only_its_key(stored: bytes, s
     )
 
 
+async def test_a_key_that_is_not_text_is_named_as_bytes(make: Make) -> None:
+    await make().put(key := b"\xff/.double-barrier/parties", "2")
+    with pytest.raises(ConfigError) as caught:
+        await DoubleBarrier(make(), b"\xff", 3).acquire()
+    assert f"delete the key {key!r} " in str(caught.value)
+
+
 @pytest.mark.parametrize("bad", [0, -1, float("nan"), float("inf"), 1e12])
 async def test_invalid_ttls_and_timeouts_are_refused(bad: float, make: Make) -> None:
     with pytest.raises(ConfigError):

@@ -78,7 +78,7 @@ export function Leases({ cluster, mayWrite }) {
     </tr>
   `;
   return html`
-    <${Heading} title="Leases" detail="A lease expires unless its client renews it. Its keys are then deleted." />
+    <${Heading} title="Leases" detail="A lease that its client does not renew expires, and its keys are deleted." />
     <${Problem} text=${error} /><${Staleness} cluster=${cluster} />
     <${Card} title="Leases" kind="leases" aside=${plural(count, "lease")}>
       ${
