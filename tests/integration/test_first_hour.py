@@ -204,7 +204,8 @@ def test_the_readme_and_the_tutorial_with_any_nodes_killed(user: User, tmp_path:
 def test_the_readme_installs_with_the_python_of_the_system(tmp_path: Path) -> None:
     """This needs a package index. Debian's pip refuses to install outside a virtual environment."""
     checkout = shutil.copytree(ROOT, tmp_path / "checkout", ignore=shutil.ignore_patterns(".*", "__pycache__", "tests"))
-    commands = re.findall(r"(?m)^\$ (.*)", README.read_text().partition("$ raftkv ")[0])
+    (session,) = [text for *_, text in BLOCK.findall(README.read_text()) if "pip install" in text]
+    commands = re.findall(r"(?m)^\$ (.*)", session.partition("$ raftkv ")[0])
     script = "\n".join([*commands, "cd", "raftkv --version", "python -c 'import raftkv.server.node'"])
     variables = {name: value for name, value in os.environ.items() if re.search("(?i)^PIP_|^SSL_|_PROXY$", name)}
     variables |= {"HOME": str(tmp_path), "PATH": "/usr/bin:/bin", "PIP_REQUIRE_VIRTUALENV": "1"}
