@@ -740,7 +740,7 @@ def test_clients_use_up_the_open_files(nodes, name):
 @tries("backup_overdue")
 def test_backups_stop(nodes, name):
     (nodes.directory / "n1").mkdir()
-    (nodes.directory / "n1/last-backup").write_text("1000000000")
+    (nodes.directory / "n1/last-backup").write_text("1000000000\n")
     operator = Operator(nodes.endpoints)
     with nodes.running("n1", "--backup-max-age=1h") as client:
         client.put(*KEPT)
