@@ -10,7 +10,15 @@ import pytest
 
 from raftkv.local import errors
 
-EXAMPLES = {"int": 3, "int | None": 4, "float": 0.5, "str": "n1", "tuple[str, ...]": ("n2",), "Path": Path("data")}
+EXAMPLES = {
+    "bool": True,
+    "int": 3,
+    "int | None": 4,
+    "float": 0.5,
+    "str": "n1",
+    "tuple[str, ...]": ("n2",),
+    "Path": Path("data"),
+}
 SUBCLASSES = [each for each in errors.LocalClusterError.__subclasses__() if each.__module__ == errors.__name__]
 
 
