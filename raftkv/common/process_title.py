@@ -26,7 +26,10 @@ def hide_arguments() -> None:
 
 
 def show_command(command_name: str) -> None:
-    """If the arguments are hidden, show the command's name in process lists, as in "raftkv put"."""
+    """If the arguments are hidden, show the command's name in process lists, as in "raftkv put".
+
+    `raftkv lock` recognizes a nested `raftkv lock` by this title, even one of another version.
+    """
     if _shown:
         set_title(f"raftkv {command_name}")
 

@@ -1,10 +1,8 @@
 """Runs the user's command as a child process, for `raftkv lock`, `raftkv cron` and `raftkv watch`.
 
 If raftkv runs in the foreground of a terminal, the child stays in raftkv's process group so that it can use the
-terminal. Ctrl-C then reaches the child directly. raftkv forwards only SIGTERM, to the child and its `Descendants`.
-
-If raftkv is not in the foreground, the child gets its own process group. raftkv then forwards signals to the whole
-group, so that they also reach the child's subprocesses. The same goes for a child that is started without a terminal.
+terminal. Ctrl-C and a hangup then reach that group directly. Otherwise the child gets its own process group. In both
+cases, `Descendants` finds the command's processes, and a `Stopper` signals them.
 
 On Linux, the kernel sends SIGTERM to the child if raftkv dies. Without that signal, the child of `raftkv lock` would
 keep running after the lock has expired.
@@ -17,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import os
 import shutil
 import signal
@@ -26,13 +25,11 @@ from pathlib import Path
 from typing import Self
 
 import click
-import psutil
 
-from raftkv.cli.common.descendants import MARK, Descendants
-from raftkv.common import time_limits
+from raftkv.cli.common.descendants import Descendants, find_bystanders
+from raftkv.cli.common.orphans import Reaper
+from raftkv.cli.common.stopping import Stopper
 
-POLL_S = 0.05  # how often `Child.kill_after` looks for the command's processes
-KILL_WAIT_S = 1.0  # a process that outlasts SIGKILL belongs to another user, or is stuck in the kernel
 # Conventional exit codes, as used by shells and timeout(1).
 NOT_FOUND = 127
 NOT_EXECUTABLE = 126
@@ -85,16 +82,30 @@ def lock_variables(lock_key: bytes, fence: int) -> dict[str, str]:
     }
 
 
+class _Request(enum.IntEnum):
+    """What the signals so far have asked of the command. A later signal never weakens it."""
+
+    NOTHING = enum.auto()
+    INTERRUPT = enum.auto()  # the terminal's Ctrl-C, which an interpreter survives, or SIGHUP, which reloads a service
+    STOP = enum.auto()
+
+
 class Child:
     """The command's process."""
 
-    def __init__(self, process: asyncio.subprocess.Process, has_own_group: bool, mark: str | None) -> None:
+    def __init__(
+        self,
+        process: asyncio.subprocess.Process,
+        stopper: Stopper | None,
+        reaper: Reaper | None,
+        *,
+        shares_terminal: bool,
+    ) -> None:
         self._process = process
-        self._has_own_group = has_own_group
-        self._descendants = None
-        if sys.platform != "win32":
-            self._descendants = Descendants(process.pid, has_own_group=has_own_group, mark=mark)
-        self._was_told_to_stop = self._was_interrupted = False
+        self._stopper = stopper  # None on Windows
+        self._reaper = reaper
+        self._shares_terminal = shares_terminal
+        self._request = _Request.NOTHING
 
     @classmethod
     async def start(
@@ -105,6 +116,7 @@ class Child:
         inherit_stdin: bool = True,
         inherit_terminal: bool = True,
         stderr: int | None = None,
+        reaper: Reaper | None = None,
     ) -> Self:
         """Start the command with `environment` added to os.environ.
 
@@ -112,94 +124,81 @@ class Child:
             inherit_stdin: if false, stdin is empty.
             inherit_terminal: if false, the child gets its own session, which has no controlling terminal.
             stderr: a file descriptor to use instead of raftkv's stderr.
+            reaper: the result of `adopting_orphans`. A child with its own session needs none.
         """
-        mark = environment.get(MARK)
-        stdin, environment = None if inherit_stdin else asyncio.subprocess.DEVNULL, {**os.environ, **environment}
+        stdin, variables = None if inherit_stdin else asyncio.subprocess.DEVNULL, {**os.environ, **environment}
         if sys.platform == "win32":
             program = shutil.which(command[0]) or command[0]  # Windows itself would find only an .exe
-            start = asyncio.create_subprocess_exec(program, *command[1:], stdin=stdin, stderr=stderr, env=environment)
-            return cls(await start, has_own_group=False, mark=mark)
-        has_own_group = not (inherit_terminal and _is_in_foreground())
-        process = await asyncio.create_subprocess_exec(
+            start = asyncio.create_subprocess_exec(program, *command[1:], stdin=stdin, stderr=stderr, env=variables)
+            return cls(await start, None, None, shares_terminal=True)
+        shares_terminal = inherit_terminal and _is_in_foreground()
+        bystanders = find_bystanders() if reaper is not None and reaper.has_children() else frozenset()
+        start = asyncio.create_subprocess_exec(
             sys.executable,
             *("-I", "-S", "-c", _LAUNCHER, str(os.getpid())),  # -I and -S: ignore PYTHON* variables and site-packages
             *command,
             stdin=stdin,
             stderr=stderr,
-            env=environment,
+            env=variables,
             start_new_session=not inherit_terminal,  # and with it a new group
-            process_group=0 if has_own_group and inherit_terminal else None,  # 0 creates a new group
+            process_group=0 if inherit_terminal and not shares_terminal else None,  # 0 creates a new group
         )
-        return cls(process, has_own_group, mark)
-
-    @property
-    def was_stopped(self) -> bool:
-        """Whether the child has not ended by itself.
-
-        An interpreter goes on after Ctrl-C, and a service after SIGHUP, so those count only if the child has failed.
-        """
-        return self._was_told_to_stop or (self._was_interrupted and self._process.returncode != 0)
+        process = await (start if reaper is None else reaper.start_command(start))
+        own_group = None if shares_terminal else process.pid
+        descendants = Descendants(
+            process,
+            environment,
+            session=os.getsid(0) if inherit_terminal else process.pid,
+            own_group=own_group,
+            adopts_orphans=reaper is not None,
+            bystanders=bystanders,
+        )
+        return cls(process, Stopper(process, descendants, own_group), reaper, shares_terminal=shares_terminal)
 
     def forward_signal(self, signal_number: int) -> None:
-        """Forward a signal to the child, unless the child already received it directly from the terminal."""
-        is_from_terminal = not self._has_own_group and signal_number != signal.SIGTERM
-        if is_from_terminal or signal_number not in (signal.SIGTERM, signal.SIGINT):
-            self._was_interrupted = True
-        else:
-            self._was_told_to_stop = True
-        if is_from_terminal:
-            self._alive()  # to know the descendants before they are orphans
-            return
-        self._send(signal_number)
-        if sys.platform != "win32":
-            self._send(signal.SIGCONT)  # a stopped process handles a signal only when it continues
-
-    def _send(self, signal_number: int) -> None:
-        """Send a signal to the child and to its descendants in its process group, once each."""
-        others = [] if self._has_own_group else self._alive()  # before the signal makes orphans of them
-        if self._descendants is not None and signal_number == signal.SIGTERM:
-            others = [each for each in others if not self._descendants.is_nested(each)]
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            if self._has_own_group:
-                os.killpg(self._process.pid, signal_number)
-            elif self._process.returncode is None:
-                self._process.send_signal(signal_number)
-        for each in others:
-            if each.pid != self._process.pid:
-                with contextlib.suppress(psutil.Error):
-                    each.send_signal(signal_number)
+        """Forward a signal to those of the command's processes that have not received it from the terminal."""
+        is_from_terminal = self._shares_terminal and signal_number != signal.SIGTERM
+        is_stop = signal_number in (signal.SIGTERM, signal.SIGINT) and not is_from_terminal
+        self._request = max(self._request, _Request.STOP if is_stop else _Request.INTERRUPT)
+        if self._stopper is not None:
+            self._stopper.forward(signal_number, is_from_terminal=is_from_terminal)
+        elif is_stop:
+            self.kill()
 
     async def wait(self) -> int:
         """Wait for the child to exit. Return its exit code, or 128+N if it was killed by signal N."""
         code = await self._process.wait()
+        if self._reaper is not None:
+            self._reaper.reap()
         return 128 - code if code < 0 else code
 
-    async def terminate(self, grace_s: float) -> None:
-        """Send SIGTERM to the child and its descendants. Send SIGKILL to any process still running after `grace_s`."""
-        self.forward_signal(signal.SIGTERM)
-        await self.kill_after(grace_s)
+    async def finish(self, grace_s: float) -> int:
+        """Like `wait`, but if a signal has stopped the child, also stop its remaining processes."""
+        exit_code = await self.wait()
+        if self._request is _Request.STOP or (self._request is _Request.INTERRUPT and exit_code != 0):
+            await self.stop_remaining(grace_s)
+        return exit_code
 
-    async def kill_after(self, grace_s: float) -> None:
-        """Wait for the child and its descendants to exit. Send SIGKILL to those still running after `grace_s`."""
-        with contextlib.suppress(TimeoutError):
-            async with time_limits.timeout(grace_s):
-                while self._process.returncode is None or self._alive():  # noqa: ASYNC110 - others can only be polled
-                    await asyncio.sleep(POLL_S)
-                return
-        with contextlib.suppress(TimeoutError):
-            async with time_limits.timeout(KILL_WAIT_S):
-                while self._process.returncode is None or self._alive():
-                    self._send(signal.SIGKILL)  # again, in case one has forked meanwhile
-                    await asyncio.sleep(POLL_S)
-        await self._process.wait()
+    async def stop_remaining(self, grace_s: float) -> None:
+        """After the child's exit, send SIGTERM to its processes, and SIGKILL after `grace_s`. Wait for nested locks."""
+        if self._stopper is not None:
+            await self._stopper.stop_remaining(grace_s)
+
+    async def terminate(self, grace_s: float) -> None:
+        """Send SIGTERM to the command's processes, and SIGKILL after `grace_s`, even to those under a nested lock."""
+        assert self._stopper is not None
+        await self._stopper.stop_all(grace_s)
+        await self.wait()
 
     def kill(self) -> None:
-        """Send SIGKILL, unless the child has already exited."""
-        if self._process.returncode is None:
-            self._send(signal.SIGTERM if sys.platform == "win32" else signal.SIGKILL)  # there, SIGTERM kills
-
-    def _alive(self) -> list[psutil.Process]:
-        return [] if self._descendants is None else self._descendants.find()
+        """Kill the command's processes, unless the child has already exited."""
+        if self._process.returncode is not None:
+            return
+        if self._stopper is not None:
+            self._stopper.kill_all()
+        else:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                self._process.kill()
 
 
 def _is_in_foreground() -> bool:

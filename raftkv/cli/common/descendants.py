@@ -1,58 +1,219 @@
-"""Finds the processes that a command has started, and that remain in its process group."""
+"""Finds a command's processes: those that it has started, directly or not, and that remain in its session.
+
+The session may also hold the user's shell and the rest of a pipeline, so each process needs evidence that it belongs to
+the command. `docs/internals/commands.md` lists the kinds of evidence and their limits.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from graphlib import TopologicalSorter
+from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
-MARK = "RAFTKV_GUARD"  # it differs for each holder of a lock, and descendants inherit it
+_GUARD = "RAFTKV_GUARD"  # it differs for each holder of a lock
+# The *marks* are the variables that tell one command from another. Subprocesses inherit them.
+_MARKS = (_GUARD, "ETCD_WATCH_REVISION", "ETCD_WATCH_KEY", "ETCD_WATCH_VALUE")
+# A *runner* is a raftkv process that runs a command. These are the command lines that `process_title` gives to runners.
+_LOCK_HOLDERS = ("raftkv lock", "raftkv cron")
+_RUNNERS = (*_LOCK_HOLDERS, "raftkv watch")
+
+
+@dataclass(frozen=True, slots=True)
+class Descendant:
+    """A living process of a command. Two of these are equal if they describe the same process."""
+
+    pid: int
+    """As in kill(2), a negative number stands for a whole process group."""
+    process: psutil.Process | None = None
+    """psutil tells a process from a later one with the same pid. This is None if the process table is unreadable."""
+    group: int = field(default=0, compare=False)
+    name: str = field(default="", compare=False)
+    title: str = field(default="", compare=False)
+    parent: Descendant | None = field(default=None, compare=False)
+    """The parent, if it belongs to the command too."""
+    runner: Descendant | None = field(default=None, compare=False)
+    """The nested runner that forwards signals to this process."""
+
+    def __str__(self) -> str:
+        if self.pid < 0:
+            return f"process group {self.group}"
+        return f"process {self.pid} ({self.name!r})" if self.name else f"process {self.pid}"
+
+    @property
+    def is_lock_holder(self) -> bool:
+        """Whether this is a nested `raftkv lock` or `raftkv cron`."""
+        return self.title in _LOCK_HOLDERS
+
+    @property
+    def has_nested_lock(self) -> bool:
+        """Whether this process holds a nested lock or runs under one."""
+        return self.is_lock_holder or (self.runner is not None and self.runner.has_nested_lock)
+
+
+class _Row(NamedTuple):
+    """An entry of the process table."""
+
+    process: psutil.Process
+    parent_pid: int
+    group: int
+    session: int
+    is_zombie: bool
+
+
+def find_bystanders() -> frozenset[psutil.Process]:
+    """Return raftkv's descendants in its own session. Call this before a command starts.
+
+    A shell makes `tee` a child of raftkv in `raftkv ... > >(tee log)`, and an earlier command may have left a daemon.
+    """
+    session, below = os.getsid(0), {os.getpid()}
+    rows = _read_table(session) or []
+    for row in rows:
+        if row.parent_pid in below:
+            below.add(row.process.pid)
+    return frozenset(row.process for row in rows if row.parent_pid in below and row.session == session)
 
 
 class Descendants:
     """The living processes of one command, the command included.
 
-    In a terminal, the command shares its group with raftkv and the rest of a pipeline. A member of that group belongs
-    to the command if it descends from it, or if its parent has gone and it still has the command's `MARK`.
+    Args:
+        variables: what raftkv has added to the command's environment.
+        session: the session in which the command has started.
+        own_group: the process group that raftkv has created for the command, if any.
+        adopts_orphans: whether raftkv becomes the parent of the command's orphans.
+        bystanders: the result of `find_bystanders`, if raftkv adopts orphans.
     """
 
-    def __init__(self, pid: int, *, has_own_group: bool, mark: str | None) -> None:
-        self._group = pid if has_own_group else os.getpgrp()
-        self._has_own_group, self._mark = has_own_group, mark
-        self._known: set[psutil.Process] = set()  # psutil tells a process from a later one with the same pid
-        with contextlib.suppress(psutil.Error):
-            self._known.add(psutil.Process(pid))
+    def __init__(
+        self,
+        command: asyncio.subprocess.Process,
+        variables: Mapping[str, str],
+        *,
+        session: int,
+        own_group: int | None,
+        adopts_orphans: bool,
+        bystanders: frozenset[psutil.Process],
+    ) -> None:
+        self._command, self._marks = command, _marks_in(variables)
+        self._session, self._own_group = session, own_group
+        self._adopts_orphans, self._bystanders = adopts_orphans, bystanders
+        self._known: dict[psutil.Process | None, Descendant] = {}
 
-    def find(self) -> list[psutil.Process]:
-        """Return those that are in the group now. Zombies do not count."""
-        members = list(filter(self._is_member, psutil.process_iter()))
-        if self._has_own_group:
-            return members
-        self._known.update([each for each in members if each not in self._known and self._belongs(each)])
-        return [each for each in members if each in self._known]
+    def find(self) -> list[Descendant]:
+        """Return the processes, with parents before their children. Zombies do not count."""
+        # A reading of the table is not atomic, so it can miss the child of a process that forks and exits.
+        return self._find_once() or self._find_once()
 
-    def is_nested(self, process: psutil.Process) -> bool:
-        """Return whether `process` runs under another lock of this command, whose raftkv forwards signals to it."""
-        return self._mark is not None and _mark_of(process) not in (None, self._mark)
+    def _find_once(self) -> list[Descendant]:
+        command_pid = self._command.pid if self._command.returncode is None else None
+        rows = _read_table(self._session, command_pid)
+        if rows is None:
+            return self._find_without_table()
+        living = {row.process for row in rows if not row.is_zombie}
+        by_pid: dict[int, Descendant] = {}
+        found = []
+        for row in rows:
+            parent, is_command = by_pid.get(row.parent_pid), row.process.pid == command_pid
+            if is_command or parent is not None or self._is_orphan_of_command(row):
+                by_pid[row.process.pid] = each = self._describe(row, parent, living)
+                if is_command or (row.session == self._session and not row.is_zombie):
+                    found.append(each)
+        self._known = {each.process: each for each in by_pid.values()}
+        if command_pid is not None and command_pid not in by_pid:  # /proc can hide a setuid program
+            return self._find_command() + found
+        return found
 
-    def _belongs(self, process: psutil.Process) -> bool:
-        if self._mark is not None and _mark_of(process) == self._mark:
+    def _find_without_table(self) -> list[Descendant]:
+        if self._own_group is None:
+            return self._find_command()
+        try:
+            os.killpg(self._own_group, 0)
+        except ProcessLookupError:
+            return self._find_command()
+        except PermissionError:
+            pass  # the group's processes run as another user
+        return [Descendant(-self._own_group, group=self._own_group)]
+
+    def _find_command(self) -> list[Descendant]:
+        with contextlib.suppress(OSError):
+            if self._command.returncode is None:
+                return [Descendant(self._command.pid, group=os.getpgid(self._command.pid))]
+        return []
+
+    def _is_orphan_of_command(self, row: _Row) -> bool:
+        if row.process in self._known or row.group == self._own_group:
             return True
-        try:
-            return not self._known.isdisjoint(process.parents())  # looking for children reads the whole process table
-        except psutil.Error:
+        if self._session == self._command.pid:  # nothing else can have entered the command's own session
+            return row.session == self._session
+        if not self._adopts_orphans:
+            # Only a guard is unique. Another `raftkv watch` gives its command the same marks.
+            return _GUARD in self._marks and self._has_marks(row.process)
+        if row.parent_pid != os.getpid() or row.process in self._bystanders:
             return False
+        return not self._bystanders or self._has_marks(row.process)  # raftkv adopts the orphans of bystanders too
 
-    def _is_member(self, process: psutil.Process) -> bool:
-        try:
-            return os.getpgid(process.pid) == self._group and process.status() != psutil.STATUS_ZOMBIE
-        except (OSError, psutil.Error):
-            return False
+    def _has_marks(self, process: psutil.Process) -> bool:
+        return self._marks.items() <= _marks_of(process).items()
+
+    def _describe(self, row: _Row, parent: Descendant | None, living: set[psutil.Process]) -> Descendant:
+        process = row.process
+        earlier = self._known.get(process, Descendant(process.pid))
+        name, title = earlier.name, earlier.title
+        with contextlib.suppress(OSError, psutil.Error):
+            name = process.name()
+            title = " ".join(process.cmdline()).strip() or title  # it is empty while the process exits
+        if parent is None:
+            runner = earlier.runner  # not every runner adopts its orphans
+        elif parent.title in _RUNNERS and _marks_of(process) != _marks_of(parent.process):
+            runner = parent  # a child with the runner's own marks is one of its bystanders
+        else:
+            runner = parent.runner
+        if runner is not None and runner.process not in living:
+            runner = None
+        return Descendant(process.pid, process, row.group, name, title, parent, runner)
 
 
-def _mark_of(process: psutil.Process) -> str | None:
+def _read_table(session: int, extra_pid: int | None = None) -> list[_Row] | None:
+    """Return the session's processes, `extra_pid`, and their ancestors, parents first. Return None without a table."""
     try:
-        return process.environ().get(MARK)
+        if sys.platform == "linux" and Path("/proc/self").readlink().name != str(os.getpid()):
+            return None  # this /proc shows another PID namespace
+        pending = [pid for pid in psutil.pids() if pid == extra_pid or _session_of(pid) == session]
     except (OSError, psutil.Error):
         return None
+    rows: dict[int, _Row] = {}
+    while pending:
+        if (pid := pending.pop()) and pid not in rows:
+            with contextlib.suppress(OSError, psutil.Error):
+                process = psutil.Process(pid)
+                is_zombie = process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
+                rows[pid] = _Row(process, process.ppid(), os.getpgid(pid), os.getsid(pid), is_zombie)
+                pending.append(rows[pid].parent_pid)  # a parent may have left the session after it has forked
+    order = TopologicalSorter({pid: [row.parent_pid] for pid, row in rows.items()}).static_order()
+    return [rows[pid] for pid in order if pid in rows]
+
+
+def _session_of(pid: int) -> int | None:
+    try:
+        return os.getsid(pid)
+    except OSError:
+        return None
+
+
+def _marks_in(variables: Mapping[str, str]) -> dict[str, str]:
+    return {name: variables[name] for name in _MARKS if name in variables}
+
+
+def _marks_of(process: psutil.Process | None) -> dict[str, str]:
+    try:
+        return {} if process is None else _marks_in(process.environ())
+    except (OSError, psutil.Error):
+        return {}

@@ -25,6 +25,11 @@ def write_in_background(data: bytes) -> Future[None]:
     return _WRITER.submit(_write, data)
 
 
+def say(line: str) -> None:
+    """Print a line on stderr, after the child's output, without blocking."""
+    write_in_background(os.fsencode(line + "\n"))
+
+
 def _write(data: bytes) -> None:
     with contextlib.suppress(OSError):
         while data:

@@ -112,9 +112,10 @@ def cron(
     RAFTKV_FENCE (a fencing token that increases with each leader), RAFTKV_GUARD (the value for --guard in put, del and
     txn), and the other variables that `raftkv lock` sets.
 
-    Signals: raftkv forwards SIGINT, SIGTERM and SIGHUP to COMMAND's process group. Once COMMAND has exited, another
-    process takes over, and raftkv exits with 0. The run is recorded as interrupted, even if COMMAND exits with 0.
-    Remaining subprocesses have the --grace period to exit, and are then killed. Ctrl-Z is refused during a run.
+    Signals: raftkv forwards SIGINT, SIGTERM and SIGHUP to COMMAND and its subprocesses, as `raftkv lock` does. Once
+    COMMAND has exited, the remaining subprocesses get SIGTERM if they have not had it, and SIGKILL after --grace.
+    Another process then takes over, and raftkv exits with 0. The run is recorded as interrupted, even if COMMAND exits
+    with 0. Ctrl-Z is refused during a run.
 
     Use --drain to give a run time to finish. raftkv then forwards a signal only after that time, or when a second
     signal arrives. A run that finishes earlier is recorded with its real outcome.

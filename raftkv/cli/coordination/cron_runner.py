@@ -19,7 +19,7 @@ from raftkv.cli.common.child import Child, lock_variables
 from raftkv.cli.common.options import Settings
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.several_clusters import is_about_another_cluster
-from raftkv.cli.common.stderr_relay import StderrRelay, write_in_background
+from raftkv.cli.common.stderr_relay import StderrRelay, say, write_in_background
 from raftkv.cli.signals import Signals
 from raftkv.client import AsyncClient, AuthError, Closed, ConfigError, Get, Key, PermissionDenied, Put, RaftkvError
 from raftkv.common import time_limits
@@ -37,11 +37,6 @@ class Limits(NamedTuple):
     runtime_s: float | None
     drain_s: float | None  # from a signal to its forwarding
     grace_s: float  # from SIGTERM to SIGKILL
-
-
-def say(line: str) -> None:
-    """Print a line on stderr, after the child's output, without blocking."""
-    write_in_background(os.fsencode(line + "\n"))
 
 
 def run_on_schedule(
@@ -202,13 +197,11 @@ class _Runner:
             try:
                 async with time_limits.timeout(self._limits.runtime_s):
                     exit_code = await child.wait()
+                    if self._was_signalled:  # whatever the exit code, the next leader may repeat this run
+                        await child.stop_remaining(self._limits.grace_s)
             except TimeoutError:
                 await child.terminate(self._limits.grace_s)
                 return None
-            if self._was_signalled:
-                await child.kill_after(
-                    self._limits.grace_s
-                )  # its subprocesses must not overlap with the next leader's run
         except asyncio.CancelledError:
             say("Warning: leadership was lost; sending SIGTERM to the command")
             await child.terminate(self._limits.grace_s)

@@ -99,14 +99,13 @@ def lock(
     Without COMMAND, raftkv prints the lock's key and holds the lock until SIGINT or SIGTERM. It then exits with 0. The
     exit code is 1 if the lock was not acquired or was lost.
 
-    Signals: raftkv forwards signals to COMMAND and to the subprocesses in COMMAND's process group. It then releases the
-    lock only when all of them have exited. Once COMMAND has exited, its subprocesses have the --grace period to exit,
-    and are then killed. In a terminal, a signal to the whole shell job, as from `kill %1`, reaches COMMAND twice.
+    Signals: raftkv forwards SIGTERM, SIGINT and SIGHUP to COMMAND and to all its subprocesses, except those that have
+    left its session with `setsid`. Once COMMAND has exited, the remaining subprocesses get SIGTERM if they have not had
+    it, and SIGKILL after --grace. raftkv names each killed process on stderr, and then releases the lock. It waits for
+    a nested `raftkv lock` to stop its own command, unless the outer lock is lost.
 
-    Subprocesses can keep running without the lock. raftkv leaves them alone if they have left COMMAND's process group,
-    if COMMAND exits by itself, or if COMMAND exits with 0 after Ctrl-C or SIGHUP. In a terminal, raftkv cannot find an
-    orphaned subprocess that has removed RAFTKV_GUARD from its environment. If raftkv itself is killed, only COMMAND
-    gets SIGTERM, and only on Linux.
+    Subprocesses can keep running without the lock if COMMAND exits by itself, or exits with 0 after Ctrl-C or SIGHUP.
+    If raftkv itself is killed, only COMMAND gets SIGTERM, and only on Linux.
     """
     if not command:
         from raftkv.cli.coordination.lock_runner import hold_until_signal

@@ -28,7 +28,9 @@ from raftkv.cli.common.calls import create_client, run_coroutine
 from raftkv.cli.common.child import Child, lock_variables
 from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import Settings  # the options that all client commands share
+from raftkv.cli.common.orphans import adopting_orphans
 from raftkv.cli.common.several_clusters import is_about_another_cluster
+from raftkv.cli.common.stderr_relay import say, write_in_background
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import Interrupted, Signals
@@ -174,6 +176,7 @@ def run_while_held(
                     print_error(error.message)
                     return EXIT_TIMED_OUT
                 except (RaftkvError, OSError) as error:
+                    await asyncio.wrap_future(write_in_background(b""))  # so that the error comes last
                     print_error(str(error))
                     return EXIT_FAILED
 
@@ -191,8 +194,9 @@ async def _run_while_held(
     """Acquire the lock, run `command` as a child, and release the lock. Return the child's exit code."""
     await _acquire(lock, signals, note_after_s)
     try:
-        child = await Child.start(command, {**environment, **lock_variables(lock.key, lock.fence)})
-        exit_code = await _wait_for_child(child, lock, grace_s, signals)
+        with adopting_orphans() as reaper:
+            child = await Child.start(command, {**environment, **lock_variables(lock.key, lock.fence)}, reaper=reaper)
+            exit_code = await _wait_for_child(child, lock, grace_s, signals)
     finally:
         # `_release` raises LockLost even if the loss is detected only after the child has exited.
         await _release(lock)
@@ -202,20 +206,21 @@ async def _run_while_held(
 async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Signals) -> int:
     """Wait for the child and return its exit code. If the lock is lost first, terminate the child."""
     lock_lost = asyncio.ensure_future(lock.lost.wait())
-    child_exited = asyncio.ensure_future(child.wait())
+    finished = asyncio.ensure_future(child.finish(grace_s))
     try:
         signals.on_signal = child.forward_signal  # from now on, forward signals to the child
         if signals.first_signal.done():  # a signal arrived while the child was being started
             child.forward_signal(signals.first_signal.result())
-        await _wait_for_first(child_exited, lock_lost)
-        if not child_exited.done():
-            click.echo("Error: the lock was lost; sending SIGTERM to the command", err=True)
-            await child.terminate(grace_s)
-        elif child.was_stopped:  # a shell dies before the step that it runs
-            await child.kill_after(grace_s)
-        return await child_exited
+        await _wait_for_first(finished, lock_lost)
+        if finished.done():
+            return finished.result()
+        finished.cancel()
+        say("Error: the lock was lost; sending SIGTERM to the command")  # a blocked stderr must not delay the stop
+        await child.terminate(grace_s)
+        return await child.wait()
     finally:
         lock_lost.cancel()
+        finished.cancel()
         child.kill()  # does nothing if the child has exited
 
 

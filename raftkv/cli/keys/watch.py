@@ -99,8 +99,8 @@ def watch(
     ETCD_WATCH_REVISION is the cluster's revision when the change was delivered, so several changes may share it.
 
     The watch exits with code 1 if COMMAND fails or a value is too large for a variable (128 KiB on Linux), and with 126
-    or 127 if COMMAND cannot be run. Signal N is forwarded to COMMAND, and once COMMAND has exited, the watch exits with
-    128+N.
+    or 127 if COMMAND cannot be run. Signal N is forwarded to COMMAND and its subprocesses, which are stopped as under
+    `raftkv lock` with a grace period of 5 seconds. The watch then exits with 128+N.
 
     Unlike etcdctl, this command never leaves COMMAND running after a signal, has no interactive mode, and does not
     print `progress notify` with `-o json`.

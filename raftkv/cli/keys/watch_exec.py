@@ -1,7 +1,7 @@
 """Implements `watch KEY -- COMMAND`, which runs a child command once per event, sequentially.
 
 If the child fails, `watch` exits with code 1. On signal N, `watch` forwards the signal to any running child, waits for
-the child to exit, and then exits with code 128 + N.
+the child to exit, stops its remaining processes, and then exits with code 128 + N.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ from raftkv._pb import common_pb2, watch_pb2
 from raftkv.cli.common.calls import endpoint_addresses, run_coroutine
 from raftkv.cli.common.child import Child
 from raftkv.cli.common.options import Settings
+from raftkv.cli.common.orphans import Reaper, adopting_orphans
 from raftkv.cli.keys.watch_runner import EVENT_TYPES, show_events
 from raftkv.cli.printing.fields import quoted
 from raftkv.cli.signals import Interrupted, Signals
+
+GRACE_S = 5.0  # the default of `raftkv lock --grace`
 
 
 def run_for_each_event(
@@ -46,9 +49,9 @@ async def _run_for_each_event(
     environment = settings.child_environment(endpoint_addresses(settings))  # the child uses the same cluster
 
     async def run_command(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> None:
-        await _run_for_event(event, command, {**environment, **_event_variables(event, header)}, signals)
+        await _run_for_event(event, command, {**environment, **_event_variables(event, header)}, signals, reaper)
 
-    with signals.handlers_installed():
+    with signals.handlers_installed(), adopting_orphans() as reaper:
         # `show_events` calls `run_command` after printing each event.
         watch_task = asyncio.ensure_future(show_events(settings, request, show_progress, run_command))
         futures: list[asyncio.Future[Any]] = [watch_task, signals.first_signal]
@@ -77,7 +80,11 @@ def _event_variables(event: common_pb2.Event, header: common_pb2.ResponseHeader)
 
 
 async def _run_for_event(
-    event: common_pb2.Event, command: Sequence[str], environment: dict[str, str], signals: Signals
+    event: common_pb2.Event,
+    command: Sequence[str],
+    environment: dict[str, str],
+    signals: Signals,
+    reaper: Reaper | None = None,
 ) -> None:
     """Run the command for one event. Raise ClickException if it fails, Interrupted if a signal arrived."""
     received_signals: list[int] = []
@@ -92,10 +99,10 @@ async def _run_for_event(
     signals.on_signal = forward_signal  # while this is set, signals do not resolve `signals.first_signal`
     try:
         # Signals that arrive while the command is being started are forwarded afterwards.
-        child = await Child.start(command, environment, inherit_stdin=False)
+        child = await Child.start(command, environment, inherit_stdin=False, reaper=reaper)
         for signum in received_signals:
             child.forward_signal(signum)
-        exit_code = await child.wait()
+        exit_code = await child.finish(GRACE_S)
     except OSError as error:  # for example, the event's value exceeds the OS limit on environment size
         size = sum(len(os.fsencode(value)) for value in environment.values())
         raise click.ClickException(

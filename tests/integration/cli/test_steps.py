@@ -1,164 +1,260 @@
-"""A script's steps end with its lock, with or without a terminal."""
+"""The cases of stopping a script's steps that do not fit into `test_stop_table.py`."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import pty
-import shlex
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
 import psutil
 import pytest
 
 from raftkv import Client, LockLost
-from tests.support.commands import RAFTKV, environment, runs
+from tests.support.commands import RAFTKV, environment, wait_gone
+from tests.support.shells import Shell
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
-# It notes each signal in the file NAME.signals, and ends once the file NAME.end exists.
-STEP = """
-import os, pathlib, signal, sys, time
-name = sys.argv[1]
-def note(number, _):
-    with open(name + ".signals", "a") as notes:
-        print(signal.Signals(number).name, file=notes)
-signal.signal(signal.SIGTERM, note)
-signal.signal(signal.SIGINT, note)
-pathlib.Path(name + ".new").write_text(str(os.getpid()))
-os.rename(name + ".new", name + ".pid")
-while not os.path.exists(name + ".end"):
-    time.sleep(0.02)
-"""
-STEP_COMMAND = f"{shlex.quote(sys.executable)} -S step.py"
-ANYWHERE = pytest.mark.parametrize("in_terminal", [False, True], ids=["service", "terminal"])
-
-
-class Shell:
-    """Runs `raftkv lock NAME -- sh -c SCRIPT | neighbour`, and then stays, as a user's shell does."""
-
-    def __init__(self, folder: Path, client: Client, name: str, stack: contextlib.ExitStack) -> None:
-        self.folder, self.client, self.name, self._stack = folder, client, name, stack
-        (folder / "step.py").write_text(STEP)
-
-    def start(self, script: str, in_terminal: bool, grace: str = "10m") -> None:
-        lock = shlex.join([*RAFTKV, "lock", self.name, "--ttl=6s", f"--grace={grace}", "--", "sh", "-c", script])
-        line = f"trap : INT; {{ trap : INT; {lock}; echo $? > code.new; mv code.new code; }} | {STEP_COMMAND} neighbour"
-        self.terminal, theirs = pty.openpty()
-        self._stack.callback(os.close, self.terminal)
-        self._process = subprocess.Popen(
-            ["setsid", *["--ctty"] * in_terminal, "sh", "-c", line],
-            stdin=theirs,
-            cwd=self.folder,
-            env=environment(RAFTKV_ENDPOINTS=",".join(self.client.endpoints)),
-        )
-        os.close(theirs)
-        self._stack.callback(self._end)
-        self.pid("neighbour")
-
-    def _end(self) -> None:
-        for name in ("neighbour", "step", "daemon"):
-            self.end(name)
-        self._process.wait(100)
-        for path in self.folder.glob("*.pid"):
-            until(lambda path=path: not runs(int(path.read_text())))
-
-    def read(self, name: str) -> str:
-        until((self.folder / name).exists, name)
-        return (self.folder / name).read_text()
-
-    def pid(self, name: str) -> int:
-        return int(self.read(f"{name}.pid"))
-
-    def end(self, name: str) -> None:
-        (self.folder / f"{name}.end").touch()
-
-    def holder(self):
-        return self.client.lock(self.name).holder()
-
-    def runner(self) -> psutil.Process:
-        return psutil.Process(int(self.holder().text.rpartition(":")[2]))
-
-    def check_that_only_the_step_got(self, name: str) -> None:
-        assert self.read("step.signals") == f"{name}\n"
-        assert runs(self.pid("neighbour"))
-        assert name == "SIGINT" or not (self.folder / "neighbour.signals").exists()
+ANYWHERE = pytest.mark.parametrize(
+    "in_terminal", [pytest.param(False, id="service", marks=pytest.mark.full), pytest.param(True, id="terminal")]
+)
+INNER_LOCK = "./raftkv lock $INNER --ttl 10m --grace 10m --"
+WITHOUT_PROC = ("unshare", "--map-root-user", "--mount", "sh", "-c", 'mount -t tmpfs none /proc && exec "$@"', "sh")
 
 
 @pytest.fixture
 def shell(raftkv_cluster, raftkv_namespace, tmp_path):
-    with Client(raftkv_cluster.endpoints, timeout=30) as client, contextlib.ExitStack() as stack:
-        yield Shell(tmp_path, client, raftkv_namespace + "deploy", stack)
+    with (
+        Client(raftkv_cluster.endpoints, timeout=30) as client,
+        contextlib.closing(Shell(tmp_path, client, raftkv_namespace + "deploy")) as shell,
+    ):
+        yield shell
 
 
-@pytest.mark.parametrize(("how", "in_terminal"), [("SIGTERM", False), ("SIGTERM", True), ("SIGINT", True)])
-def test_the_lock_is_held_until_the_step_has_cleaned_up(shell, how, in_terminal):
-    shell.start(f"trap 'exit 7' INT TERM; {STEP_COMMAND} step & wait", in_terminal)
-    script = psutil.Process(shell.pid("step")).parent()
-    if how == "SIGINT":
-        os.write(shell.terminal, b"\x03")
-    else:
-        shell.runner().send_signal(signal.SIGTERM)
+def run_raftkv_after(shell, statement):
+    shell.write_program("raftkv", sys.executable, "-c", f"{statement}; from raftkv.launcher import main; main()")
+
+
+def check_that_one_sigterm_stops_the_step_in_good_order(shell, code="143"):
+    shell.pid()
+    shell.stop("SIGTERM")
     shell.read("step.signals")
-    until(lambda: not runs(script.pid))
-    with pytest.raises(TimeoutError, match="not free"):
-        shell.client.lock(shell.name).acquire(timeout=0.5)
-    shell.end("step")
-    assert (shell.read("code"), shell.holder()) == ("7\n", None)
-    shell.check_that_only_the_step_got(how)
+    assert shell.keeps_waiting()
+    shell.end()
+    assert (shell.read("code"), shell.signals(), shell.fate(), shell.locks()) == (code, ["SIGTERM"], "cleaned up", [])
+    assert not shell.signals("neighbour")
+
+
+# --- which processes belong to the command ----------------------------------------------------------------------------
 
 
 @ANYWHERE
-@pytest.mark.parametrize("cause", ["signal", "loss"])
-def test_a_step_that_goes_on_is_killed_although_it_has_no_parent(shell, in_terminal, cause):
-    shell.start(f"({STEP_COMMAND} step &); sleep 600", in_terminal, grace="2s")
-    step = shell.pid("step")
-    if cause == "signal":
-        shell.runner().terminate()
-    else:
-        shell.client.revoke_lease(shell.holder().lease)
-    assert shell.read("code") == ("143\n" if cause == "signal" else "125\n")
-    assert not runs(step)
-    shell.check_that_only_the_step_got("SIGTERM")
+def test_neither_a_zombie_nor_a_process_that_has_left_the_session_holds_the_lock(shell, in_terminal):
+    """The daemon starts a process in the session, leaves the session, and never reaps that process."""
+    shell.start("(sleep 600 & exec setsid ./step daemon) & wait", in_terminal)
+    shell.pid("daemon")
+    shell.stop("SIGTERM")
+    assert shell.read("code") == "143"
+    assert [each.status() for each in psutil.Process(shell.pid("daemon")).children()] == [psutil.STATUS_ZOMBIE]
+    assert not shell.signals("daemon")
+
+
+def test_the_other_processes_of_the_users_shell_are_left_alone(shell):
+    """Bash makes the reader a child of raftkv, which therefore adopts the reader's orphan too."""
+    shell.open("bash", "--norc", "-i", in_terminal=True)
+    command = shell.command("(./step &); echo $RAFTKV_GUARD; sleep 600")
+    reader = "read guard; (./step orphan &); RAFTKV_GUARD=$guard ./step reader"
+    shell.type(f"./step job & {command} > >({reader}); echo $? > code\n")
+    others = ("job", "orphan", "reader")
+    for name in others:
+        shell.pid(name)
+    check_that_one_sigterm_stops_the_step_in_good_order(shell)
+    assert [(shell.signals(name), shell.fate(name)) for name in others] == [([], "runs")] * 3
+
+
+@ANYWHERE
+def test_a_watch_leaves_the_daemon_of_an_earlier_command_alone(shell, in_terminal):
+    script = "if test -e daemon.pid; then (./step &); sleep 600; else rm runner; ./step daemon & fi"
+    shell.start(script, in_terminal, runner="watch")
+    shell.pid("daemon")
+    shell.client.put(shell.name, "")
+    check_that_one_sigterm_stops_the_step_in_good_order(shell)
+    assert (shell.signals("daemon"), shell.fate("daemon")) == ([], "runs")
+
+
+def test_orphans_leave_no_zombies_and_do_not_change_the_exit_code(shell):
+    shell.start("for i in $(seq 50); do (false &); done; ./step; (false &); exit 7", in_terminal=False)
+    shell.pid()
+    until(lambda: [each.pid for each in shell.runner().children()] == [shell.pid("script")])
+    shell.end()
+    assert shell.read("code") == "7"
+
+
+@pytest.mark.full
+@ANYWHERE
+@pytest.mark.parametrize("prefix", ["", INNER_LOCK], ids=["plain", "nested"])
+def test_a_system_without_subreapers_finds_an_orphan_by_its_guard(shell, in_terminal, prefix):
+    run_raftkv_after(shell, "from raftkv.cli.common import orphans; orphans._PR_SET_CHILD_SUBREAPER = -1")
+    shell.start(f"{prefix} sh -c '(./step &); sleep 600'", in_terminal)
+    check_that_one_sigterm_stops_the_step_in_good_order(shell)
+
+
+@pytest.mark.system
+@ANYWHERE
+def test_without_proc_the_command_or_its_group_gets_the_signal(shell, in_terminal):
+    shell.write_program("raftkv", *WITHOUT_PROC, *RAFTKV)
+    shell.start("exec ./step" if in_terminal else "./step", in_terminal)
+    check_that_one_sigterm_stops_the_step_in_good_order(shell)
+
+
+@pytest.mark.full
+@pytest.mark.system
+@ANYWHERE
+def test_without_proc_the_command_is_killed_after_a_loss(shell, in_terminal):
+    shell.write_program("raftkv", *WITHOUT_PROC, *RAFTKV)
+    shell.start("exec ./step", in_terminal, grace="10ms")
+    shell.pid()
+    shell.stop("loss")
+    assert shell.read("code") == "125"
+    assert f"killed process {'' if in_terminal else 'group '}{shell.pid()}," in shell.peek("stderr")
+    assert shell.fate() != "runs"
+
+
+# --- asking, and then killing -----------------------------------------------------------------------------------------
 
 
 @ANYWHERE
 def test_a_forwarded_signal_sets_the_command_no_deadline(shell, in_terminal):
-    shell.start(f"exec {STEP_COMMAND} step", in_terminal, grace="10ms")
-    shell.pid("step")
-    shell.runner().terminate()
-    shell.read("step.signals")
-    with pytest.raises(TimeoutError, match="not free"):
-        shell.client.lock(shell.name).acquire(timeout=0.5)
-    shell.end("step")
-    assert shell.read("code") == "0\n"
-    shell.check_that_only_the_step_got("SIGTERM")
+    shell.start("trap 'exit 0' TERM; ./step", in_terminal, grace="10ms")
+    check_that_one_sigterm_stops_the_step_in_good_order(shell, code="0")
 
 
 @ANYWHERE
-def test_a_step_under_two_locks_gets_one_signal_even_if_it_is_stopped(shell, in_terminal):
-    shell.start(f"exec {shlex.join([*RAFTKV, 'lock', shell.name + '2'])} -- {STEP_COMMAND} step", in_terminal)
-    os.kill(shell.pid("step"), signal.SIGSTOP)
-    shell.runner().terminate()
-    shell.read("step.signals")
-    with pytest.raises(TimeoutError, match="not free"):
-        shell.client.lock(shell.name).acquire(timeout=0.5)
-    shell.end("step")
-    assert shell.read("code") == "0\n"
-    shell.check_that_only_the_step_got("SIGTERM")
+def test_what_a_step_starts_for_its_cleanup_is_not_interrupted(shell, in_terminal):
+    wait = "until test -e cleanup.pid; do sleep 0.02; done; exit 7"
+    shell.start(f"trap '{wait}' TERM; (trap './step cleanup' TERM; ./step & wait) & wait", in_terminal)
+    shell.pid()
+    shell.stop("SIGTERM")
+    wait_gone([shell.pid("script")])
+    shell.end()
+    assert shell.keeps_waiting()
+    shell.end("cleanup")
+    assert (shell.read("code"), shell.signals("cleanup"), shell.fate("cleanup")) == ("7", [], "cleaned up")
 
 
-def test_a_service_that_has_handled_sighup_may_leave_a_daemon(shell):
-    wait = "until test -e reloaded; do sleep 0.02; done; true"
-    shell.start(f"trap 'touch reloaded' HUP; nohup {STEP_COMMAND} daemon & {wait}", in_terminal=False, grace="10ms")
+@pytest.mark.full
+@pytest.mark.parametrize("helper", ["setsid tee log", "trap '' TERM; tee log"])
+def test_a_helper_can_be_kept_for_the_commands_orderly_stop(shell, helper):
+    wait = "until test -e log; do sleep 0.02; done"
+    shell.start(f"exec > >({helper}); trap 'echo done; exit 0' TERM; {wait}; ./step", True, interpreter="bash")
+    check_that_one_sigterm_stops_the_step_in_good_order(shell, code="0")
+    assert shell.read("log") == "done"
+
+
+@pytest.mark.full
+def test_a_loss_stops_the_command_although_nobody_reads_stderr(shell):
+    command = shell.command("yes >&2 & ./step", grace="10ms")
+    shell.open("sh", "-c", f"{command} 2>&1 | ./step neighbour", in_terminal=False)
+    shell.pid()
+    shell.stop("loss")
+    wait_gone([shell.pid()])
+
+
+@ANYWHERE
+def test_a_command_that_ends_by_itself_may_leave_a_daemon(shell, in_terminal):
+    shell.start("./step daemon & until test -e daemon.pid; do sleep 0.02; done; exit 3", in_terminal, grace="10ms")
+    assert (shell.read("code"), shell.locks(), shell.fate("daemon")) == ("3", [], "runs")
+
+
+@pytest.mark.parametrize(
+    ("runner", "stop", "in_terminal", "fate"),
+    [
+        ("lock", "SIGHUP", False, "runs"),
+        pytest.param("lock", "SIGHUP", True, "runs", marks=pytest.mark.full),
+        pytest.param("lock", "SIGINT", True, "runs", marks=pytest.mark.full),
+        pytest.param("lock", "SIGINT", False, "killed", marks=pytest.mark.full),
+        pytest.param("lock", "SIGTERM", True, "killed", marks=pytest.mark.full),
+        pytest.param("cron", "SIGHUP", False, "killed", marks=pytest.mark.full),
+    ],
+)
+def test_the_daemon_of_a_command_that_exits_with_0_after_a_signal(shell, runner, stop, in_terminal, fate):
+    shell.start("trap 'exit 0' HUP INT TERM; nohup ./step daemon & wait", in_terminal, grace="10ms", runner=runner)
     shell.pid("daemon")
-    shell.runner().send_signal(signal.SIGHUP)
-    assert shell.read("code") == "0\n"
-    assert runs(shell.pid("daemon"))
+    shell.stop(stop)
+    assert (shell.read("code"), shell.fate("daemon")) == ("0", fate)
+
+
+# --- nested locks -----------------------------------------------------------------------------------------------------
+
+
+@ANYWHERE
+def test_a_step_under_two_locks_gets_one_signal_even_if_it_is_suspended(shell, in_terminal):
+    shell.start(f"exec {INNER_LOCK} ./step", in_terminal)
+    os.kill(shell.pid(), signal.SIGSTOP)
+    check_that_one_sigterm_stops_the_step_in_good_order(shell)
+
+
+@pytest.mark.full
+@ANYWHERE
+@pytest.mark.parametrize(
+    ("script", "grace"),
+    [
+        (f"{INNER_LOCK} sh -c '(env -i ./step &); sleep 600'", "10ms"),
+        (f"{INNER_LOCK} ./raftkv lock $INNER-3 -- ./step", "10ms"),
+        ("./raftkv cron $INNER '@every 1s' -- ./step", "10ms"),
+        ("./raftkv put $INNER x; ./raftkv watch $INNER --rev $RAFTKV_FENCE -- ./step", "10m"),
+    ],
+    ids=["orphan", "three-locks", "cron", "watch"],
+)
+def test_a_nested_raftkv_stops_its_own_command(shell, in_terminal, script, grace):
+    shell.start(script, in_terminal, grace=grace)
+    check_that_one_sigterm_stops_the_step_in_good_order(shell)
+
+
+@pytest.mark.full
+@ANYWHERE
+@pytest.mark.parametrize("prefix", ["", "exec"])
+def test_a_step_beside_a_nested_lock_belongs_to_the_outer_one(shell, in_terminal, prefix):
+    shell.start(f"./step other & {prefix} {INNER_LOCK} ./step", in_terminal, grace="2s")
+    shell.pid("other")
+    shell.pid()
+    shell.stop("SIGTERM")
+    assert (shell.read("other.signals"), shell.read("step.signals")) == ("SIGTERM", "SIGTERM")
+    if not prefix:
+        wait_gone([shell.pid("other")])
+    assert shell.locks() == ["outer", "inner"]
+    shell.end()
+    assert (shell.read("code"), shell.fate(), shell.fate("other")) == ("143", "cleaned up", "killed")
+
+
+@ANYWHERE
+@pytest.mark.parametrize("runner", ["lock", pytest.param("cron", marks=pytest.mark.full)])
+def test_a_loss_during_the_wait_for_a_nested_lock_kills_its_step(shell, in_terminal, runner):
+    run_raftkv_after(shell, "from raftkv.cli.common import stopping; stopping.RELEASE_WAIT_S = 60")
+    shell.start(f"{INNER_LOCK} ./step", in_terminal, grace="10ms", runner=runner)
+    shell.pid()
+    shell.stop("SIGTERM")
+    shell.read("step.signals")
+    assert shell.keeps_waiting()
+    shell.stop("loss")
+    assert (shell.read("code"), shell.fate(), shell.locks()) == ("125" if runner == "lock" else "0", "killed", [])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_signalled", [False, True])
+def test_max_runtime_applies_to_a_nested_lock(shell, is_signalled):
+    shell.start(f"{INNER_LOCK} ./step", False, "--max-runtime=10s", grace="2s", runner="cron")
+    shell.pid()
+    if is_signalled:
+        shell.stop("SIGTERM")
+    shell.read("code")
+    assert (shell.signals(), shell.fate()) == (["SIGTERM"], "killed")
+
+
+# --- before the command starts ----------------------------------------------------------------------------------------
 
 
 def test_the_command_names_a_key_that_blocks_the_lock_for_good(shell):
@@ -173,21 +269,3 @@ def test_the_command_names_a_key_that_blocks_the_lock_for_good(shell):
             assert key in waiter.stderr.readline()
         finally:
             waiter.terminate()
-
-
-@ANYWHERE
-def test_a_command_that_ends_by_itself_may_leave_a_daemon(shell, in_terminal):
-    shell.start(f"{STEP_COMMAND} daemon & until test -e daemon.pid; do sleep 0.02; done", in_terminal, grace="10ms")
-    assert (shell.read("code"), shell.holder()) == ("0\n", None)
-    assert runs(shell.pid("daemon"))
-
-
-@ANYWHERE
-def test_neither_a_zombie_nor_a_process_that_has_left_the_group_holds_the_lock(shell, in_terminal):
-    """The daemon starts a process in the group, leaves the group, and never reaps that process."""
-    shell.start(f"(sleep 600 & exec setsid {STEP_COMMAND} daemon) & wait", in_terminal)
-    shell.pid("daemon")
-    shell.runner().terminate()
-    assert shell.read("code") == "143\n"
-    assert [each.status() for each in psutil.Process(shell.pid("daemon")).children()] == [psutil.STATUS_ZOMBIE]
-    assert not (shell.folder / "daemon.signals").exists()

@@ -1,0 +1,104 @@
+"""The rule for stopping a command, as a table: kinds of script against kinds of stop, with and without a terminal."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import signal
+from typing import NamedTuple
+
+import pytest
+
+from raftkv import Client
+from tests.support.shells import Shell
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+
+class Script(NamedTuple):
+    text: str
+    ignores: str = ""  # the signals that the step ignores, so that its first one is the SIGTERM after the script's exit
+    fate: str = "cleaned up"
+
+
+SCRIPTS = {
+    "plain": Script("./step"),
+    "exec": Script("exec ./step"),
+    "timeout": Script("timeout 1h ./step"),
+    "make": Script("printf 'all: a b\\na:;./step\\nb:;timeout 1h ./step other\\n' > Makefile; make -sj2"),
+    "pipeline": Script("./step | ./step other"),
+    "background": Script("./step & wait", ignores="SIGINT"),
+    "nohup": Script("nohup ./step & wait", ignores="SIGINT SIGHUP"),
+    "orphan": Script("(./step &); ./step other", ignores="SIGINT"),
+    "bare-orphan": Script("(env -i timeout 1h ./step &); ./step other"),
+    "other-guard": Script("RAFTKV_GUARD=other:1 ./step"),
+    "stuck": Script("./step & wait", ignores="SIGINT", fate="killed"),
+    "setsid": Script("setsid ./step & wait", fate="runs"),
+    "nested": Script("./raftkv lock $INNER --ttl 10m --grace 10m -- timeout 1h ./step"),
+    "interactive": Script("printf './step\\nexit\\n' > typed; exec bash --norc -i < typed"),
+}
+STOPS = ("SIGTERM", "SIGINT", "SIGHUP", "loss")
+RUNNERS = (("lock", "sh"), ("lock", "bash"), ("cron", "sh"), ("watch", "sh"))
+IN_THE_GATE = {
+    "lock-sh-timeout-SIGINT-terminal",
+    "lock-sh-stuck-SIGINT-terminal",
+    "lock-sh-bare-orphan-loss-service",
+    "lock-sh-exec-SIGTERM-terminal",
+    "lock-sh-nested-SIGTERM-service",
+    "lock-sh-interactive-loss-terminal",
+    "cron-sh-timeout-SIGTERM-service",
+    "watch-sh-nohup-SIGHUP-terminal",
+}
+
+
+def cells():
+    for (runner, interpreter), kind, stop, place in itertools.product(RUNNERS, SCRIPTS, STOPS, ("service", "terminal")):
+        if (runner, stop) != ("watch", "loss"):
+            name = f"{runner}-{interpreter}-{kind}-{stop}-{place}"
+            marks = [pytest.mark.full] * (name not in IN_THE_GATE) + [pytest.mark.system] * (kind == "make")
+            yield pytest.param(runner, interpreter, kind, stop, place == "terminal", id=name, marks=marks)
+
+
+def expected(runner: str, script: Script, stop: str, steps: list[str]) -> dict[str, object]:
+    if stop == "loss":
+        code, sent = "next run" if runner == "cron" else "125", "SIGTERM"
+    else:
+        code, sent = "0" if runner == "cron" else str(128 + signal.Signals[stop]), stop
+    first = [] if script.fate == "runs" else ["SIGTERM" if sent in script.ignores else sent]
+    outcomes = {"step": (first, script.fate), "other": ([sent], "cleaned up")}
+    return {"code": code, "locks": [], "early": False} | {name: outcomes[name] for name in steps}
+
+
+@pytest.mark.parametrize(("runner", "interpreter", "kind", "stop", "in_terminal"), list(cells()))
+def test_stop(raftkv_cluster, raftkv_namespace, tmp_path, runner, interpreter, kind, stop, in_terminal):
+    script = SCRIPTS[kind]
+    steps = ["step", *["other"] * ("step other" in script.text)]
+    # A nested lock must outlast the outer grace period, unless the outer lock is lost.
+    grace = "2s" if kind == "stuck" else "10ms" if kind == "nested" and stop != "loss" else "10m"
+    with (
+        Client(raftkv_cluster.endpoints, timeout=30) as client,
+        contextlib.closing(Shell(tmp_path, client, raftkv_namespace + "deploy")) as shell,
+    ):
+        shell.start(script.text, in_terminal, grace=grace, runner=runner, interpreter=interpreter)
+        for name in steps:
+            shell.pid(name)
+        needed = [name for name in shell.locks() if (name, stop) != ("outer", "loss")]
+        shell.stop(stop)
+        is_early = False
+        if script.fate == "cleaned up":
+            for name in reversed(steps):  # the script may wait for `other` before `step` gets its SIGTERM
+                until(lambda name=name: shell.signals(name) or shell.peek("code"), f"a signal for {name}")
+                is_early |= not shell.keeps_waiting() or shell.locks() != needed
+                if shell.signals(name):
+                    shell.end(name)
+
+        seen = {"code": shell.read("code"), "locks": shell.locks(), "early": is_early}
+        seen |= {name: (shell.signals(name)[:1], shell.fate(name)) for name in steps}
+        wanted = expected(runner, script, stop, steps)
+        if (runner, kind, stop, in_terminal) == ("watch", "interactive", "SIGINT", True):
+            wanted["code"] = "1"  # the inner shell has taken the terminal, so the watch sees only a failed command
+        assert seen == wanted, shell.peek("stderr")
+        assert "Traceback" not in shell.peek("stderr")
+        assert shell.fate("neighbour") == "runs"
+        assert shell.signals("neighbour") in ([], [stop] * (in_terminal and stop != "SIGTERM"))
