@@ -103,6 +103,7 @@ nav:
       - internals/storage.md
       - internals/client.md
       - internals/locks.md
+      - internals/commands.md
       - internals/host-process.md
       - internals/integrations.md
       - internals/dashboard.md
