@@ -33,6 +33,7 @@ first = None
 while (got := signal.sigtimedwait(wanted, 0.02)) or not os.path.exists(name + ".end"):
     if got and got.si_signo in wanted:
         first = first or got.si_signo
+        note(".senders", got.si_pid)
         note(".signals", signal.Signals(got.si_signo).name)
 note(".clean", "")
 if first:
@@ -79,7 +80,8 @@ class Shell:
     def open(self, *words: str, in_terminal: bool) -> None:
         """Start the user's shell in a new session."""
         self.in_terminal = in_terminal
-        self._terminal, theirs = pty.openpty()
+        ours, theirs = pty.openpty()
+        self.terminal = os.fdopen(ours, "wb", buffering=0)
         variables = environment(
             RAFTKV_ENDPOINTS=",".join(self.client.endpoints), RAFTKV_TIMEOUT="30s", INNER=self.name + "2", HISTFILE=""
         )
@@ -93,7 +95,7 @@ class Shell:
             return
         until(lambda: not self._kill_processes(), "the exit of the shell's processes")
         self._process.wait()
-        os.close(self._terminal)
+        self.terminal.close()
 
     def _kill_processes(self) -> int:
         """Kill what the shell has started. Only the working directory is common to all of it."""
@@ -106,7 +108,7 @@ class Shell:
         return count
 
     def type(self, text: str) -> None:
-        os.write(self._terminal, text.encode())
+        self.terminal.write(text.encode())
 
     def stop(self, how: str) -> None:
         """Cause the `loss` of the lock, or send a signal by the way that it usually takes."""

@@ -57,6 +57,13 @@ class Descendant:
         """Whether this process holds a nested lock or runs under one."""
         return self.is_lock_holder or (self.runner is not None and self.runner.has_nested_lock)
 
+    @property
+    def forwards_to_group(self) -> bool:
+        """Whether this is a timeout(1), which forwards the first signal of each kind to its process group."""
+        program, *arguments = self.title.split(" ")
+        is_timeout = Path(program).name in ("timeout", "gtimeout")
+        return is_timeout and self.pid == self.group and "--foreground" not in arguments
+
 
 class _Row(NamedTuple):
     """An entry of the process table."""
@@ -66,6 +73,16 @@ class _Row(NamedTuple):
     group: int
     session: int
     is_zombie: bool
+
+
+def list_pids() -> list[int] | None:
+    """Return the pids of all processes, or None if the process table cannot be read."""
+    try:
+        if sys.platform == "linux" and Path("/proc/self").readlink().name != str(os.getpid()):
+            return None  # this /proc shows another PID namespace
+        return psutil.pids()
+    except (OSError, psutil.Error):
+        return None
 
 
 def find_bystanders() -> frozenset[psutil.Process]:
@@ -183,12 +200,9 @@ class Descendants:
 
 def _read_table(session: int, extra_pid: int | None = None) -> list[_Row] | None:
     """Return the session's processes, `extra_pid`, and their ancestors, parents first. Return None without a table."""
-    try:
-        if sys.platform == "linux" and Path("/proc/self").readlink().name != str(os.getpid()):
-            return None  # this /proc shows another PID namespace
-        pending = [pid for pid in psutil.pids() if pid == extra_pid or _session_of(pid) == session]
-    except (OSError, psutil.Error):
+    if (pids := list_pids()) is None:
         return None
+    pending = [pid for pid in pids if pid == extra_pid or _session_of(pid) == session]
     rows: dict[int, _Row] = {}
     while pending:
         if (pid := pending.pop()) and pid not in rows:

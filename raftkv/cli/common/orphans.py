@@ -67,15 +67,15 @@ class Reaper:
 
 def _next_zombie() -> int | None:
     """Return the pid of a child that has exited, without reaping it. Raise ChildProcessError if there is no child."""
-    if sys.platform != "linux":
-        raise ChildProcessError
-    zombie = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    return None if zombie is None else zombie.si_pid
+    if sys.platform == "linux" and (zombie := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)):
+        return zombie.si_pid
+    return None
 
 
 def _set_subreaper(is_on: bool) -> bool:
-    if sys.platform != "linux":
-        return False
-    import ctypes
+    is_set = False
+    if sys.platform == "linux":
+        import ctypes
 
-    return bool(ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, int(is_on), 0, 0, 0) == 0)
+        is_set = ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, int(is_on), 0, 0, 0) == 0
+    return is_set

@@ -15,9 +15,10 @@ import math
 import os
 import signal
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 
-from raftkv.cli.common.descendants import Descendant, Descendants
+from raftkv.cli.common.descendants import Descendant, Descendants, list_pids
 from raftkv.cli.common.stderr_relay import say
 
 POLL_S = 0.05  # only a parent can wait for a process, so the others are polled
@@ -30,18 +31,28 @@ class Stopper:
 
     def __init__(self, command: asyncio.subprocess.Process, descendants: Descendants, own_group: int | None) -> None:
         self._command, self._descendants, self._own_group = command, descendants, own_group
-        self._asked: set[Descendant] = set()  # these have had SIGTERM
+        self._signalled: defaultdict[int, set[Descendant]] = defaultdict(set)  # by the signal's number
         self._killed: set[Descendant] = set()
         self._deadline_for_remaining = self._deadline_for_all = math.inf
 
     def forward(self, signal_number: int, *, is_from_terminal: bool = False) -> None:
         """Send a signal to each process that gets it neither from the terminal nor from a nested raftkv."""
-        processes = [each for each in self._descendants.find() if each.runner is None]
-        if is_from_terminal:
-            processes = [each for each in processes if each.group != os.getpgrp()]
-        if signal_number == signal.SIGTERM:
-            self._asked.update(processes)
-        _send_and_continue(self._pids(processes), signal_number)
+        # A terminal that closes signals only the session's leader, which is raftkv itself under `ssh -t`.
+        is_only_recipient = signal_number == signal.SIGHUP and os.getsid(0) == os.getpid()
+
+        def needs_signal(process: Descendant) -> bool:
+            if is_from_terminal and process.group == os.getpgrp():
+                return is_only_recipient
+            return process.runner is None
+
+        processes = list(filter(needs_signal, self._descendants.find()))
+        # Finding takes a while, and a script may start a step meanwhile. What it starts after the signal is cleanup.
+        earlier_pids = set(list_pids() or ())
+        groups = self._signal(processes, signal_number, with_group=True)
+        earlier_pids -= {each.pid for each in processes if each.group not in groups or each.pid in groups}
+        late = [each for each in self._descendants.find() if each.pid in earlier_pids and needs_signal(each)]
+        self._signal([each for each in late if each.group not in groups], signal_number, with_group=False)
+        self._signalled[signal_number].update(late)
 
     async def stop_remaining(self, grace_s: float) -> None:
         """Stop the processes that have outlived the command. Wait without a limit for those under a nested lock."""
@@ -88,11 +99,28 @@ class Stopper:
         """
         cleaning_up = set()
         for each in processes:
-            if each in self._asked or each.parent in cleaning_up:
+            if each in self._signalled[signal.SIGTERM] or each.parent in cleaning_up:
                 cleaning_up.add(each)
         unasked = [each for each in processes if each not in cleaning_up and each.runner is None]
-        self._asked.update(unasked)
-        _send_and_continue([each.pid for each in unasked], signal.SIGTERM)
+        self._signal(unasked, signal.SIGTERM, with_group=False)
+
+    def _signal(self, processes: Sequence[Descendant], signal_number: int, *, with_group: bool) -> set[int]:
+        """Signal `processes`, and if `with_group`, the command's own group. Return the groups that get it as a whole.
+
+        A step under `timeout` gets the signal from `timeout` alone, because a later copy would abort its cleanup.
+        """
+        signalled = self._signalled[signal_number]
+        groups = {each.group for each in processes if each.forwards_to_group and each not in signalled}
+        pids = [each.pid for each in processes if each.group not in groups or each.pid in groups]
+        if with_group and self._own_group is not None and self._own_group not in groups:
+            members = {each.pid for each in processes if each.group == self._own_group}
+            pids = [-self._own_group, *(pid for pid in pids if pid not in members)]
+            groups.add(self._own_group)
+        for number in (signal_number, signal.SIGCONT):  # a suspended process handles a signal only when it continues
+            for pid in pids:
+                _send(pid, number)
+        signalled.update(processes)
+        return groups
 
     def _kill(self, processes: Sequence[Descendant], *, with_group: bool) -> None:
         for each in processes:
@@ -108,17 +136,6 @@ class Stopper:
                 say(f"Warning: {outcome}")
         if with_group and self._own_group is not None:
             _send(-self._own_group, signal.SIGKILL)
-
-    def _pids(self, processes: Sequence[Descendant]) -> list[int]:
-        """Return the targets for `os.kill`. A signal to a whole group also reaches what has been forked just now."""
-        group = [] if self._own_group is None else [-self._own_group]
-        return group + [each.pid for each in processes if each.group != self._own_group]
-
-
-def _send_and_continue(pids: Sequence[int], signal_number: int) -> None:
-    for number in (signal_number, signal.SIGCONT):  # a suspended process handles a signal only when it continues
-        for pid in pids:
-            _send(pid, number)
 
 
 def _send(pid: int, signal_number: int) -> None:

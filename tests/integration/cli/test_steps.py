@@ -146,6 +146,58 @@ def test_what_a_step_starts_for_its_cleanup_is_not_interrupted(shell, in_termina
 
 
 @pytest.mark.full
+@ANYWHERE
+@pytest.mark.parametrize("prefix", ["", "exec"])
+def test_a_step_under_timeout_gets_only_a_second_signal_from_raftkv_itself(shell, in_terminal, prefix):
+    shell.start(f"{prefix} timeout 1h ./step", in_terminal)
+    timeout = psutil.Process(shell.pid()).ppid()
+    shell.stop("SIGTERM")
+    shell.read("step.signals")
+    assert shell.keeps_waiting()
+    assert set(shell.peek("step.senders").split()) == {str(timeout)}
+    shell.stop("SIGTERM")
+    until(lambda: shell.peek("runner") in shell.peek("step.senders").split())
+
+
+SLOW_FIRST_SEARCH = """
+import pathlib, time
+from raftkv.cli.common.descendants import Descendants
+def find_slowly(self, find=Descendants.find):
+    found = find(self)
+    pathlib.Path("searched").touch()
+    while not pathlib.Path("step.pid").exists():
+        time.sleep(0.02)
+    return found
+Descendants.find = find_slowly"""
+
+
+@pytest.mark.full
+@ANYWHERE
+@pytest.mark.parametrize("prefix", ["", "timeout 1h"])
+def test_a_step_that_starts_while_raftkv_looks_for_processes_gets_the_signal(shell, in_terminal, prefix):
+    run_raftkv_after(shell, SLOW_FIRST_SEARCH)
+    shell.start(f"trap : TERM; until test -e searched; do sleep 0.02; done; {prefix} ./step", in_terminal)
+    shell.read("key")
+    shell.stop("SIGTERM")
+    shell.read("step.signals")
+    shell.end()
+    assert (shell.read("code"), shell.fate()) == ("143", "cleaned up")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("line", ["exec {}", "{}; exit"], ids=["as-leader", "below-a-shell"])
+@pytest.mark.parametrize("prefix", ["", INNER_LOCK], ids=["plain", "nested"])
+def test_closing_the_terminal_sends_one_sighup(shell, line, prefix):
+    shell.open("sh", "-c", line.format(shell.command(f"exec {prefix} ./step")), in_terminal=True)
+    shell.pid()
+    shell.terminal.close()
+    shell.read("step.signals")
+    shell.end()
+    until(lambda: not shell.locks())
+    assert (shell.signals(), shell.fate()) == (["SIGHUP"], "cleaned up")
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("helper", ["setsid tee log", "trap '' TERM; tee log"])
 def test_a_helper_can_be_kept_for_the_commands_orderly_stop(shell, helper):
     wait = "until test -e log; do sleep 0.02; done"
