@@ -113,6 +113,8 @@ class Shell:
     def stop(self, how: str) -> None:
         """Cause the `loss` of the lock, or send a signal by the way that it usually takes."""
         runner = self.runner().pid
+        if self.in_terminal and how in ("SIGINT", "SIGHUP"):
+            time.sleep(0.1)  # raftkv takes a process group that is as new as the signal for the script's cleanup
         if how == "loss":
             self.client.revoke_lease(self.client.get(self.read("key")).lease)
         elif how == "SIGINT" and self.in_terminal:

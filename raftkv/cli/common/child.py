@@ -160,10 +160,13 @@ class Child:
         is_from_terminal = self._shares_terminal and signal_number != signal.SIGTERM
         is_stop = signal_number in (signal.SIGTERM, signal.SIGINT) and not is_from_terminal
         self._request = max(self._request, _Request.STOP if is_stop else _Request.INTERRUPT)
-        if self._stopper is not None:
-            self._stopper.forward(signal_number, is_from_terminal=is_from_terminal)
-        elif is_stop:
-            self.kill()
+        if self._stopper is None:
+            if is_stop:
+                self.kill()
+        elif is_from_terminal:
+            self._stopper.forward_from_terminal(signal_number)
+        else:
+            self._stopper.forward(signal_number)
 
     async def wait(self) -> int:
         """Wait for the child to exit. Return its exit code, or 128+N if it was killed by signal N."""

@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
+import re
 import sys
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from graphlib import TopologicalSorter
@@ -24,6 +27,8 @@ _MARKS = (_GUARD, "ETCD_WATCH_REVISION", "ETCD_WATCH_KEY", "ETCD_WATCH_VALUE")
 # A *runner* is a raftkv process that runs a command. These are the command lines that `process_title` gives to runners.
 _LOCK_HOLDERS = ("raftkv lock", "raftkv cron")
 _RUNNERS = (*_LOCK_HOLDERS, "raftkv watch")
+# The command line of timeout(1), unless its options include -f or --foreground, with which it signals only its child.
+_TIMEOUT = re.compile(r"(\S*/)?timeout (?!([-\dA-Z]\S* )*--?f)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,12 +62,26 @@ class Descendant:
         """Whether this process holds a nested lock or runs under one."""
         return self.is_lock_holder or (self.runner is not None and self.runner.has_nested_lock)
 
-    @property
-    def forwards_to_group(self) -> bool:
-        """Whether this is a timeout(1), which forwards the first signal of each kind to its process group."""
-        program, *arguments = self.title.split(" ")
-        is_timeout = Path(program).name in ("timeout", "gtimeout")
-        return is_timeout and self.pid == self.group and "--foreground" not in arguments
+    def forwards_to_group(self, signal_number: int) -> bool:
+        """Return whether this is a timeout(1) that will forward the signal to its process group. Only Linux tells."""
+        if self.pid != self.group or not _TIMEOUT.match(self.title):
+            return False
+        try:
+            status = Path(f"/proc/{self.pid}/status").read_bytes()
+        except OSError:
+            return False
+        caught = re.search(rb"SigCgt:\s*(\w+)", status)  # `timeout` ignores a signal once it has sent it
+        return caught is not None and bool(int(caught[1], 16) & 1 << (signal_number - 1))
+
+    def age_s(self) -> float:
+        """Return the time since the process has started, or infinity if that is unknown."""
+        with contextlib.suppress(OSError, psutil.Error):
+            now = time.time()
+            if sys.platform == "linux":  # psutil counts from a boot time that is rounded to seconds
+                now = psutil.boot_time() + time.clock_gettime(time.CLOCK_BOOTTIME)
+            if self.process is not None:
+                return now - self.process.create_time()
+        return math.inf
 
 
 class _Row(NamedTuple):

@@ -77,5 +77,5 @@ def _set_subreaper(is_on: bool) -> bool:
     if sys.platform == "linux":
         import ctypes
 
-        is_set = ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, int(is_on), 0, 0, 0) == 0
+        is_set = not ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, int(is_on), 0, 0, 0)
     return is_set

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import math
 import os
 import signal
 import time
-from collections import defaultdict
 from collections.abc import Sequence
 
 from raftkv.cli.common.descendants import Descendant, Descendants, list_pids
@@ -24,6 +24,7 @@ from raftkv.cli.common.stderr_relay import say
 POLL_S = 0.05  # only a parent can wait for a process, so the others are polled
 KILL_WAIT_S = 1.0  # a process that outlasts SIGKILL belongs to another user, or is stuck in the kernel
 RELEASE_WAIT_S = 1.0  # for a nested raftkv to release its lock once its command has been killed
+HEAD_START_S = 0.04  # how much sooner than raftkv a script may react to a signal from the terminal
 
 
 class Stopper:
@@ -31,28 +32,40 @@ class Stopper:
 
     def __init__(self, command: asyncio.subprocess.Process, descendants: Descendants, own_group: int | None) -> None:
         self._command, self._descendants, self._own_group = command, descendants, own_group
-        self._signalled: defaultdict[int, set[Descendant]] = defaultdict(set)  # by the signal's number
+        self._asked: set[Descendant] = set()  # these have had SIGTERM
         self._killed: set[Descendant] = set()
         self._deadline_for_remaining = self._deadline_for_all = math.inf
 
-    def forward(self, signal_number: int, *, is_from_terminal: bool = False) -> None:
-        """Send a signal to each process that gets it neither from the terminal nor from a nested raftkv."""
-        # A terminal that closes signals only the session's leader, which is raftkv itself under `ssh -t`.
-        is_only_recipient = signal_number == signal.SIGHUP and os.getsid(0) == os.getpid()
-
-        def needs_signal(process: Descendant) -> bool:
-            if is_from_terminal and process.group == os.getpgrp():
-                return is_only_recipient
-            return process.runner is None
-
-        processes = list(filter(needs_signal, self._descendants.find()))
+    def forward(self, signal_number: int) -> None:
+        """Send a signal to each process that does not get it from a nested raftkv."""
+        processes = self._descendants.find()
+        known_pids = {each.pid for each in processes}
+        processes = [each for each in processes if each.runner is None]
+        groups = _groups_of_timeouts(processes, signal_number)
         # Finding takes a while, and a script may start a step meanwhile. What it starts after the signal is cleanup.
-        earlier_pids = set(list_pids() or ())
-        groups = self._signal(processes, signal_number, with_group=True)
-        earlier_pids -= {each.pid for each in processes if each.group not in groups or each.pid in groups}
-        late = [each for each in self._descendants.find() if each.pid in earlier_pids and needs_signal(each)]
-        self._signal([each for each in late if each.group not in groups], signal_number, with_group=False)
-        self._signalled[signal_number].update(late)
+        other_pids = set(list_pids() or ()) - known_pids
+        targets = list(map(_with_current_group, processes))
+        if self._own_group is not None and self._own_group not in groups:
+            _send_and_continue([-self._own_group], signal_number)
+            targets = [each for each in targets if each.group != self._own_group]
+        _send_and_continue(_pids_without_members(targets, groups), signal_number)
+
+        late = [each for each in self._descendants.find() if each.pid in other_pids and each.runner is None]
+        _signal([each for each in late if each.group not in (*groups, self._own_group)], signal_number)
+        if signal_number == signal.SIGTERM:
+            self._asked.update(processes, late)
+
+    def forward_from_terminal(self, signal_number: int) -> None:
+        """Send a signal from the terminal to the processes that the terminal does not reach."""
+        sent_at = time.monotonic() - HEAD_START_S
+        processes, our_group = self._descendants.find(), os.getpgrp()
+        if signal_number == signal.SIGHUP and os.getsid(0) == os.getpid():
+            # A terminal that closes signals only the session's leader, which is raftkv itself under `ssh -t`.
+            _signal([each for each in processes if each.runner is None or each.group == our_group], signal_number)
+            return
+        # A newer group is the script's cleanup, as in `trap 'timeout 30 ./clean-up' EXIT`.
+        groups = {each.group for each in processes if time.monotonic() - each.age_s() < sent_at} - {our_group}
+        _signal([each for each in processes if each.runner is None and each.group in groups], signal_number)
 
     async def stop_remaining(self, grace_s: float) -> None:
         """Stop the processes that have outlived the command. Wait without a limit for those under a nested lock."""
@@ -99,28 +112,11 @@ class Stopper:
         """
         cleaning_up = set()
         for each in processes:
-            if each in self._signalled[signal.SIGTERM] or each.parent in cleaning_up:
+            if each in self._asked or each.parent in cleaning_up:
                 cleaning_up.add(each)
         unasked = [each for each in processes if each not in cleaning_up and each.runner is None]
-        self._signal(unasked, signal.SIGTERM, with_group=False)
-
-    def _signal(self, processes: Sequence[Descendant], signal_number: int, *, with_group: bool) -> set[int]:
-        """Signal `processes`, and if `with_group`, the command's own group. Return the groups that get it as a whole.
-
-        A step under `timeout` gets the signal from `timeout` alone, because a later copy would abort its cleanup.
-        """
-        signalled = self._signalled[signal_number]
-        groups = {each.group for each in processes if each.forwards_to_group and each not in signalled}
-        pids = [each.pid for each in processes if each.group not in groups or each.pid in groups]
-        if with_group and self._own_group is not None and self._own_group not in groups:
-            members = {each.pid for each in processes if each.group == self._own_group}
-            pids = [-self._own_group, *(pid for pid in pids if pid not in members)]
-            groups.add(self._own_group)
-        for number in (signal_number, signal.SIGCONT):  # a suspended process handles a signal only when it continues
-            for pid in pids:
-                _send(pid, number)
-        signalled.update(processes)
-        return groups
+        self._asked.update(unasked)
+        _signal(unasked, signal.SIGTERM)
 
     def _kill(self, processes: Sequence[Descendant], *, with_group: bool) -> None:
         for each in processes:
@@ -136,6 +132,35 @@ class Stopper:
                 say(f"Warning: {outcome}")
         if with_group and self._own_group is not None:
             _send(-self._own_group, signal.SIGKILL)
+
+
+def _signal(processes: Sequence[Descendant], signal_number: int) -> None:
+    groups = _groups_of_timeouts(processes, signal_number)
+    _send_and_continue(_pids_without_members(processes, groups), signal_number)
+
+
+def _groups_of_timeouts(processes: Sequence[Descendant], signal_number: int) -> set[int]:
+    """Return the groups that get the signal from their leader. A second copy would abort a step's cleanup."""
+    return {each.group for each in processes if each.forwards_to_group(signal_number)}
+
+
+def _pids_without_members(processes: Sequence[Descendant], groups: set[int]) -> list[int]:
+    """Return the pids of `processes`, but for each of `groups` only that of its leader."""
+    return [each.pid for each in processes if each.group not in groups or each.pid == each.group]
+
+
+def _with_current_group(process: Descendant) -> Descendant:
+    """Update the group, because a `timeout` that was only starting during the search may have changed it since."""
+    try:
+        return dataclasses.replace(process, group=os.getpgid(process.pid))
+    except OSError:
+        return process
+
+
+def _send_and_continue(pids: Sequence[int], signal_number: int) -> None:
+    for number in (signal_number, signal.SIGCONT):  # a suspended process handles a signal only when it continues
+        for pid in pids:
+            _send(pid, number)
 
 
 def _send(pid: int, signal_number: int) -> None:

@@ -185,6 +185,34 @@ def test_a_step_that_starts_while_raftkv_looks_for_processes_gets_the_signal(she
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("stop", ["SIGINT", "SIGHUP"])
+def test_the_terminals_signal_does_not_reach_a_cleanup_under_timeout(shell, stop):
+    late_search = SLOW_FIRST_SEARCH.replace("return found", "return find(self)")
+    run_raftkv_after(shell, late_search)
+    shell.start("trap 'timeout 1h ./step; exit 7' INT HUP; ./step other", in_terminal=True)
+    shell.pid("other")
+    shell.stop(stop)
+    until((shell.folder / "searched").exists)
+    shell.end("other")
+    shell.pid()
+    assert shell.keeps_waiting()
+    shell.end()
+    assert (shell.read("code"), shell.signals(), shell.fate()) == ("7", [], "cleaned up")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("options", ["", "--foreground", "-k 1h --fore"])
+def test_a_step_gets_the_signal_from_raftkv_if_timeout_would_not_forward_it(shell, options):
+    shell.start(f"exec timeout {options} 1h sh -c 'trap : TERM; ./step; exit'", in_terminal=False)
+    shell.pid()
+    if not options:
+        os.kill(shell.pid("script"), signal.SIGALRM)  # its time is up
+        shell.read("step.signals")
+    shell.stop("SIGTERM")
+    until(lambda: shell.peek("runner") in shell.peek("step.senders").split())
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("line", ["exec {}", "{}; exit"], ids=["as-leader", "below-a-shell"])
 @pytest.mark.parametrize("prefix", ["", INNER_LOCK], ids=["plain", "nested"])
 def test_closing_the_terminal_sends_one_sighup(shell, line, prefix):
@@ -198,7 +226,7 @@ def test_closing_the_terminal_sends_one_sighup(shell, line, prefix):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("helper", ["setsid tee log", "trap '' TERM; tee log"])
+@pytest.mark.parametrize("helper", ["setsid tee log", "trap '' INT TERM; tee log"])
 def test_a_helper_can_be_kept_for_the_commands_orderly_stop(shell, helper):
     wait = "until test -e log; do sleep 0.02; done"
     shell.start(f"exec > >({helper}); trap 'echo done; exit 0' TERM; {wait}; ./step", True, interpreter="bash")
