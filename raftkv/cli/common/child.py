@@ -170,7 +170,11 @@ class Child:
 
     async def wait(self) -> int:
         """Wait for the child to exit. Return its exit code, or 128+N if it was killed by signal N."""
-        code = await self._process.wait()
+        if (code := self._process.returncode) is None:
+            code = await self._process.wait()
+            # If one signal has reached both processes, asyncio may report the exit first. The event loop handles
+            # pending signals before any timer, so the child is not taken for one that has exited by itself.
+            await asyncio.sleep(0.001)
         if self._reaper is not None:
             self._reaper.reap()
         return 128 - code if code < 0 else code

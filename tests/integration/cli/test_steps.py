@@ -159,6 +159,23 @@ def test_a_step_under_timeout_gets_only_a_second_signal_from_raftkv_itself(shell
     until(lambda: shell.peek("runner") in shell.peek("step.senders").split())
 
 
+SIGNAL_WITH_THE_EXIT = """
+import asyncio, signal
+async def wait_and_signal(self, wait=asyncio.subprocess.Process.wait):
+    code = await wait(self)
+    signal.raise_signal(signal.SIGHUP)
+    return code
+asyncio.subprocess.Process.wait = wait_and_signal"""
+
+
+@pytest.mark.parametrize("runner", ["lock", pytest.param("cron", marks=pytest.mark.full)])
+def test_a_signal_counts_if_it_arrives_together_with_the_commands_exit(shell, runner):
+    run_raftkv_after(shell, SIGNAL_WITH_THE_EXIT)
+    shell.start("./step & until test -s step.pid; do sleep 0.02; done; exit 129", True, grace="10ms", runner=runner)
+    shell.read("code")
+    assert shell.fate() == "killed"
+
+
 SLOW_FIRST_SEARCH = """
 import pathlib, time
 from raftkv.cli.common.descendants import Descendants
