@@ -6,22 +6,13 @@ LevelDB replays its write-ahead log files when it opens a database. This module 
 - A power loss may cut off the end of an older log while a newer log survives.
   LevelDB replays both without noticing the gap.
 
-The file formats, with sizes in bytes:
+A manifest has the format of a log file (see `log_format`), and each of its records is an *edit* of the list of tables.
+An edit adds or removes tables, and sets fields such as the number of the oldest log that is still needed.
 
-    log file  blocks of 32 KiB, filled with fragments
-    fragment  masked CRC32C (4), payload length (2), type (1), payload
-    record    the payload of one fragment of type FULL, or the joined payloads of fragments FIRST, MIDDLE..., LAST
-    batch     a record in a log file: sequence number of the first operation (8), count of operations (4), operations
-    operation type (1), key, and a value unless it is a deletion; each of the two is preceded by its length as a varint
-    MANIFEST  has the format of a log file; each record is an *edit* of the list of SSTables. An edit adds or removes
-              tables, and sets fields such as the number of the oldest log that is still needed
+In this module, a *log* is one of LevelDB's write-ahead log files, unless it is called the Raft log. The `path` of a
+public function is the database's directory.
 
-The sequence numbers of batches are contiguous across files. All numbers are little-endian.
-
-In this module, a *log* is one of LevelDB's write-ahead log files, unless it is called the Raft log. Except in
-`read_log`, the `path` of a public function is the database's directory.
-
-See: LevelDB doc/log_format.md, doc/impl.md, db/version_edit.cc, db/write_batch.cc.
+See: LevelDB doc/impl.md, db/version_edit.cc.
 """
 
 from __future__ import annotations
@@ -29,71 +20,20 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import struct
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
-from raftkv.storage.checksum import crc32c
+from raftkv.storage.leveldb.log_format import DELETION, file_of_record, read_log, read_string, read_varint, varint
 
-_BLOCK_BYTES = 32768
-_HEADER = struct.Struct("<IHB")  # fragment header: checksum, payload length, type
-_TYPE_OFFSET = 6  # of the type byte in a fragment header
-_BATCH_HEADER = struct.Struct("<QI")  # sequence number, count of operations
-_FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4  # the types of fragments
-_DELETION = 0  # the type of an operation, and of a table's entry
-_MASK_DELTA = 0xA282EAD8
 LEVELS = 7
 _LAST_LEVEL = LEVELS - 1  # LevelDB starts no merge from this level
 # The tags of the fields in an edit of the manifest.
 _EDIT_COMPARATOR, _EDIT_LOG_NUMBER, _EDIT_COMPACT_POINTER, _EDIT_DELETED_TABLE, _EDIT_NEW_TABLE = 1, 2, 5, 6, 7
 _EDIT_NEXT_FILE, _EDIT_LAST_SEQUENCE, _EDIT_PREVIOUS_LOG = 3, 4, 9
 _SINGLE_NUMBER_TAGS = (_EDIT_LOG_NUMBER, _EDIT_NEXT_FILE, _EDIT_LAST_SEQUENCE, _EDIT_PREVIOUS_LOG)
-
-
-@dataclass(frozen=True, slots=True)
-class LogRecord:
-    """One record of a log file, and the offsets at which it begins and ends."""
-
-    start: int
-    end: int
-    payload: bytes
-
-    @property
-    def sequences(self) -> tuple[int, int]:
-        """The half-open range of sequence numbers that this batch uses."""
-        first_seq, count = _BATCH_HEADER.unpack_from(self.payload)
-        return first_seq, first_seq + count
-
-    def keys(self) -> Iterator[bytes]:
-        """Yield the keys that this batch puts or deletes."""
-        payload, offset = self.payload, _BATCH_HEADER.size
-        while offset < len(payload):
-            kind = payload[offset]
-            key, offset = _read_string(payload, offset + 1)
-            if kind != _DELETION:
-                _, offset = _read_string(payload, offset)
-            yield key
-
-
-@dataclass(frozen=True, slots=True)
-class LogContent:
-    """The readable part of a log file.
-
-    Attributes:
-        records: the intact records, up to the first damaged one.
-        fault: a description of the corruption after these records. None if the log ends in a way that LevelDB accepts:
-            at a record boundary, with a truncated record, or with zero padding.
-        end: the offset after the last intact record.
-        has_later_record: whether another record starts after the damaged record.
-    """
-
-    records: list[LogRecord]
-    fault: str | None
-    end: int
-    has_later_record: bool
 
 
 class Version(NamedTuple):
@@ -119,7 +59,7 @@ class InternalKey(NamedTuple):
 
     @classmethod
     def decode(cls, encoded: bytes) -> InternalKey:
-        return cls(encoded[:-8], int.from_bytes(encoded[-7:], "little"), encoded[-8] == _DELETION)
+        return cls(encoded[:-8], int.from_bytes(encoded[-7:], "little"), encoded[-8] == DELETION)
 
 
 class Table(NamedTuple):
@@ -152,106 +92,6 @@ def link_or_copy(table: Path | str, target: Path | str) -> None:
         os.link(table, target)
     except OSError:
         shutil.copyfile(table, target)
-
-
-def read_log(path: Path) -> LogContent:
-    """Read a log file up to the first damaged record."""
-    data = path.read_bytes()
-    records: list[LogRecord] = []
-    parts: list[bytes] = []  # the payloads of the current record's fragments so far
-    start = end = offset = 0  # `start` of the current record; `end` of the last complete record
-    fault = None
-    while True:
-        offset = _skip_trailer(offset)
-        fragment = _read_fragment(data, offset)
-        if fragment is None:  # end of file; LevelDB accepts this even in the middle of a record
-            return LogContent(records, None, end, has_later_record=False)
-        if isinstance(fragment, str):
-            fault = fragment
-            break
-        kind, payload = fragment
-        if kind in (_MIDDLE, _LAST) and not parts:
-            fault = "the middle of a record without its beginning"
-            break
-        if kind in (_FULL, _FIRST) and parts:
-            fault = "a record within another"
-            break
-        if not parts:
-            start = offset
-        offset += _HEADER.size + len(payload)
-        parts.append(payload)
-        if kind in (_FULL, _LAST):
-            end = offset
-            records.append(LogRecord(start, end, b"".join(parts)))
-            parts = []
-    if not parts and not any(data[offset:]):  # space that was allocated to the file and never written
-        return LogContent(records, None, end, has_later_record=False)
-    return LogContent(records, f"{fault} at offset {offset}", end, _has_record_start(data, offset))
-
-
-def log_of_deletes(first_sequence: int, keys: Sequence[bytes]) -> bytes:
-    """Return a log file with one batch that deletes `keys`."""
-    operations = b"".join(bytes((_DELETION,)) + _varint(len(key)) + key for key in keys)
-    return _file_of_record(_BATCH_HEADER.pack(first_sequence, len(keys)) + operations)
-
-
-def _file_of_record(payload: bytes) -> bytes:
-    room = _BLOCK_BYTES - _HEADER.size
-    parts = [payload[offset : offset + room] for offset in range(0, len(payload), room)]
-    kinds = [_FULL] if len(parts) == 1 else [_FIRST, *[_MIDDLE] * (len(parts) - 2), _LAST]
-    return b"".join(
-        _HEADER.pack(_mask(crc32c(bytes((kind,)) + part)), len(part), kind) + part
-        for kind, part in zip(kinds, parts, strict=True)
-    )
-
-
-def _skip_trailer(offset: int) -> int:
-    """Return the offset of the next fragment. LevelDB skips the end of a block if a header does not fit there."""
-    remaining_bytes = _BLOCK_BYTES - offset % _BLOCK_BYTES
-    return offset + remaining_bytes if remaining_bytes < _HEADER.size else offset
-
-
-def _read_fragment(data: bytes, offset: int) -> tuple[int, bytes] | str | None:
-    """Return (type, payload) of the fragment at `offset`, None at EOF, or an error message if it is damaged."""
-    if offset + _HEADER.size > len(data):
-        return None
-    checksum, length, kind = _HEADER.unpack_from(data, offset)
-    end = offset + _HEADER.size + length
-    if end > (offset // _BLOCK_BYTES + 1) * _BLOCK_BYTES:
-        return "a length that does not fit its block"
-    if end > len(data):
-        return None
-    if kind not in (_FULL, _FIRST, _MIDDLE, _LAST):
-        return f"an unknown record type {kind}"
-    if unmask(checksum) != crc32c(data[offset + _TYPE_OFFSET : end]):  # covers the type byte and the payload
-        return "a checksum that does not match"
-    return kind, data[offset + _HEADER.size : end]
-
-
-def _mask(checksum: int) -> int:
-    return (((checksum >> 15) | (checksum << 17)) + _MASK_DELTA) & 0xFFFFFFFF
-
-
-def unmask(masked: int) -> int:
-    """Recover the CRC32C from a masked checksum. Masking rotates the CRC and adds a constant."""
-    rotated = (masked - _MASK_DELTA) & 0xFFFFFFFF
-    return ((rotated >> 17) | (rotated << 15)) & 0xFFFFFFFF
-
-
-def _has_record_start(data: bytes, offset: int) -> bool:
-    """Return whether an intact FULL or FIRST fragment exists at or after `offset`."""
-    # Length fields may be damaged, so try every offset. Checking the type byte first rules out most offsets cheaply.
-    while offset + _HEADER.size <= len(data):
-        kind = data[offset + _TYPE_OFFSET]
-        fragment = _read_fragment(data, offset) if kind in (_FULL, _FIRST, _MIDDLE, _LAST) else None
-        if not isinstance(fragment, tuple):
-            offset += 1
-        elif kind in (_FULL, _FIRST):
-            return True
-        else:
-            _, payload = fragment
-            offset += _HEADER.size + len(payload)
-    return False
 
 
 # Manifests.
@@ -325,21 +165,17 @@ def manifest_of_tables(keys: Mapping[int, bytes], table_bytes: int) -> bytes:
     """Return a manifest that lists one table for each key, by table number."""
     # No log is needed, the next file number is free, and the last sequence number is 0.
     numbers = [_EDIT_LOG_NUMBER, 0, _EDIT_NEXT_FILE, max(keys) + 1, _EDIT_LAST_SEQUENCE, 0]
-    edit = b"".join(map(_varint, numbers))
+    edit = b"".join(map(varint, numbers))
     for number, key in keys.items():
-        bound = _varint(len(key) + 8) + key + bytes(8)  # a key is followed by its sequence number and type
-        edit += b"".join(map(_varint, (_EDIT_NEW_TABLE, _LAST_LEVEL, number, table_bytes))) + bound + bound
-    return _file_of_record(edit)
+        bound = varint(len(key) + 8) + key + bytes(8)  # a key is followed by its sequence number and type
+        edit += b"".join(map(varint, (_EDIT_NEW_TABLE, _LAST_LEVEL, number, table_bytes))) + bound + bound
+    return file_of_record(edit)
 
 
 def empty_manifest(log_number: int) -> bytes:
     """Return a manifest without tables, which makes all logs before `log_number` obsolete."""
     numbers = [_EDIT_LOG_NUMBER, log_number, _EDIT_NEXT_FILE, log_number + 1, _EDIT_LAST_SEQUENCE, 0]
-    return _file_of_record(b"".join(map(_varint, numbers)))
-
-
-def _varint(number: int) -> bytes:
-    return bytes((number,)) if number < 0x80 else bytes((number & 0x7F | 0x80,)) + _varint(number >> 7)
+    return file_of_record(b"".join(map(varint, numbers)))
 
 
 def _apply_edit(levels: list[set[int]], edit: bytes, *, undo: bool = False) -> None:
@@ -370,14 +206,14 @@ def _edit_fields(edit: bytes) -> Iterator[tuple[int, int, Table | None]]:
         if tag == _EDIT_COMPARATOR:
             offset += number  # skip the comparator's name
         elif tag == _EDIT_COMPACT_POINTER:
-            _, offset = _read_string(edit, offset)
+            _, offset = read_string(edit, offset)
         elif tag in (_EDIT_DELETED_TABLE, _EDIT_NEW_TABLE):
             table_number, offset = read_varint(edit, offset)
             smallest = largest = b""
             if tag == _EDIT_NEW_TABLE:
                 _, offset = read_varint(edit, offset)  # the table's size
-                smallest, offset = _read_string(edit, offset)
-                largest, offset = _read_string(edit, offset)
+                smallest, offset = read_string(edit, offset)
+                largest, offset = read_string(edit, offset)
             yield tag, number, Table(table_number, smallest[:-8], largest[:-8])  # without sequence number and type
         elif tag in _SINGLE_NUMBER_TAGS:
             yield tag, number, None
@@ -394,25 +230,8 @@ def _log_number(edit: bytes) -> int | None:
             return read_varint(edit, offset)[0]
         if tag != _EDIT_COMPARATOR:  # LevelDB writes nothing else before the log number
             return None
-        _, offset = _read_string(edit, offset)
+        _, offset = read_string(edit, offset)
     return None
-
-
-def read_varint(data: bytes, offset: int) -> tuple[int, int]:
-    """Return the number at `offset`, and the offset after it."""
-    number = shift = 0
-    while True:
-        byte = data[offset]
-        offset += 1
-        number |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return number, offset
-        shift += 7
-
-
-def _read_string(data: bytes, offset: int) -> tuple[bytes, int]:
-    length, offset = read_varint(data, offset)
-    return data[offset : offset + length], offset + length
 
 
 # Repairs. Run them only while no process has the database open.

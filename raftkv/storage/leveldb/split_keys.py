@@ -22,15 +22,8 @@ from itertools import pairwise
 from pathlib import Path
 
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged
-from raftkv.storage.leveldb.files import (
-    InternalKey,
-    Manifest,
-    Table,
-    log_files,
-    log_of_deletes,
-    read_log,
-    read_manifest,
-)
+from raftkv.storage.leveldb.files import InternalKey, Manifest, Table, log_files, read_manifest
+from raftkv.storage.leveldb.log_format import log_of_deletes, read_log
 from raftkv.storage.leveldb.tables import newest_entry
 
 

@@ -24,7 +24,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from raftkv.storage.checksum import crc32c
-from raftkv.storage.leveldb.files import InternalKey, read_varint, unmask
+from raftkv.storage.leveldb.files import InternalKey
+from raftkv.storage.leveldb.log_format import read_varint, unmask
 
 _FOOTER_BYTES = 48
 _TRAILER_BYTES = 5

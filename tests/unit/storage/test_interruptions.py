@@ -17,7 +17,7 @@ from raftkv.server.settings.config import NodeConfig
 from raftkv.storage.data_dir import make_private, remove_node
 from raftkv.storage.errors import StoreDamaged
 from raftkv.storage.leveldb.engine import Engine, EngineOptions
-from raftkv.storage.leveldb.files import read_log
+from raftkv.storage.leveldb.log_format import read_log
 from raftkv.storage.set_aside import mark, set_aside
 from raftkv.storage.state_store import StateStore
 from tests.support.survivors import started

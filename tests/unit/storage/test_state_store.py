@@ -27,7 +27,8 @@ from raftkv.storage.errors import (
 )
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY, Engine, EngineOptions
-from raftkv.storage.leveldb.files import log_files, oldest_needed_log, read_log
+from raftkv.storage.leveldb.files import log_files, oldest_needed_log
+from raftkv.storage.leveldb.log_format import read_log
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.leveldb_writer import batch, write_log
 from tests.unit.storage.numbered_writes import history, numbers, two_logs, write_numbers

@@ -15,7 +15,8 @@ import pytest
 
 from raftkv.raft.types import Entry, HardState, SnapshotMeta
 from raftkv.storage.errors import CorruptRecord, StoreDamaged
-from raftkv.storage.leveldb.files import log_files, read_log
+from raftkv.storage.leveldb.files import log_files
+from raftkv.storage.leveldb.log_format import read_log
 from raftkv.storage.log import keys
 from raftkv.storage.log import store as log_store
 from raftkv.storage.log.opening import log_has_members
