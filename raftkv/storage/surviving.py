@@ -91,8 +91,12 @@ class Survivor:
             # Discard a *torn write*: a last record that a power loss left half-written. This is safe even with
             # `require_complete`: if the watermark shows that the write was synced, `LogStore.open` rejects the log.
             repair_manifest(copy)
-            if (torn_write := find_torn_write(copy)) and torn_write.fault:
-                torn_write.cut()
+            try:
+                if (torn_write := find_torn_write(copy)) and torn_write.fault:
+                    torn_write.cut()
+            except StoreDamaged:
+                if require_complete:  # otherwise, LevelDB may still read the records before the damage
+                    raise
             identity = _read_identity(copy)
             if not require_complete:
                 # A new watermark records no writes, so any log passes the check against it.

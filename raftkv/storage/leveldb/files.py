@@ -1,10 +1,11 @@
 """Reads and repairs LevelDB's own files before LevelDB opens them.
 
-LevelDB replays its write-ahead log files when it opens a database. This module handles two problems there:
+LevelDB replays its write-ahead log files when it opens a database. This module handles three problems there:
 - With paranoid checks, LevelDB rejects a log whose last record was torn by a power loss, even though that record was
   never acknowledged.
 - A power loss may cut off the end of an older log while a newer log survives.
   LevelDB replays both without noticing the gap.
+- LevelDB takes some damaged headers for the end of a log, and deletes the log with the records behind the header.
 
 A manifest has the format of a log file (see `log_format`), and each of its records is an *edit* of the list of tables.
 An edit adds or removes tables, and sets fields such as the number of the oldest log that is still needed.
@@ -26,6 +27,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
+from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged
 from raftkv.storage.leveldb.log_format import DELETION, file_of_record, read_log, read_string, read_varint, varint
 
 LEVELS = 7
@@ -317,13 +319,13 @@ def repair_unsynced_tail(path: Path, before_loss: Callable[[], None] = lambda: N
             if expected_seq is not None and first_seq != expected_seq:
                 return cut(index, record.start, f"writes {expected_seq} to {first_seq - 1} are missing before it")
             expected_seq = next_seq
-        if content.fault is not None:
-            return cut(index, content.end, content.fault)
+        if content.fault is not None or content.has_later_record:
+            return cut(index, content.end, content.problem)
         # LevelDB starts a new log only when the old one is full. So an empty older log has lost its content.
         if not content.records and index + 1 < len(files):
             return cut(index + 1, 0, f"{file.name} before it is empty")
         has_partial_record |= content.end < file.stat().st_size
-    if has_partial_record:  # a damaged length looks the same, and hides the records after it
+    if has_partial_record:  # damage can look the same
         before_loss()
     return None
 
@@ -345,17 +347,24 @@ def find_torn_write(path: Path) -> TornWrite | None:
     """Return the last record if it appears torn by a power loss. Otherwise return None.
 
     This is only valid for the Raft log (`LogStore`). That class starts a write only after the previous write is
-    durable, so only the last record can be torn. A damaged record that is followed by another record is real
-    corruption, which is left for LevelDB to reject.
+    durable, so only the last record can be torn.
+
+    Raises:
+        StoreDamaged: another record follows a damaged one. LevelDB must not open the database, because it might discard
+            those records without an error.
     """
-    oldest_log_number = oldest_needed_log(path)
-    files = [file for file in log_files(path) if file.stat().st_size]  # an interrupted start adds an empty one
-    if oldest_log_number is None or not files or int(files[-1].stem) < oldest_log_number:
+    if (oldest_log_number := oldest_needed_log(path)) is None:
         return None
-    content = read_log(files[-1])
-    if content.fault is None:
-        return TornWrite(files[-1], content.end, "") if content.end < files[-1].stat().st_size else None
-    return None if content.has_later_record else TornWrite(files[-1], content.end, content.fault)
+    # An interrupted start adds an empty file.
+    files = [file for file in log_files(path) if int(file.stem) >= oldest_log_number and file.stat().st_size]
+    for file in files:
+        content = read_log(file)
+        if content.end == file.stat().st_size:
+            continue
+        if content.has_later_record or file != files[-1]:
+            raise StoreDamaged(file, f"has {content.problem}, and later records follow", DAMAGED_STORE_ADVICE)
+        return TornWrite(file, content.end, content.fault or "")
+    return None
 
 
 def _truncate_logs(files: list[Path], index: int, offset: int, reason: str) -> str | None:

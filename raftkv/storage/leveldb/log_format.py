@@ -62,16 +62,21 @@ class LogContent:
 
     Attributes:
         records: the intact records, up to the first damaged one.
-        fault: a description of the corruption after these records. None if the log ends in a way that LevelDB accepts:
-            at a record boundary, with a truncated record, or with zero padding.
+        fault: a description of the corruption after these records. None if LevelDB takes what follows for the end of
+            the file: zero padding, or a header in the last block that is zero or has too large a length.
         end: the offset after the last intact record.
-        has_later_record: whether another record starts after the damaged record.
+        has_later_record: whether another record starts after the damaged record, with or without a `fault`.
     """
 
     records: list[LogRecord]
     fault: str | None
     end: int
     has_later_record: bool
+
+    @property
+    def problem(self) -> str:
+        """Why the records stop before the file does."""
+        return self.fault or f"a damaged or incomplete record at offset {self.end}"
 
 
 def read_log(path: Path) -> LogContent:
@@ -84,8 +89,9 @@ def read_log(path: Path) -> LogContent:
     while True:
         offset = _skip_trailer(offset)
         fragment = _read_fragment(data, offset)
-        if fragment is None:  # end of file; LevelDB accepts this even in the middle of a record
-            return LogContent(records, None, end, has_later_record=False)
+        # LevelDB accepts the end of the file even in the middle of a record.
+        if fragment is None or (not parts and _is_blank_in_last_block(data, offset)):
+            return LogContent(records, None, end, _hides_records(data, offset))
         if isinstance(fragment, str):
             fault = fragment
             break
@@ -106,7 +112,7 @@ def read_log(path: Path) -> LogContent:
             parts = []
     if not parts and not any(data[offset:]):  # space that was allocated to the file and never written
         return LogContent(records, None, end, has_later_record=False)
-    return LogContent(records, f"{fault} at offset {offset}", end, _has_record_start(data, offset))
+    return LogContent(records, f"{fault} at offset {offset}", end, any(_first_fragments(data, offset)))
 
 
 def log_of_deletes(first_sequence: int, keys: Sequence[bytes]) -> bytes:
@@ -126,6 +132,10 @@ def file_of_record(payload: bytes) -> bytes:
     )
 
 
+def _block_end(offset: int) -> int:
+    return (offset // _BLOCK_BYTES + 1) * _BLOCK_BYTES
+
+
 def _skip_trailer(offset: int) -> int:
     """Return the offset of the next fragment. LevelDB skips the end of a block if a header does not fit there."""
     remaining_bytes = _BLOCK_BYTES - offset % _BLOCK_BYTES
@@ -138,10 +148,8 @@ def _read_fragment(data: bytes, offset: int) -> tuple[int, bytes] | str | None:
         return None
     checksum, length, kind = _HEADER.unpack_from(data, offset)
     end = offset + _HEADER.size + length
-    if end > (offset // _BLOCK_BYTES + 1) * _BLOCK_BYTES:
-        return "a length that does not fit its block"
-    if end > len(data):
-        return None
+    if end > min(_block_end(offset), len(data)):
+        return "a length that does not fit its block" if _block_end(offset) <= len(data) else None
     if kind not in (_FULL, _FIRST, _MIDDLE, _LAST):
         return f"an unknown record type {kind}"
     if unmask(checksum) != crc32c(data[offset + _TYPE_OFFSET : end]):  # covers the type byte and the payload
@@ -159,20 +167,37 @@ def unmask(masked: int) -> int:
     return ((rotated >> 17) | (rotated << 15)) & 0xFFFFFFFF
 
 
-def _has_record_start(data: bytes, offset: int) -> bool:
-    """Return whether an intact FULL or FIRST fragment exists at or after `offset`."""
+def _is_blank_in_last_block(data: bytes, offset: int) -> bool:
+    """Return whether LevelDB skips the rest of the file because the header at `offset` has no length and no type."""
+    return _block_end(offset) >= len(data) and _HEADER.unpack_from(data, offset)[1:] == (0, 0)
+
+
+def _hides_records(data: bytes, offset: int) -> bool:
+    """Return whether records follow the header at `offset`, which LevelDB takes for the end of the file.
+
+    An intact fragment alone is no proof, because a torn write may contain a user's value that looks like one.
+    """
+    if not (fragments := list(_first_fragments(data, offset))):
+        return False
+    checksum, length, kind = _HEADER.unpack_from(data, offset)
+    if any(unmask(checksum) == crc32c(data[offset + _TYPE_OFFSET : start]) for start, _ in fragments):
+        return True  # the record is whole, and only its length is wrong
+    is_plausible = kind in (_FULL, _FIRST, _MIDDLE, _LAST) and offset + _HEADER.size + length <= _block_end(offset)
+    return not is_plausible and fragments[-1][1] == len(data)
+
+
+def _first_fragments(data: bytes, offset: int) -> Iterator[tuple[int, int]]:
+    """Yield the start and the end of each intact fragment at or after `offset` that begins a record."""
     # Length fields may be damaged, so try every offset. Checking the type byte first rules out most offsets cheaply.
     while offset + _HEADER.size <= len(data):
         kind = data[offset + _TYPE_OFFSET]
         fragment = _read_fragment(data, offset) if kind in (_FULL, _FIRST, _MIDDLE, _LAST) else None
         if not isinstance(fragment, tuple):
             offset += 1
-        elif kind in (_FULL, _FIRST):
-            return True
-        else:
-            _, payload = fragment
-            offset += _HEADER.size + len(payload)
-    return False
+            continue
+        start, offset = offset, offset + _HEADER.size + len(fragment[1])
+        if kind in (_FULL, _FIRST):
+            yield start, offset
 
 
 def varint(number: int) -> bytes:

@@ -131,7 +131,7 @@ def _inspect_files(path: Path) -> TornWrite | None:
     torn_write = find_torn_write(path)
     if torn_write is None or torn_write.fault:
         return torn_write
-    # A damaged length looks like an incomplete write, and opening the log would destroy the records behind it.
+    # Damage can look like an incomplete write, which LevelDB would discard even if it was acknowledged.
     try:
         with _copy_without(torn_write, path) as engine:
             tail = _last_tail(engine)

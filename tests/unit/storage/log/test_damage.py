@@ -328,7 +328,7 @@ def test_a_damaged_write_before_another_is_never_cut_off(tmp_path: Path) -> None
     file = newest_log_file(left / "log")
     flip(file, 20_000)
     damaged = file.read_bytes()
-    assert "checksum mismatch" in refused(left).fault
+    assert "a checksum that does not match" in refused(left).fault
     assert file.read_bytes() == damaged
 
 

@@ -1,0 +1,137 @@
+"""A damaged header never makes LevelDB discard the records behind it, and a torn write is not taken for one."""
+
+import shutil
+from contextlib import closing
+
+import pytest
+
+from raftkv.raft.types import HardState
+from raftkv.storage.errors import StoreDamaged
+from raftkv.storage.leveldb.files import current_manifest
+from raftkv.storage.leveldb.folders import DIAGNOSTIC_FILES
+from raftkv.storage.leveldb.log_format import file_of_record, log_of_deletes, read_log
+from raftkv.storage.log.opening import readable_history
+from raftkv.storage.state_store import StateStore
+from raftkv.storage.surviving import Survivor
+from raftkv.storage.watermark import Watermark
+from tests.unit.storage.contracts import entry, everything
+from tests.unit.storage.stores import IDENTITY, fill, image, new_log, newest_log_file, open_log
+
+pytestmark = pytest.mark.slow
+
+HEADER_BYTES, BLOCK_BYTES = 7, 32768
+
+
+def damaged_headers(data, offset):
+    """The file with each bit of one header flipped, and with the header set to zeros and to ones."""
+    header = int.from_bytes(data[offset : offset + HEADER_BYTES])
+    for damaged in (*(header ^ 1 << bit for bit in range(56)), 0, (1 << 56) - 1):
+        yield data[:offset] + damaged.to_bytes(HEADER_BYTES) + data[offset + HEADER_BYTES :]
+
+
+def contents(database):
+    return {file.name: file.read_bytes() for file in database.iterdir() if file.name not in DIAGNOSTIC_FILES}
+
+
+def set_watermark_back(data_dir):
+    """The watermark is not synced, so a power cut may leave an old one."""
+    Watermark.create(data_dir / "log.watermark", IDENTITY.cluster_id, IDENTITY.node_id).close()
+
+
+def assert_refused_and_unchanged(data_dir, file, offset):
+    for data in damaged_headers(file.read_bytes(), offset):
+        file.write_bytes(data)
+        before = contents(data_dir / "log")
+        readable_history(data_dir / "log")  # --rejoin reads this before it has asked the cluster
+        with pytest.raises(StoreDamaged, match="nothing was changed"):
+            open_log(data_dir).close()
+        assert contents(data_dir / "log") == before, data[offset : offset + HEADER_BYTES].hex()
+
+
+@pytest.fixture
+def file(tmp_path):
+    """A write-ahead file of one and a half blocks."""
+    with closing(new_log(tmp_path)) as log:
+        fill(log, 16, 3000)
+    return newest_log_file(tmp_path / "log")
+
+
+@pytest.mark.parametrize("is_watermark_old", [False, True])
+@pytest.mark.parametrize("place", ["first block", "second fragment", "last block"])
+def test_a_record_before_others(tmp_path, file, place, is_watermark_old):
+    records = read_log(file).records
+    offsets = {"first block": records[5].start, "second fragment": BLOCK_BYTES, "last block": records[-3].start}
+    if is_watermark_old:
+        set_watermark_back(tmp_path)
+    assert_refused_and_unchanged(tmp_path, file, offsets[place])
+
+
+def test_the_last_record(tmp_path, file):
+    assert_refused_and_unchanged(tmp_path, file, read_log(file).records[-1].start)
+
+
+def test_the_last_record_of_an_older_file(tmp_path, tmp_path_factory, file):
+    """LevelDB needs two files while it turns the older one into a table."""
+    *_, damaged, last = read_log(file).records
+    file.write_bytes(file.read_bytes()[: damaged.end])
+    file.with_stem("000099").write_bytes(file_of_record(last.payload))
+    open_log(image(tmp_path, tmp_path_factory.mktemp("whole") / "copy")).close()
+    assert_refused_and_unchanged(tmp_path, file, damaged.start)
+
+
+def test_an_edit_of_the_manifest(tmp_path):
+    with closing(new_log(tmp_path)) as log:
+        for _ in range(3):
+            fill(log, 3)
+            log._engine.compact(b"\xff", b"\xff\xff")  # only writes the memtable to a table
+    manifest = current_manifest(tmp_path / "log")
+    assert_refused_and_unchanged(tmp_path, manifest, read_log(manifest).records[-2].start)
+
+
+@pytest.mark.parametrize("find", [current_manifest, newest_log_file])
+def test_the_state_is_refused_or_saved_before_it_loses_anything(tmp_path, find):
+    with closing(StateStore.open(tmp_path, create=True)) as state:
+        for number in range(6):
+            state.write([(b"%d" % number, b"value")], ())
+            if number < 3:
+                state._engine.compact(b"\xff", b"\xff\xff")
+
+    def save():
+        raise StopIteration
+
+    file = find(tmp_path)
+    for data in damaged_headers(file.read_bytes(), read_log(file).records[-2].start):
+        file.write_bytes(data)
+        before = contents(tmp_path)
+        with pytest.raises((StoreDamaged, StopIteration)):
+            StateStore.open(tmp_path, create=False, before_loss=save).close()
+        assert contents(tmp_path) == before
+
+
+def test_a_recovery_reports_a_damaged_length_and_uses_the_records_before_it(tmp_path, file):
+    data = bytearray(file.read_bytes())
+    data[read_log(file).records[-3].start + 5] ^= 0x80
+    file.write_bytes(data)
+    set_watermark_back(tmp_path)
+    with pytest.raises(StoreDamaged, match="later records follow") as caught:
+        Survivor(tmp_path).open_log(tmp_path / "strict", require_complete=True)
+    assert caught.value.path == file
+    with closing(Survivor(tmp_path).open_log(tmp_path / "lenient", require_complete=False)) as log:
+        assert log.last_index() == 13
+
+
+def test_a_torn_write_whose_value_looks_like_records_is_no_damage(tmp_path):
+    record = log_of_deletes(1000, [b"key"])
+    with closing(new_log(tmp_path / "whole")) as log:
+        written = fill(log, 3)
+        log.append(HardState(1, 0, 3), [entry(4, 1, record * 100)])
+    set_watermark_back(tmp_path / "whole")
+    file = newest_log_file(tmp_path / "whole" / "log")
+    data, start = file.read_bytes(), read_log(file).records[-1].start
+    sizes = (*range(start, start + 9), *range(start + 500, start + 500 + len(record)))
+    for torn in (*(data[:size] for size in sizes), data[:start] + bytes(512) + data[start + 512 :]):
+        left = image(tmp_path / "whole", tmp_path / "torn")
+        (left / "log" / file.name).write_bytes(torn)
+        with closing(open_log(left)) as log:
+            assert everything(log) == written
+        shutil.rmtree(left)
