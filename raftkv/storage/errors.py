@@ -34,6 +34,8 @@ READ_ONLY_ADVICE = (
     "in a container, put it on a volume; otherwise check how its disk is mounted"
 )
 
+FAILING_DISK_ADVICE = "check whether the disk is full or failing, then restart the node"
+
 OTHER_CAUSE_ADVICE = "this is not a sign of damage; remove the cause, and start the node again"
 
 # What reading a missing, truncated or unreadable file fails with.
@@ -86,6 +88,10 @@ class StoreDamaged(StoreUnusable):
     """It is corrupt, or cannot be opened because of missing permissions or a full disk."""
 
 
+class DiskFailed(StoreDamaged):
+    """The disk has reported an I/O error, but all files can be read, so the data counts as intact."""
+
+
 class NodeFatal(Exception):
     """The node must stop now, because it cannot trust its own disk."""
 
@@ -118,7 +124,7 @@ class WriteFailed(NodeFatal):
     """A write to disk failed, or was rejected because an earlier write had failed."""
 
     is_damage = False
-    """Whether LevelDB refuses writes because a merge has met a damaged table."""
+    """Whether LevelDB refuses writes because a merge has met a corrupt or unreadable table."""
 
 
 class SyncFailed(WriteFailed):

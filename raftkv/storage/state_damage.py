@@ -8,6 +8,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+from raftkv.storage.bad_sectors import names_unreadable_table
 from raftkv.storage.errors import CorruptRecord, CorruptState
 
 _SHORTAGES = tuple(map(os.strerror, (errno.EMFILE, errno.ENFILE, errno.ENOMEM)))
@@ -35,12 +36,18 @@ class StateDamage:
 
 
 def has_merge_met_damage(path: Path) -> bool:
-    """Return whether that has happened since the database was last opened. Opening it again replaces the evidence.
+    """Return whether a merge has met a corrupt or unreadable table since the database was last opened.
 
-    LevelDB accepts no writes after such a merge, so the node stops, and must not ask for the same merge again.
+    LevelDB accepts no writes after such a merge, so the node stops, and must not ask for the same merge again. Opening
+    the database again replaces the evidence.
     """
     with contextlib.suppress(OSError), (path / "LOG").open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - _INFO_LOG_TAIL_BYTES))
-        # Other lines quote keys, so the message must come right after the time and the thread.
-        return any(line.split(b" ", 2)[-1].startswith(b"Compaction error: Corruption") for line in file)
+        for line in file:
+            # Other lines quote keys, so the message must come right after the time and the thread.
+            message = os.fsdecode(line.split(b" ", 2)[-1])
+            if message.startswith("Compaction error: Corruption"):
+                return True
+            if message.startswith("Compaction error: ") and names_unreadable_table(path, message):
+                return True
     return False

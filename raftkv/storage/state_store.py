@@ -69,7 +69,7 @@ STATE_OPTIONS = EngineOptions(
     block_bytes=8 << 10,  # a read verifies a whole block, and a merge writes each block with one call
     bloom_filter_bits=10,
 )
-_MERGE_FAULT = "a LevelDB compaction found a corrupt table"
+_MERGE_FAULT = "a LevelDB compaction found a damaged table"
 _BEFORE_EVERY_KEY = b"\0"
 """Each write during a rewrite also deletes this unused key. The inputs of a manual merge can have gaps, and LevelDB may
 flush a memtable into one, where it overlaps the merge's output and hides keys. One that begins here fits in no gap."""

@@ -36,6 +36,7 @@ from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import Store, StoreId
+from raftkv.storage.bad_sectors import is_unreadable
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged
 from raftkv.storage.log_marker import marked_batches
@@ -148,6 +149,10 @@ def _read(path: Path) -> _Saved | None:
         return _Saved(store, [*map(int, (born, watermark_born, inode, watermark_inode))])
     except (FileNotFoundError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return None
+    except OSError:
+        if is_unreadable(path):
+            return None
+        raise
 
 
 def _write(data_dir: Path, watermark: Path, store: Store) -> Store:

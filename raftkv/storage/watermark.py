@@ -20,9 +20,11 @@ from __future__ import annotations
 
 import os
 import struct
+from contextlib import suppress
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor
+from raftkv.storage.bad_sectors import is_unreadable
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged, StoreForeign, SyncFailed
 
@@ -67,12 +69,12 @@ class Watermark:
 
         Raises:
             FileNotFoundError: there is no such file.
-            StoreDamaged: neither slot is readable.
+            StoreDamaged: neither slot is valid, or one lies in a bad sector, where writing it would fail too.
             StoreForeign: the file belongs to another node.
         """
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
-            slots = [slot for offset in (0, _SLOT_SPACING) if (slot := _read_slot(descriptor, offset)) is not None]
+            slots = [slot for offset in (0, _SLOT_SPACING) if (slot := _read_slot(path, descriptor, offset))]
             if not slots:
                 raise StoreDamaged(
                     path,
@@ -99,10 +101,13 @@ class Watermark:
         except FileNotFoundError:
             return None
         try:
-            slots = [slot for offset in (0, _SLOT_SPACING) if (slot := _read_slot(descriptor, offset)) is not None]
+            for offset in (0, _SLOT_SPACING):
+                with suppress(StoreDamaged):
+                    if slot := _read_slot(path, descriptor, offset):
+                        return slot[:2]
         finally:
             os.close(descriptor)
-        return slots[0][:2] if slots else None
+        return None
 
     def advance(self, batch: int) -> None:
         """Record that all batches up to number `batch` are durable.
@@ -127,9 +132,14 @@ class Watermark:
             raise OSError(f"only {written} bytes were written")
 
 
-def _read_slot(descriptor: int, offset: int) -> tuple[int, int, int] | None:
+def _read_slot(path: Path, descriptor: int, offset: int) -> tuple[int, int, int] | None:
     """Return (cluster id, node id, batch number) from the slot at `offset`, or None if the slot is invalid."""
-    raw = os.pread(descriptor, _SLOT.size + _CHECKSUM.size, offset)
+    try:
+        raw = os.pread(descriptor, _SLOT.size + _CHECKSUM.size, offset)
+    except OSError as error:
+        if is_unreadable(path):
+            raise StoreDamaged(path, f"cannot be read: {error}", DAMAGED_STORE_ADVICE) from error
+        raise
     if len(raw) != _SLOT.size + _CHECKSUM.size or _CHECKSUM.unpack_from(raw, _SLOT.size)[0] != crc32c(
         raw[: _SLOT.size]
     ):

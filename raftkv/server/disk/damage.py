@@ -6,14 +6,14 @@ import structlog
 
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import StateDamaged, StateFormatUnknown
-from raftkv.storage.errors import CorruptRecord, StoreDamaged, WriteFailed, has_other_cause
+from raftkv.storage.errors import CorruptRecord, DiskFailed, StoreDamaged, WriteFailed, has_other_cause
 from raftkv.storage.state_store import StateStore
 
 
 def damage_in(error: BaseException) -> str:
     """Return the damage to the node's files that `error` shows, or "" if it may have another cause."""
     if isinstance(error, StoreDamaged | CorruptRecord):
-        return "" if has_other_cause(error.fault) else f"{error.path}: {error.fault}"
+        return "" if isinstance(error, DiskFailed) or has_other_cause(error.fault) else f"{error.path}: {error.fault}"
     if isinstance(error, WriteFailed) and error.is_damage:
         return "a LevelDB compaction found a damaged table"
     if isinstance(error, StateDamaged) and not isinstance(error, StateFormatUnknown):

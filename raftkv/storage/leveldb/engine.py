@@ -22,11 +22,14 @@ from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
 from raftkv.common.node_files import DATABASE
+from raftkv.storage.bad_sectors import find_unreadable_file, names_unreadable_table, quotes_io_error
 from raftkv.storage.errors import (
     DAMAGE_ADVICE,
     DAMAGED_STORE_ADVICE,
+    FAILING_DISK_ADVICE,
     OTHER_CAUSE_ADVICE,
     READ_ONLY_ADVICE,
+    DiskFailed,
     NodeFatal,
     StoreDamaged,
     StoreForeign,
@@ -178,10 +181,11 @@ class Engine:
         if self._failure is None:
             error_type = SyncFailed if sync else WriteFailed
             operation = "synced write" if sync else "write"
-            is_damage = isinstance(error, leveldb.CorruptionError)
-            advice = DAMAGE_ADVICE if is_damage else "check whether the disk is full or failing, then restart the node"
+            text = error_text(error)
+            is_damage = isinstance(error, leveldb.CorruptionError) or names_unreadable_table(self.path, text)
+            advice = DAMAGE_ADVICE if is_damage else FAILING_DISK_ADVICE
             self._failure = failure = error_type(
-                f"{self.path}: {operation} failed: {error_text(error)}; the node stops because "
+                f"{self.path}: {operation} failed: {text}; the node stops because "
                 f"further writes could be lost; {advice}"
             )
             failure.is_damage = is_damage
@@ -405,6 +409,9 @@ def explain_open_failure(path: Path, error: Exception) -> Exception:
         return StoreDamaged(path, text, "give the node's user read and write access to this directory")
     if has_other_cause(text):
         return StoreDamaged(path, text, OTHER_CAUSE_ADVICE)
+    if quotes_io_error(text):  # opening a database also writes to it
+        file = find_unreadable_file(path)
+        return StoreDamaged(file, text, DAMAGED_STORE_ADVICE) if file else DiskFailed(path, text, FAILING_DISK_ADVICE)
     return StoreDamaged(_file_named_in(path, text), text, DAMAGED_STORE_ADVICE)
 
 

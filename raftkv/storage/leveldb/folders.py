@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import secrets
 import shutil
 from collections.abc import Collection
 from pathlib import Path
@@ -12,6 +13,7 @@ from pathlib import Path
 from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.common.node_files import DATABASE
 from raftkv.common.own_files import entries, own_file_opener, remove_if_empty, remove_own_files
+from raftkv.storage.bad_sectors import is_unreadable
 from raftkv.storage.leveldb.files import empty_manifest, link_or_copy
 
 DIAGNOSTIC_FILES = ("LOCK", "LOG", "LOG.old")
@@ -76,8 +78,11 @@ def _move_file(source: Path, target: Path) -> None:
     except OSError as error:
         if error.errno != errno.EXDEV:  # the folder is on another disk
             raise
-        _write_durably(target, source.read_bytes())
-        source.unlink()
+        if is_unreadable(source):  # it cannot be copied, so it stays, under a name that LevelDB ignores
+            source.rename(source.with_name(f"unreadable-{secrets.token_hex(3)}-{source.name}"))
+        else:
+            _write_durably(target, source.read_bytes())
+            source.unlink()
 
 
 def remove_database(path: Path) -> None:

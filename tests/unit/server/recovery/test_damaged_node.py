@@ -135,9 +135,14 @@ def test_a_shortage_or_a_permission_is_no_damage(name):
         assert (damage_in(error), "member replace" in str(error)) == ("", False)
 
 
-@pytest.mark.parametrize("code", [errno.ENOENT, errno.EIO])
-def test_a_missing_or_unreadable_file_is_damage(code):
-    assert all(map(damage_in, errors_of(os.strerror(code))))
+def test_a_missing_file_is_damage():
+    assert all(map(damage_in, errors_of(os.strerror(errno.ENOENT))))
+
+
+def test_an_io_error_is_damage_in_a_read_but_needs_an_unreadable_file_at_the_start():
+    at_start, in_read = errors_of(os.strerror(errno.EIO))
+    assert not damage_in(at_start)
+    assert damage_in(in_read)
 
 
 def test_a_newer_format_another_directory_and_a_failed_sync_are_no_damage():

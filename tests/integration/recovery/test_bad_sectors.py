@@ -1,0 +1,112 @@
+"""A file that cannot be read is damage. A failed write, or a read that fails only once, costs a node no data."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.recovery.damage import FLAGS, Site
+from tests.support.nodes import OFTEN, Nodes, facts
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.system]
+
+FILES = [
+    *(f"{database}/{name}" for database in ("log", "state-*") for name in ("*.log", "*.ldb", "MANIFEST-*", "CURRENT")),
+    *("log.watermark", "store", "store.spare", "peer-addresses"),
+]
+
+
+@pytest.fixture
+def disk(tmp_path):
+    """The directory that controls `bad_disk.c`."""
+    (disk := tmp_path / "disk").mkdir()
+    source = Path(__file__).with_name("bad_disk.c")
+    subprocess.run(["cc", "-shared", "-fPIC", f'-DBAD_DISK="{disk}"', "-o", disk / "so", source, "-ldl"], check=True)
+    return disk
+
+
+@pytest.fixture
+def site(tmp_path, disk):
+    """Three nodes, of which n3 has the bad disk."""
+    with Nodes(tmp_path, 3) as nodes:
+        site = Site(nodes)
+        site.start("n1", "n2")
+        nodes.command = ["env", f"LD_PRELOAD={disk / 'so'}", sys.executable, "-m", "raftkv", "node"]
+        site.start("n3")
+        site.assert_whole("n3")
+        yield site
+
+
+def spoil(disk, file, offset=0):
+    (disk / "offset").write_bytes(bytes(offset))
+    (disk / "file").hardlink_to(file)
+
+
+def spoil_a_value(site, disk):
+    """The value's block holds nothing that a start reads."""
+    site.write("n3", 100)
+    site.nodes.wait_logged("n3", "scrub_finished")
+    with site.client("n3") as client:
+        client.maintenance.defragment()
+    value = site.written[b"k/00050"]
+    table = next(path for path in site.nodes.directory.glob("n3/state-*/*.ldb") if value in path.read_bytes())
+    spoil(disk, table, table.read_bytes().index(value))
+
+
+def write_until_exit(site):
+    """Return the last words of n3."""
+    with site.client("n1") as client:
+        until(lambda: client.put("ballast", os.urandom(1 << 20)) and site.nodes.processes["n3"].poll() is not None)
+    (line,) = {line for line in site.nodes.log("n3").splitlines() if line.startswith("raftkv: fatal")}
+    assert "Input/output error" in line
+    return line
+
+
+@pytest.mark.full
+def test_a_merge_meets_a_bad_sector(site, disk):
+    spoil_a_value(site, disk)
+    assert "it replaces its data by itself" in write_until_exit(site)
+    site.assert_whole("n3")
+    assert len(site.copies("n3")) == 1
+
+
+def test_without_rejoin_the_next_start_knows_of_the_damage(site, disk):
+    spoil_a_value(site, disk)
+    assert "it replaces its data by itself" in write_until_exit(site)
+    site.nodes.start("n3", *OFTEN)
+    site.nodes.wait_logged("n3", "a LevelDB compaction found a damaged table")
+    assert not site.copies("n3")
+
+
+@pytest.mark.full
+def test_a_read_that_fails_once_is_no_damage(site, disk):
+    (disk / "once").touch()
+    spoil_a_value(site, disk)
+    assert "full or failing" in write_until_exit(site)
+    site.assert_whole("n3")
+    assert not facts(site.nodes, "n3", "replica_set_aside")
+
+
+@pytest.mark.parametrize("call", ["write", pytest.param("sync", marks=pytest.mark.full)])
+def test_a_table_that_cannot_be_written_is_no_damage(site, disk, call):
+    site.write("n3")
+    (disk / call).touch()
+    assert "full or failing" in write_until_exit(site)
+    assert "full or failing" in site.nodes.refusal("n3", *FLAGS)
+    (disk / call).unlink()
+    site.assert_whole("n3")
+    assert not facts(site.nodes, "n3", "replica_set_aside")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("pattern", FILES)
+def test_one_unreadable_file_needs_no_person(site, disk, pattern):
+    site.fill_and_kill("n3")
+    spoil(disk, max((site.nodes.directory / "n3").glob(pattern), key=lambda path: path.stat().st_size))
+    site.start("n3")
+    site.assert_whole("n3")
+    site.nodes.kill("n1")
+    site.write("n3", 1)

@@ -1,0 +1,67 @@
+"""An I/O error is damage only if a file that the database needs still cannot be read."""
+
+import errno
+import os
+from contextlib import closing
+
+import pytest
+
+from raftkv.storage.bad_sectors import find_unreadable_file, names_unreadable_table
+from raftkv.storage.leveldb.folders import database_files, move_database
+from raftkv.storage.state_store import StateStore
+from tests.unit.storage.stores import before_each
+
+
+@pytest.fixture
+def table(tmp_path):
+    with closing(StateStore.open(tmp_path / "state", create=True)) as state:
+        state.write([(b"key", b"value")], ())
+        state.compact()
+    return max(tmp_path.glob("state/*.ldb"))
+
+
+def fail_reads(patch, file, code=errno.EIO):
+    status = file.stat()
+
+    def fail(_, descriptor, *__):
+        if os.path.samestat(os.fstat(descriptor), status):
+            raise OSError(code, os.strerror(code))
+
+    before_each(patch, "pread", fail)
+
+
+def verdicts(table):
+    message = f"IO error: {table}: {os.strerror(errno.EIO)}"
+    return names_unreadable_table(table.parent, message), find_unreadable_file(table.parent)
+
+
+def test_a_table_is_damaged_only_while_reading_it_fails(table, monkeypatch):
+    assert verdicts(table) == (False, None)
+    fail_reads(monkeypatch, table)
+    assert verdicts(table) == (True, table)
+
+
+def test_a_shortage_during_the_second_read_proves_nothing(table, monkeypatch):
+    fail_reads(monkeypatch, table, errno.ENOMEM)
+    assert verdicts(table) == (False, None)
+
+
+def test_an_unfinished_table_does_not_count_even_if_it_cannot_be_read(table, monkeypatch):
+    (unfinished := table.with_stem("000099")).write_bytes(b"half")
+    fail_reads(monkeypatch, unfinished)
+    assert verdicts(unfinished) == (False, None)
+
+
+def test_an_unreadable_table_stays_behind_when_its_database_moves_to_another_disk(tmp_path, table, monkeypatch):
+    def stay_on_the_disk(_, source, target):
+        if source.parent != target.parent:
+            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+
+    content = table.read_bytes()
+    (tmp_path / "link").symlink_to(table.parent)
+    fail_reads(monkeypatch, table)
+    before_each(monkeypatch, "rename", stay_on_the_disk)
+    move_database(tmp_path / "link", tmp_path / "preserved")
+    assert (tmp_path / "preserved" / "CURRENT").exists()
+    assert not database_files(table.parent)
+    assert [file.read_bytes() for file in table.parent.iterdir()] == [content]
