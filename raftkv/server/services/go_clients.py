@@ -68,6 +68,11 @@ def stream_would_stall(method: str, verdict: Verdict) -> bool:
     return bool(verdict.stuck) and not (method == "LeaseKeepAlive" and verdict.stuck == BEHIND)
 
 
+def awaits_events(method: str, context: Context) -> bool:
+    """Return whether this is a stream of the Go client on which a stuck node looks the same as a quiet cluster."""
+    return method in ("Watch", "Observe") and is_go_client(context)
+
+
 async def refuse_if_still_stuck(node: NodeApi) -> None:
     """Refuse after a pause, so that a client without another node keeps trying as long as its call would have waited.
 

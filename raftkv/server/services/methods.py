@@ -295,7 +295,10 @@ class MethodRegistry:
                     # `interrupt` ends an endless stream at shutdown. During a long leader outage, it also ends a stream
                     # that requires a leader.
                     with self.streams.open(
-                        requires_leader=requires_leader(context), endless=method.endless, needs=method.needs
+                        requires_leader=requires_leader(context),
+                        endless=method.endless,
+                        needs=method.needs,
+                        ends_after_stall=go_clients.awaits_events(method.name, context),
                     ) as interrupt:
                         async with (
                             interrupt.interruptible(),
@@ -326,7 +329,10 @@ class MethodRegistry:
                 if is_go_client and go_clients.stream_would_stall(method.name, self._node.verdict):
                     await go_clients.refuse_if_still_stuck(self._node)
                 with self.streams.open(
-                    requires_leader=requires_leader(context), endless=True, ends_if_stuck=is_go_client
+                    requires_leader=requires_leader(context),
+                    endless=True,
+                    ends_if_cut_off=is_go_client,
+                    ends_after_stall=go_clients.awaits_events(method.name, context),
                 ) as interrupt:
                     stream = Stream(context, interrupt)
                     try:

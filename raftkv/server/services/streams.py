@@ -29,6 +29,9 @@ CHECKS_WITHOUT_LEADER_MAX = 3
 CHECK_INTERVAL_S_MIN = 1.0
 """etcd checks once per election timeout, which is 1 s by default. raftkv's election timeout is shorter, but clients
 expect etcd's timing."""
+STALL_S_MAX = 30.0
+"""How long streams wait at a stuck node for its events. A client that moves sooner risks more than it gains, because a
+quiet watch is cancelled if it resumes at a compacted revision."""
 
 
 class Interrupt:
@@ -129,14 +132,23 @@ class Streams:
         self._loop = asyncio.get_running_loop()
         self._interrupt_on_stop: dict[Interrupt, None] = {}  # one for each stream that never finishes by itself
         self._interrupt_without_leader: dict[Interrupt, None] = {}  # one for each stream that requires a leader
-        self._open: dict[Interrupt, tuple[Needs, bool]] = {}  # with the `needs` and `ends_if_stuck` of each stream
+        self._open: dict[Interrupt, tuple[Needs, bool]] = {}  # with the `needs` and `ends_if_cut_off` of each stream
+        self._interrupt_after_stall: dict[Interrupt, None] = {}  # one for each stream with `ends_after_stall`
+        self._stall_timer: asyncio.TimerHandle | None = None  # exists while the node is stuck
+        self._is_stall_long = False  # whether that timer has fired
         self._checks_without_leader = 0  # how many consecutive checks have found no leader
         self._check_scheduled = False
         self._stopping = False
 
     @contextlib.contextmanager
     def open(
-        self, *, requires_leader: bool, endless: bool, needs: Needs = Needs.DATA, ends_if_stuck: bool = False
+        self,
+        *,
+        requires_leader: bool,
+        endless: bool,
+        needs: Needs = Needs.DATA,
+        ends_if_cut_off: bool = False,
+        ends_after_stall: bool = False,
     ) -> Iterator[Interrupt]:
         """Register a stream for the duration of the block, and yield the `Interrupt` that can terminate it.
 
@@ -146,7 +158,8 @@ class Streams:
             requires_leader: the client would rather fail than wait for a leader.
             endless: the stream never finishes by itself, so it must be interrupted at shutdown.
             needs: the stream must not be open while the node offers less.
-            ends_if_stuck: the client would not by itself leave a node that cannot reach its leader.
+            ends_if_cut_off: the client would not by itself leave a node that cannot reach its leader.
+            ends_after_stall: the client would wait for ever for the events of a stuck node.
         Raises:
             NoLeader: the client requires a leader, and there has been none for a whole check interval.
             Stopping: the node is shutting down, or out of service.
@@ -157,9 +170,13 @@ class Streams:
         if requires_leader and self._node.leaderless_s >= self._check_interval_s():
             raise NoLeader
         interrupt = Interrupt()
+        if ends_after_stall:
+            if self._is_stall_long:
+                raise OutOfService(self._node.verdict.stuck)
+            self._interrupt_after_stall[interrupt] = None
         if endless:
             self._interrupt_on_stop[interrupt] = None
-        self._open[interrupt] = needs, ends_if_stuck
+        self._open[interrupt] = needs, ends_if_cut_off
         if requires_leader:
             self._interrupt_without_leader[interrupt] = None
             self._schedule_check()
@@ -168,16 +185,19 @@ class Streams:
         finally:
             self._interrupt_on_stop.pop(interrupt, None)
             self._interrupt_without_leader.pop(interrupt, None)
+            self._interrupt_after_stall.pop(interrupt, None)
             del self._open[interrupt]
 
     def enforce(self, verdict: Verdict) -> None:
-        """Interrupt the streams that a new verdict rules out.
-
-        They wait out a stall of this node. Reopening would cost a quiet watch its compacted revision.
-        """
+        """Interrupt the streams that a new verdict rules out, and time how long the node has been stuck."""
+        if verdict.stuck and self._stall_timer is None:
+            self._stall_timer = self._loop.call_later(STALL_S_MAX, self._end_stalled_streams)
+        elif not verdict.stuck and self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer, self._is_stall_long = None, False
         if reason := verdict.out_of_service or verdict.stuck:
-            for interrupt, (needs, ends_if_stuck) in self._open.items():
-                if needs > verdict.offers or (ends_if_stuck and reason != BEHIND):
+            for interrupt, (needs, ends_if_cut_off) in self._open.items():
+                if needs > verdict.offers or (ends_if_cut_off and reason != BEHIND):
                     interrupt.set(OutOfService(reason))
 
     def begin_shutdown(self) -> None:
@@ -185,6 +205,11 @@ class Streams:
         self._stopping = True
         for interrupt in self._interrupt_on_stop:
             interrupt.set(Stopping())
+
+    def _end_stalled_streams(self) -> None:
+        self._is_stall_long = True
+        for interrupt in self._interrupt_after_stall:
+            interrupt.set(OutOfService(self._node.verdict.stuck))
 
     def _schedule_check(self) -> None:
         # One timer for all streams, because thousands of them may require a leader.

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, maintenance_pb2, watch_pb2
+from raftkv._pb import auth_pb2, election_pb2, kv_pb2, lease_pb2, maintenance_pb2, watch_pb2
 from raftkv.common.unreadable import Unreadable
 from raftkv.raft.messages import Append
 from raftkv.raft.room import Room
@@ -147,6 +147,38 @@ async def test_a_stuck_follower_sends_only_go_clients_on(virtual):
     assert await go_watch.read()
     await eventually(lambda: not sick.node.not_serving_reasons)
     await sick.kv.Put(PUT, metadata=GO)
+
+
+def observe(served, metadata):
+    request = election_pb2.LeaderRequest(name=b"e").SerializeToString()
+    return served.channel.unary_stream("/raftkv.v1.Election/Observe", bytes, bytes)(request, metadata=metadata)
+
+
+@pytest.mark.parametrize(("stalls_s", "is_sent_on"), [([25], False), ([25, 25], False), ([40], True)])
+async def test_the_streams_of_go_clients_wait_out_only_a_short_stall(virtual, stalls_s, is_sent_on):
+    leader, sick, _ = await serve_three(virtual)
+    await stub(lease_pb2, leader.channel).LeaseGrant(lease_pb2.LeaseGrantRequest(ID=1, TTL=600))
+    renewals = sick.channel.stream_stream("/raftkv.v1.Lease/LeaseKeepAlive", bytes, bytes)(metadata=GO)
+    go_streams, others = [[await open_watch(sick, each), observe(sick, each)] for each in (GO, ())]
+    for stall_s in stalls_s:
+        await asyncio.sleep(5)
+        lose_entries(sick)
+        await leader.kv.Put(kv_pb2.PutRequest(key=b"unwatched"))
+        await asyncio.sleep(stall_s)
+        go_streams.append(observe(sick, GO))
+        await renewals.write(lease_pb2.LeaseKeepAliveRequest(ID=1).SerializeToString())
+        assert await renewals.read()
+        del sick.parts.raft.step
+    await leader.kv.Put(PUT)
+    await stub(election_pb2, leader.channel).Campaign(election_pb2.CampaignRequest(name=b"e", lease=1))
+    for stream in go_streams:
+        if is_sent_on:
+            assert "not catching up" in (await failure(stream.read())).details()
+        else:
+            assert await stream.read()
+    await eventually(lambda: not sick.node.not_serving_reasons)
+    for stream in (*others, observe(sick, GO)):
+        assert await stream.read()
 
 
 async def test_a_follower_that_is_not_heard_ends_the_streams_of_go_clients(virtual):
