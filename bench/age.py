@@ -9,6 +9,9 @@ directory, also from other checkouts. Each run adds 1%, because a restart clears
 
 The old node's scrub takes 2% of a core throughout, as in production. The row `idle-100-ms` shows that, and has no goal.
 
+The rows `resume-…` have a pair of clusters of their own, because they need a compaction. Forty watches of single keys
+resume 5,000 revisions back. On the old cluster, up to 100,000 keys next to them have been deleted and compacted.
+
 With several numbers after --keys, the live keys grow in steps, and `growth` is the old node's cost ÷ that in the first
 step. It should not exceed the growth of the answer. Backups and hashes have no rows: they cover the history itself.
 """
@@ -25,8 +28,8 @@ import textwrap
 import time
 from pathlib import Path
 
-from bench.kit import history
-from bench.kit.application import CALLS, Application
+from bench.kit import application, history, resuming
+from bench.kit.application import Application
 from bench.kit.clusters import cpu_s, process_cpu_s, settle
 from bench.kit.load import alternating
 from bench.kit.options import Option, Options
@@ -34,6 +37,7 @@ from bench.kit.report import Report, median_ratio, quotient
 from raftkv import AsyncClient, Compacted
 from raftkv.local import AsyncLocalCluster
 
+CALLS = {**application.CALLS, **resuming.CALLS}
 RATIO_MAX = 1.3
 KEYS_MIN = 100  # with fewer, the application would have no job
 OPTIONS = [
@@ -46,6 +50,7 @@ OPTIONS = [
     Option("--nodes", 1, "number of nodes in each cluster", choices=[1]),
 ]
 __doc__ += "\nThe rows are:\n\n" + textwrap.fill(" ".join(CALLS), 116, break_on_hyphens=False)
+Rows = dict[str, dict[str, float]]
 Sides = dict[str, tuple[AsyncLocalCluster, Application]]
 
 
@@ -81,7 +86,7 @@ async def compare(name: str, sides: Sides, options: Options) -> dict[str, float]
 
 
 async def measure(names: list[str], sides: Sides, options: Options, report: Report) -> None:
-    steps: list[dict[str, dict[str, float]]] = []
+    steps: list[Rows] = []
     for keys in sorted(set(options.keys)):
         for cluster, app in sides.values():
             await app.grow(keys)
@@ -90,23 +95,28 @@ async def measure(names: list[str], sides: Sides, options: Options, report: Repo
             age: (await app.client.range("", prefix=True, count_only=True)).count for age, (_, app) in sides.items()
         }
         report.add(f"{keys} keys", {"live_keys": counts})
-        steps.append(rows := {})
-        report.line(
-            "\n| call | node, new | old | ratio | client, new | old | ratio | node's first call, new | old | growth |"
-        )
-        report.line("|---" * 10 + "|")
-        for name in names:
-            row = rows[name] = await compare(name, sides, options)
-            cells = [name]
-            for part in ("node", "client"):
-                cells += [f"{row[f'{part}_us_new']:,}", f"{row[f'{part}_us_old']:,}", f"{row[f'{part}_ratio']:.2f}"]
-            cells += [f"{row[f'first_node_us_{age}']:,}" for age in ("new", "old")]
-            cells.append(f"{quotient(row['node_us_old'], steps[0][name]['node_us_old']):.1f}" if steps[1:] else "")
-            report.line(f"| {' | '.join(cells)} |")
-        report.content[f"{keys} keys"]["rows"] = rows  # they are printed already
-        ratios = {name: max(row["node_ratio"], row["client_ratio"]) for name, row in rows.items()}
-        above = [name for name, ratio in ratios.items() if ratio > RATIO_MAX and not name.startswith("idle")]
-        report.goal(f"at most {RATIO_MAX} times the CPU time; above it: {', '.join(above) or 'none'}", not above)
+        steps.append(await tabulate(names, sides, options, report, steps[0] if steps else {}))
+        report.content[f"{keys} keys"]["rows"] = steps[-1]  # they are printed already
+
+
+async def tabulate(names: list[str], sides: Sides, options: Options, report: Report, first_step: Rows) -> Rows:
+    rows: Rows = {}
+    report.line(
+        "\n| call | node, new | old | ratio | client, new | old | ratio | node's first call, new | old | growth |"
+    )
+    report.line("|---" * 10 + "|")
+    for name in names:
+        row = rows[name] = await compare(name, sides, options)
+        cells = [name]
+        for part in ("node", "client"):
+            cells += [f"{row[f'{part}_us_new']:,}", f"{row[f'{part}_us_old']:,}", f"{row[f'{part}_ratio']:.2f}"]
+        cells += [f"{row[f'first_node_us_{age}']:,}" for age in ("new", "old")]
+        cells.append(f"{quotient(row['node_us_old'], first_step[name]['node_us_old']):.1f}" if first_step else "")
+        report.line(f"| {' | '.join(cells)} |")
+    ratios = {name: max(row["node_ratio"], row["client_ratio"]) for name, row in rows.items()}
+    above = [name for name, ratio in ratios.items() if ratio > RATIO_MAX and not name.startswith("idle")]
+    report.goal(f"at most {RATIO_MAX} times the CPU time; above it: {', '.join(above) or 'none'}", not above)
+    return rows
 
 
 async def describe(client: AsyncClient) -> dict[str, object]:
@@ -138,6 +148,26 @@ async def run(options: Options, report: Report) -> None:
     if min(options.keys) < KEYS_MIN:
         sys.exit(f"--keys: {min(options.keys)} is less than {KEYS_MIN}")
     names = [name for name in CALLS if any(fnmatch.fnmatch(name, pattern) for pattern in options.only or "*")]
+    for calls, run_part in ((application.CALLS, run_application), (resuming.CALLS, run_resuming)):
+        if chosen := [name for name in names if name in calls]:
+            await run_part(chosen, options, report)
+
+
+async def run_resuming(names: list[str], options: Options, report: Report) -> None:
+    deleted_keys = {"new": 0, "old": min(options.history, resuming.DELETED_KEYS_MAX)}
+    async with contextlib.AsyncExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        sides: Sides = {}
+        for age, count in deleted_keys.items():
+            cluster, client = await stack.enter_async_context(history.started(directory / age, options))
+            await resuming.prepare(client, count)
+            await settle(cluster)
+            sides[age] = cluster, Application(client, cluster.endpoints[0], stack)
+        report.add("after a compaction", {"deleted_keys": deleted_keys})
+        report.content["after a compaction"]["rows"] = await tabulate(names, sides, options, report, {})
+
+
+async def run_application(names: list[str], options: Options, report: Report) -> None:
     async with contextlib.AsyncExitStack() as stack:
         directory, began = Path(stack.enter_context(tempfile.TemporaryDirectory())), time.monotonic()
         old = await stack.enter_async_context(history.old_cluster(options.keep or directory, options))

@@ -19,8 +19,6 @@ cutoff sees the changes before it. So a read can also see a transaction's first 
 
 from __future__ import annotations
 
-import heapq
-import itertools
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Generator, Iterator
 from heapq import merge
@@ -30,6 +28,7 @@ from raftkv._pb.common_pb2 import Event, KeyValue
 from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.index.pages import Pair
 from raftkv.state.index.past import Count, Difference, Past, find
+from raftkv.state.key_history import blind_seeks_cost, change_ids
 from raftkv.state.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
@@ -57,6 +56,8 @@ _DELETED = b"\xff"  # in place of metadata: the key is not live. It compares as 
 _HISTORY_LEAD = 3
 """In the race for the past, the history entries get this many steps for each step of the records."""
 _meta_of = itemgetter(1)
+_ASSUMED_REVISIONS = 1000
+"""A scan's average cost includes this many revisions of one small change, so that a few large ones do not mislead."""
 
 _SKIPS_BEFORE_SEEK = 8
 """After skipping this many history entries of one key, seek instead of iterating further. A seek costs about as much as
@@ -392,22 +393,28 @@ class Reader:
 
     def _records_from(self, revision: int, keys: Collection[bytes]) -> Iterator[tuple[bytes, bytes]]:
         """Yield the stored records from `revision` on: at least those of `keys`, or else all."""
-        # The changes of the compact revision have no history entries, so only a scan finds them.
-        scan_end = max(revision, self.compact_revision + 1) if keys else self.revision + 1
-        first = CHANGE_ID.pack(scan_end, 0)
-        yield from self.iterate(RECORD_PREFIX + CHANGE_ID.pack(revision, 0), RECORD_PREFIX + first)
-        for change_id, _ in itertools.groupby(heapq.merge(*(self._change_ids(key, first) for key in keys))):
-            if first <= change_id < CHANGE_ID.pack(self.revision + 1, 0):
-                yield RECORD_PREFIX + change_id, self.record(change_id)
+        first, end = CHANGE_ID.pack(revision, 0), CHANGE_ID.pack(self.revision + 1, 0)
+        records = self.iterate(RECORD_PREFIX + first, RECORD_PREFIX + end)
+        return self._scan_or_look_up(records, revision, keys) if keys else records
 
-    def _change_ids(self, key: bytes, first: bytes) -> Iterator[bytes]:
-        """Yield the ids of a key's changes from `first` on, in order, with repeats and perhaps an earlier one."""
-        prefix = history_prefix(key)
-        for store_key, replaced in self.iterate(prefix + first, history_prefix_end(prefix)):
-            yield replaced[:CHANGE_ID_BYTES]  # the put that creates a key has no entry of its own
-            yield store_key[-CHANGE_ID_BYTES:]
-        if current := self.live(key):
-            yield current[:CHANGE_ID_BYTES]
+    def _scan_or_look_up(
+        self, records: Iterator[tuple[bytes, bytes]], first_revision: int, keys: Collection[bytes]
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield `records` as long as the rest of that scan seems cheaper than a lookup, and then those of `keys`."""
+        metas = {key: self.live(key) for key in keys}
+        lookup_cost = blind_seeks_cost(metas, CHANGE_ID.pack(first_revision, 0)) if self.compact_revision > 0 else 0
+        scan_cost = 0
+        for store_key, record in records:
+            revision, _ = CHANGE_ID.unpack_from(store_key, 1)
+            revision_cost = (_ASSUMED_REVISIONS + scan_cost) / (_ASSUMED_REVISIONS + revision - first_revision)
+            # The changes of the compact revision have no history entries, so only a scan finds them.
+            if revision > self.compact_revision and (self.revision + 1 - revision) * revision_cost > lookup_cost:
+                for change_id in change_ids(self._source, metas, store_key[1:]):
+                    if change_id < CHANGE_ID.pack(self.revision + 1, 0):
+                        yield RECORD_PREFIX + change_id, self.record(change_id)
+                return
+            scan_cost += 1 + len(record) // BYTES_PER_COST
+            yield store_key, record
 
     def _changes(
         self,

@@ -158,6 +158,8 @@ class StateView:
         """Add the next `size` pairs after `last_key` to `pairs`, or fewer large ones. Return False at the end."""
         cursor, key, bytes_left = self._cursor, last_key or start, READ_BATCH_BYTES
         step, get_key, get_value = cursor.prev if reverse else cursor.next, cursor.key, cursor.value
+        # No key of the range can follow this one, and a further step might pass a million deleted keys.
+        final_key = stop[:-1] if stop and not reverse and stop.endswith(b"\0") else None
         with self._lock:
             try:
                 self._move_on(start, stop, last_key, reverse)
@@ -169,6 +171,8 @@ class StateView:
                     if crc32c(record := key + value) != CRC_RESIDUE:
                         raise self._damage.found(key, "checksum does not match")
                     pairs.append((key, value[:-4]))
+                    if key == final_key:
+                        return False
                     size -= 1
                     if not size or (bytes_left := bytes_left - len(record)) < 0:
                         self._position = key
