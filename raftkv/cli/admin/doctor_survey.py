@@ -23,6 +23,7 @@ from raftkv.client.methods import AUTH_STATUS, MEMBER_LIST, Method
 from raftkv.client.status_errors import other_errors
 from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
+from raftkv.rpc.probes import PROBE_HEADERS
 
 _FOLLOW = Method("/raftkv.v1.Activity/Follow", FollowRequest.SerializeToString, ActivityReport.FromString)
 _LARGEST = Method("/raftkv.v1.Usage/Largest", LargestRequest.SerializeToString, LargestResponse.FromString)
@@ -47,6 +48,7 @@ def _failure(address: str, error: RaftkvError) -> Answer:
 
 
 async def _ask(settings: Settings, node: NodeClient) -> Answer:
+    node.headers = PROBE_HEADERS
     try:
         status = await node.status()
     except DeadlineExceeded as error:
@@ -86,7 +88,9 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
 
 async def _members_without_login(node: NodeClient, settings: Settings) -> MemberListResponse:
     try:
-        return await node.endpoint.unary(MEMBER_LIST)(MemberListRequest(), timeout=settings.timeout_s, metadata=())
+        return await node.endpoint.unary(MEMBER_LIST)(
+            MemberListRequest(), timeout=settings.timeout_s, metadata=node.headers
+        )
     except grpc.aio.AioRpcError as error:
         raise RaftkvError(error.details() or "") from error
 
@@ -97,7 +101,7 @@ async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Ans
         async with time_limits.timeout(timeout_s):
             call = await prepare_stream(node._client._context, node.endpoint, timeout_s)
             asked_at = time.time()
-            async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True))) as reports:
+            async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True), node.headers)) as reports:
                 async for report in reports:
                     if not (clock := report.facts.wall_clock):  # an older node
                         break

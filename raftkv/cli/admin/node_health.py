@@ -13,6 +13,7 @@ from raftkv.cli.common.calls import NodeClient
 from raftkv.client.errors import AuthError, RaftkvError
 from raftkv.client.methods import ALARM, MEMBER_LIST, RANGE
 from raftkv.client.status_errors import alarms_in
+from raftkv.rpc.probes import HEALTH_KEY, PROBE_HEADERS
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -26,6 +27,7 @@ class Health:
 
 async def check_health(node: NodeClient) -> Health:
     """Check a node. An alarm makes it unhealthy where it also fails the node's /health."""
+    node.headers = PROBE_HEADERS
     member, alarms = 0, None
     with contextlib.suppress(AuthError):  # unlike the alarm list, the status needs no quorum, but it may need root
         status = await node.status()
@@ -60,7 +62,7 @@ async def timed_read(node: NodeClient) -> tuple[float, bool]:
     """Make a linearizable read. Return its seconds, and whether the caller was allowed to read a key."""
     started_at = time.perf_counter()
     try:
-        await node.call(RANGE, RangeRequest(key=b"health"))
+        await node.call(RANGE, RangeRequest(key=HEALTH_KEY))
     except AuthError as error:
         if error.code == "AUTH_FAILED":  # the user name or password is wrong
             raise

@@ -92,6 +92,7 @@ class NodeClient:
         )
         self.pool = self._client._context.pool
         self.cluster_id = 0  # from the latest response; 0 if there was none
+        self.headers: tuple[tuple[str, str], ...] = ()  # sent with each call
 
     async def __aenter__(self) -> NodeClient:
         self.pool.ensure_open()
@@ -124,7 +125,7 @@ class NodeClient:
         from raftkv.client.calls import one_node
 
         response = await one_node.call_endpoint(
-            self._client._context, self.endpoint, method, request, timeout_s or self._timeout_s
+            self._client._context, self.endpoint, method, request, timeout_s or self._timeout_s, self.headers
         )
         self.cluster_id = response.header.cluster_id or self.cluster_id
         return response

@@ -19,6 +19,7 @@ from raftkv.client.options import TimeoutArg, timeout_from
 from raftkv.common.cancelling import cancellation_count
 from raftkv.rpc.grpc_library import grpc
 
+Headers = tuple[tuple[str, str], ...]
 _READS = (STATUS.path, MEMBER_LIST.path, HASH_KV.path)
 
 
@@ -61,7 +62,7 @@ class NodeCall:
         await pool.login.ensure_logged_in(self._deadline)
 
     async def responses(
-        self, method: Method[RequestT, ResponseT], request: RequestT
+        self, method: Method[RequestT, ResponseT], request: RequestT, headers: Headers = ()
     ) -> AsyncGenerator[ResponseT, None]:
         """Call a server-streaming method. After the first response, the call is never retried."""
         has_response = False
@@ -70,7 +71,7 @@ class NodeCall:
             while True:
                 with Attempt(self._context.pool, self.endpoint) as attempt:
                     start = self.endpoint.server_stream(method)
-                    call = start(request, timeout=self.remaining_s(), metadata=attempt.metadata)
+                    call = start(request, timeout=self.remaining_s(), metadata=attempt.metadata + headers)
                     try:
                         responses = aiter(call)
                         while (response := await next_within_deadline(responses)) is not None:
@@ -116,6 +117,7 @@ async def call_endpoint(
     method: Method[RequestT, ResponseT],
     request: RequestT,
     timeout: TimeoutArg,
+    headers: Headers = (),
 ) -> ResponseT:
     """Make a call at one endpoint. If the endpoint is still connecting, the call waits for it."""
     pool = context.pool
@@ -130,7 +132,9 @@ async def call_endpoint(
             while True:
                 with Attempt(pool, endpoint) as attempt:
                     # gRPC's `wait_for_ready` is left off, so the call fails as soon as connecting has failed.
-                    sent = endpoint.unary(method)(request, timeout=call.remaining_s(), metadata=attempt.metadata)
+                    sent = endpoint.unary(method)(
+                        request, timeout=call.remaining_s(), metadata=attempt.metadata + headers
+                    )
                     cancellations = cancellation_count()
                     if method.path in _READS and context.retry is not None:
                         endpoint.pinned_reads[sent] = True

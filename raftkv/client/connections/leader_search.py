@@ -24,6 +24,7 @@ from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS
 from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.grpc_library import rpc_errors
+from raftkv.rpc.probes import PROBE_HEADERS
 
 
 class SearchPool(Protocol):
@@ -69,6 +70,7 @@ class LeaderSearch:
         """Return whether the node has told its status."""
         view, login, members = self._pool.view, self._pool.login, self._pool.members
         metadata, was_logged_in, generation, is_hidden = login.metadata, not login.is_required, view.generation, False
+        headers = metadata if was_logged_in else metadata + PROBE_HEADERS  # a node may insist on the login
         status, started_at = StatusResponse(), endpoint.clock()
         try:
             if self._is_status_denied or not members.names:  # the leader is to be announced by its name
@@ -76,14 +78,14 @@ class LeaderSearch:
                 request = MemberListRequest(linearizable=self._is_status_denied and not view.is_raftkv)
                 with contextlib.suppress(*() if self._is_status_denied else rpc_errors()):
                     listed = await endpoint.unary(MEMBER_LIST)(
-                        request, timeout=timing.QUESTION_TIMEOUT_S, metadata=metadata
+                        request, timeout=timing.QUESTION_TIMEOUT_S, metadata=headers
                     )
                     members.remember(listed)
                     status = status_from_members(listed)
                     is_hidden = request.linearizable and not status.leader and not listed.history
             if not (status.leader or self._is_status_denied):
                 status = await endpoint.unary(STATUS)(
-                    StatusRequest(), timeout=timing.QUESTION_TIMEOUT_S, metadata=metadata
+                    StatusRequest(), timeout=timing.QUESTION_TIMEOUT_S, metadata=headers
                 )
         except rpc_errors() as error:
             login.renew_if_rejected(error, metadata)

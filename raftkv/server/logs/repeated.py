@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
@@ -39,6 +40,7 @@ class RateLimitedLog:
         distinct_by: tuple[str, ...] = ("reason",),
         level: int = logging.WARNING,
         grace_period_s: float = 0.0,
+        on_quiet: Callable[[], object] = lambda: None,
     ) -> None:
         """
         Args:
@@ -48,12 +50,14 @@ class RateLimitedLog:
                 vary constantly, such as sizes and times.
             level: the level of the lines, as in `logging`.
             grace_period_s: a problem that is resolved within this time is not logged.
+            on_quiet: called when the problem has not occurred for `QUIET_S`, after its last line.
         """
         self._log = log
         self._event = event
         self._distinct_by = distinct_by
         self._level = level
         self._grace_period_s = grace_period_s
+        self._on_quiet = on_quiet
         self._count = 0
         self._logged_count = 0  # the value of `_count` when the latest line was logged
         self._logged_combinations: set[tuple[object, ...]] = set()  # values of the `distinct_by` fields
@@ -123,5 +127,6 @@ class RateLimitedLog:
             self._next_reminder_at = now + min(max(CHECK_S, now - self._first_seen_at), REMIND_S_MAX)
         if is_quiet:
             self._reset()
+            self._on_quiet()
         else:
             self._timer = loop.call_later(CHECK_S, self._check)

@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 import structlog
 from google.protobuf.message import DecodeError, Message
 
-from raftkv._pb import auth_pb2, cluster_pb2, maintenance_pb2
+from raftkv._pb import auth_pb2, cluster_pb2, kv_pb2, maintenance_pb2
+from raftkv.rpc.methods import Context
+from raftkv.rpc.probes import HEALTH_KEY, PROBE_HEADER, PROBED_METHODS
 from raftkv.server.logs.repeated import RateLimitedLog
 
 TEXT_LENGTH_MAX: Final = 1024
@@ -41,6 +44,9 @@ AUDITED: Final[dict[str, tuple[type[Message], dict[str, str]]]] = {
 }
 """By method: the type of its request, and the only fields that may be logged, with their names in the log."""
 DENIALS: Final = frozenset(("PERMISSION_DENIED", "INVALID_AUTH_TOKEN", "USER_NAME_EMPTY"))
+COMBINATIONS_MAX: Final = 1024
+"""How many combinations of user, method and reason are logged at a time, for each event. One user cannot reach this."""
+_HEALTH_READ: Final = kv_pb2.RangeRequest(key=HEALTH_KEY).SerializeToString()
 
 
 def log_audit(method: str, request: bytes, *, user: str, address: str, result: str) -> None:
@@ -56,10 +62,7 @@ class Refusals:
         # A correct client's token expires too, so a missing or invalid one is no warning.
         levels = {"login_failed": logging.WARNING, "call_denied": logging.WARNING, "login_needed": logging.INFO}
         self.counts = dict.fromkeys(levels, 0)
-        self._logs = {
-            event: RateLimitedLog(structlog.get_logger(), event, distinct_by=("user", "method", "reason"), level=level)
-            for event, level in levels.items()
-        }
+        self._logs = {event: _RefusalLog(event, level) for event, level in levels.items()}
 
     def add(self, method: str, reason: str, *, user: str, address: str) -> None:
         """Record a failed login, or a call that has ended with one of `DENIALS`."""
@@ -69,6 +72,34 @@ class Refusals:
             event = "call_denied" if reason == "PERMISSION_DENIED" else "login_needed"
         self.counts[event] += 1
         self._logs[event].add(method=method, user=printable(user), address=address, reason=reason)
+
+
+class _RefusalLog:
+    """Logs one event. Each combination has its own count and reminders, so that a noisy client hides no other."""
+
+    def __init__(self, event: str, level: int) -> None:
+        self._event = event
+        self._create_log = partial(RateLimitedLog, structlog.get_logger(), distinct_by=(), level=level)
+        self._logs: dict[tuple[str, str, str], RateLimitedLog] = {}
+        self._left_out = self._create_log("refusals_left_out")
+
+    def add(self, *, method: str, user: str, address: str, reason: str) -> None:
+        combination = user, method, reason
+        if combination not in self._logs:
+            if len(self._logs) >= COMBINATIONS_MAX:
+                self._left_out.add(kind=self._event)
+                return
+            self._logs[combination] = self._create_log(self._event, on_quiet=partial(self._logs.pop, combination))
+        self._logs[combination].add(method=method, user=user, address=address, reason=reason)
+
+
+def is_denied_probe(method: str, reason: str, request: bytes | None, context: Context) -> bool:
+    """Return whether a denial is a normal part of a health check or of `raftkv doctor`; see `raftkv.rpc.probes`."""
+    if reason == "INVALID_AUTH_TOKEN":  # or probes could be used to try tokens unseen
+        return False
+    if method == "Range":
+        return request == _HEALTH_READ
+    return method in PROBED_METHODS and bool(context.header(PROBE_HEADER))
 
 
 def printable(text: str | bytes) -> str:

@@ -29,7 +29,7 @@ from raftkv.server.errors import DeadlineExceeded, NoLeader, OutOfService
 from raftkv.server.grpc_errors import ErrorStatus, abort, status_for_error
 from raftkv.server.health.verdict import Needs
 from raftkv.server.load.limits import Inflight, unlimited_inflight
-from raftkv.server.logs.security import DENIALS
+from raftkv.server.logs.security import DENIALS, is_denied_probe
 from raftkv.server.node_api import NodeApi
 from raftkv.server.observe.measures import Histogram
 from raftkv.server.observe.tracing import RequestTrace, current_trace
@@ -261,7 +261,7 @@ class MethodRegistry:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
             except Exception as error:  # the client gets a status, never a traceback
-                await self._fail(error, method, counts, context, size, has_begun=has_begun)
+                await self._fail(error, method, counts, context, request, has_begun=has_begun)
                 raise AssertionError("abort does not return") from error
             finally:
                 duration_s = node.clock() - started_at
@@ -314,7 +314,7 @@ class MethodRegistry:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
             except Exception as error:  # noqa: BLE001 - the client gets a status, never a traceback
-                await self._fail(error, method, counts, context, size)
+                await self._fail(error, method, counts, context, request)
             counts.ok += 1
 
         return handle
@@ -385,13 +385,14 @@ class MethodRegistry:
         method: ServiceMethod,
         counts: MethodCounts,
         context: Context,
-        size: int | None = None,
+        request: bytes | None = None,
         *,
         has_begun: bool = True,
     ) -> None:
         """Fail the call with the status for `error`. Always raises, as gRPC's `abort` does."""
         if isinstance(error, NodeFatal | StateDamaged) and not isinstance(error, Unreadable):
             self._node.exit_fatal(error)  # exits the process, except in tests
+        size = None if request is None else len(request)
         error_status = status_for_error(error, method=method.name, mutates=method.mutates, request_bytes=size)
         if isinstance(error, OutOfService) and go_clients.is_go_client(context):
             self._go_aways.schedule(context)
@@ -401,7 +402,7 @@ class MethodRegistry:
                 )
         error.__traceback__ = None  # avoids a cycle if a frame in the traceback holds the future that raised `error`
         counts.add_error(error_status)
-        if error_status.name in DENIALS:
+        if error_status.name in DENIALS and not is_denied_probe(method.name, error_status.name, request, context):
             self._access.report_denial(self._access.caller(context), context, method.name, error_status.name)
         if (trace := current_trace.get()) is not None:
             trace.finish(error_status.name)

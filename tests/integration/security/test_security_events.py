@@ -92,6 +92,18 @@ def test_refusals_are_counted_on_every_path_and_logged_at_a_bounded_rate(nodes):
     assert "private" not in nodes.log("n1")
 
 
+@pytest.mark.parametrize("flags", [(), ("--strict-auth",)])
+def test_a_passing_check_is_no_refusal(nodes, flags):
+    secure(nodes, f"--listen-metrics={nodes.spare}", *flags)
+    before = metric(nodes.spare, "raftkv_auth_failures_total")
+    for login in (f"--user=root:{PASSWORD}", f"--user=shop:{PASSWORD}", *([] if flags else [""])):
+        for command in ("health", "health --cluster", "doctor"):
+            code, output, *_ = ask_raftkv(nodes.client["n1"], *f"{command} {login}".split())
+            assert code == 0, output
+            assert metric(nodes.spare, "raftkv_auth_failures_total") == before, (command, login, nodes.log("n1"))
+    assert not logged(nodes, "call_denied")
+
+
 @pytest.mark.parametrize("log_format", ["json", "console"])
 def test_a_name_cannot_forge_a_line(nodes, log_format):
     nodes.start("n1", f"--log-format={log_format}")
