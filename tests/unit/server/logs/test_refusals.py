@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.server.logs import security
 from raftkv.server.logs.security import Refusals, is_denied_probe
-from tests.unit.server.logs.test_repeated import Time
+from tests.unit.server.logs.moved_time import Time
 
 
 def deny(refusals, user, method="Put"):
