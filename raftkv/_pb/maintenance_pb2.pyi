@@ -229,6 +229,7 @@ class StatusResponse(_message.Message):
     RAFTKV_VERSION_FIELD_NUMBER: _builtins.int
     CONDITIONS_FIELD_NUMBER: _builtins.int
     PROGRESS_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """Plain X.Y.Z: clients parse it."""
     dbSize: _builtins.int
@@ -259,6 +260,10 @@ class StatusResponse(_message.Message):
     def progress(self) -> Global___MaintenanceProgress:
         """Always set, except by etcd and by nodes before 0.6.0."""
 
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActiveCondition]:
+        """States that may be harmless; not of etcd. Clients take every unknown name in `conditions` for a problem."""
+
     def __init__(
         self,
         *,
@@ -279,10 +284,11 @@ class StatusResponse(_message.Message):
         raftkv_version: _builtins.str = ...,
         conditions: _abc.Iterable[Global___ActiveCondition] | None = ...,
         progress: Global___MaintenanceProgress | None = ...,
+        notes: _abc.Iterable[Global___ActiveCondition] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["downgradeInfo", b"downgradeInfo", "header", b"header", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "progress", b"progress", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "raftkv_version", b"raftkv_version", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "notes", b"notes", "progress", b"progress", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "raftkv_version", b"raftkv_version", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

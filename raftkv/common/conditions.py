@@ -16,7 +16,7 @@ class Condition(NamedTuple):
     """A row of `CONDITIONS`."""
 
     name: str
-    severity: Literal["critical", "warning"]
+    severity: Literal["critical", "warning", "note"]
     """Critical if requests fail or data is at risk now."""
     summary: str
     remedy: str
@@ -220,13 +220,14 @@ _ROWS: Final = (
         "a-certificate-needs-replacing",
     ),
     Condition(
-        "client_certificate_expiring", "warning", "A client uses a certificate that expires soon.",
-        "Renew it, and restart the client, since open connections keep the old certificate.",
+        "client_certificate_expiring", "warning", "A client has connected with a certificate that expires soon.",
+        "Renew it. The warning clears when the client connects with the new certificate, or after an hour.",
         "a-certificate-needs-replacing",
     ),
     Condition(
-        "client_certificate_expired", "warning", "A client's certificate has expired, so it cannot connect again.",
-        "Renew it, and restart the client, since open connections keep the old certificate.",
+        "client_certificate_expired", "warning", "A client was refused because its certificate has expired.",
+        "Renew it, and restart the client unless it rereads its files. The node's log has the client's address. "
+        "The warning clears an hour after the last refusal.",
         "a-certificate-needs-replacing",
     ),
     Condition(
@@ -246,9 +247,19 @@ _ROWS: Final = (
         "backups-have-stopped", 600,
     ),
 )
+_NOTE_ROWS: Final = (
+    Condition(
+        "client_certificate_outlived", "note",
+        "The certificate of an open connection has expired. The node cannot know whether it was renewed.",
+        "Check that the client has a renewed certificate, which it needs for its next connection.",
+        "a-certificate-needs-replacing",
+    ),
+)
 # fmt: on
 
 CONDITIONS: Final = {row.name: row for row in _ROWS}
 """All conditions by name. A newer node may report a name that is not here."""
+NOTES: Final = {row.name: row for row in _NOTE_ROWS}
+"""States that may need nobody. They have no metric and no alert, and only `raftkv doctor` shows them."""
 BY_REASON: Final = {row.reason: row for row in _ROWS if row.reason}
 BY_ALARM: Final = {row.alarm: row for row in _ROWS if row.alarm}

@@ -18,6 +18,7 @@ SETUP_TIMEOUT_S: Final = 30.0
 READS_AFTER_ALERT_MAX: Final = 4
 """After a failed handshake, the client may keep sending until it sees our TLS alert. Each read of such data causes
 another `do_handshake` call. After this many of those calls, the server gives up and drops the connection."""
+_CERT_HAS_EXPIRED: Final = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED
 _HTTP2_PREFIX: Final = b"PRI "  # how the preface of HTTP/2 begins
 _USE_HTTPS_RESPONSE: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nThis port speaks TLS: use https://\n"
 
@@ -41,6 +42,10 @@ class OpeningFailed(Exception):
     The message gives the reason, and refers to the client as "it". The message is empty if the client simply
     disconnected.
     """
+
+
+class CertificateExpired(OpeningFailed):
+    """The client's certificate comes from a trusted CA, but it or its chain has expired."""
 
 
 # Collects the errors of the current task's TLS handshake.
@@ -102,7 +107,12 @@ async def open_accepted(accepted: socket.socket, tls: ServerTls | None, protocol
         elif not detector.is_handed_over:
             detector.transport.abort()
     if not detector.is_handed_over:
-        raise OpeningFailed(tls_error_text(tls_errors[0]) if tls_errors else detector.refusal_reason)
+        raise _handshake_failure(tls_errors[0]) if tls_errors else OpeningFailed(detector.refusal_reason)
+
+
+def _handshake_failure(error: ssl.SSLError) -> OpeningFailed:
+    has_expired = isinstance(error, ssl.SSLCertVerificationError) and error.verify_code == _CERT_HAS_EXPIRED
+    return (CertificateExpired if has_expired else OpeningFailed)(tls_error_text(error))
 
 
 async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:

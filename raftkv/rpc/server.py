@@ -33,7 +33,7 @@ from raftkv.rpc.connection import LOG, Connection, Traffic, address_text
 from raftkv.rpc.dropped import DroppedConnectionLog
 from raftkv.rpc.held_calls import CHECKED_CALL_UNITS, UNCHECKED_CALL_UNITS, CallBudgets
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
-from raftkv.rpc.opening import OpeningFailed, ServerTls, open_accepted
+from raftkv.rpc.opening import CertificateExpired, OpeningFailed, ServerTls, open_accepted
 from raftkv.rpc.peer_certificates import PeerCertificates
 from raftkv.rpc.plain_call import PlainCall
 from raftkv.rpc.trailers import ERROR_TRAILER, EXECUTED_TRAILER
@@ -278,6 +278,8 @@ class Server:
                 await open_accepted(accepted, tls, create_protocol)  # detects the client's protocol first
         except OpeningFailed as error:
             pending.failure_reason = str(error)
+            if isinstance(error, CertificateExpired):
+                self.certificates.add_expired(split_host_port(pending.peer_address)[0])
         except OSError:  # the client has closed the connection already
             accepted.close()
             if pending.successor is not None:

@@ -72,7 +72,7 @@ class ActiveCondition:
     name: str
     detail: str = ""
     member: int = 0  # the member concerned; 0 for this node or the whole cluster
-    detail_for_root: str = ""  # if it names a user, whom other tenants must not learn of
+    detail_for_root: str = ""  # if it names a user or a client, whom other tenants must not learn of
 
 
 class MembersApi(Protocol):

@@ -700,13 +700,20 @@ def test_the_certificate_of_a_client_ends(nodes, tmp_path, name):
     flags = f"--cert-file={own.cert}", f"--key-file={own.key}", f"--trusted-ca-file={own.ca}", "--allow-plaintext"
     with nodes.running("n1", *flags):
         operator = Operator([address])
-        with connect(seconds=8) if name.endswith("expired") else connect(days=29) as client:
-            client.put("k", "v")
-            assert_process_fires(nodes, name, address)
-            operator.find(name)
-            operator.is_told("restart the client")
+        if name.endswith("expired"):
+            with connect(seconds=-5) as client, pytest.raises(raftkv.RaftkvError):
+                client.put("k", "v", timeout=2)
+        else:
+            with connect(days=29) as client:
+                client.put("k", "v")
+        assert_process_fires(nodes, name, address)
+        operator.find(name)
+        operator.is_told("Renew it")
         with connect(days=31) as client:
             client.put("k", "v")
+        if name.endswith("expired"):  # a refusal has no name, so this may have been another client
+            operator.find(name)
+        else:
             operator.sees_it_clear()
 
 

@@ -20,7 +20,7 @@ from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.client.cluster import version_text
 from raftkv.client.connections.addresses import is_loopback
 from raftkv.client.status_errors import conditions_in
-from raftkv.common.conditions import CONDITIONS, RECOVER, Condition
+from raftkv.common.conditions import CONDITIONS, NOTES, RECOVER, Condition
 from raftkv.common.host_port import split_host_port
 
 SEVERITIES = ("critical", "warning", "note")
@@ -234,6 +234,7 @@ def _conditions(survey: Survey) -> Iterator[Finding]:
                 yield _from_table(row, "", detail)
             else:
                 yield _from_table(row, subject if member else "", "" if row.alarm else detail)
+        yield from (_from_table(NOTES[each.name], name, each.detail) for each in status.notes if each.name in NOTES)
         if answer.error and not answer.is_refused and not any(each.severity == "critical" for each in conditions):
             yield Finding(
                 "read_failed",

@@ -64,6 +64,10 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
             break
     if status.raftkv_version:
         answer = await _with_facts(answer, node, settings.timeout_s)
+    is_about_clients = any(each.name.startswith("client_") for each in (*status.conditions, *status.notes))
+    if is_about_clients and answer.facts and settings.credentials:
+        with contextlib.suppress(RaftkvError):  # only root is told which clients, and the first status had no login
+            answer = dataclasses.replace(answer, status=await node.status())
     if any(condition.name in ABOUT_THE_QUOTA for condition in status.conditions):
         with contextlib.suppress(RaftkvError):  # an older node, or a caller who is not root
             if (largest := await node.call(_LARGEST, LargestRequest())).HasField("total"):

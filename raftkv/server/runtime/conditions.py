@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from itertools import groupby, islice
 from typing import Final
 
 from raftkv._pb.maintenance_pb2 import AlarmType
@@ -14,6 +13,7 @@ from raftkv.replica.admission import standing
 from raftkv.replica.admission.gate import Gate
 from raftkv.replica.corruption_check import CorruptionCheck
 from raftkv.replica.levels import FEATURE_LEVEL
+from raftkv.rpc.peer_certificates import PeerCertificate
 from raftkv.rpc.server import Server
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.health.verdict import DISK_FULL
@@ -110,11 +110,18 @@ class NodeConditions:
             for setting, end in port.near_end(now).items():
                 name = "certificate_expired" if end.timestamp() < now else "certificate_expiring"
                 yield ActiveCondition(name, f"--{setting.replace('_', '-')} is valid until {end:%Y-%m-%d %H:%M} UTC")
-        for is_past, group in groupby(self._server.certificates.near_end(now), lambda each: each.end < now):
-            name = "client_certificate_expired" if is_past else "client_certificate_expiring"
-            for each in islice(group, CERTIFICATES_LISTED_MAX):
-                end = datetime.fromtimestamp(each.end, UTC)
-                detail = f"serial number {each.serial} is valid until {end:%Y-%m-%d %H:%M} UTC"
-                yield ActiveCondition(name, detail, detail_for_root=f"{each.name!r} with {detail}")
+        clients = self._server.certificates
+        for each in clients.near_end()[:CERTIFICATES_LISTED_MAX]:
+            yield _about_certificate("client_certificate_expiring", each)
+        for host in clients.refused_hosts()[:CERTIFICATES_LISTED_MAX]:
+            yield ActiveCondition("client_certificate_expired", detail_for_root=f"a client at {host} was refused")
+        for each in clients.expired_while_open(now)[:CERTIFICATES_LISTED_MAX]:
+            yield _about_certificate("client_certificate_outlived", each)
         if any(port.has_unusable_file for port in self._tls.ports):
             yield ActiveCondition("certificate_unusable")
+
+
+def _about_certificate(name: str, certificate: PeerCertificate) -> ActiveCondition:
+    end = datetime.fromtimestamp(certificate.end, UTC)
+    detail = f"serial number {certificate.serial} is valid until {end:%Y-%m-%d %H:%M} UTC"
+    return ActiveCondition(name, detail, detail_for_root=f"{certificate.name!r} with {detail}")

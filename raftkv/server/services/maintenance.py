@@ -37,6 +37,7 @@ from raftkv._pb.maintenance_pb2 import (
     StatusRequest,
     StatusResponse,
 )
+from raftkv.common.conditions import NOTES
 from raftkv.server.auth.access import Access, RequiredLogin
 from raftkv.server.errors import InvalidField, NotLeader, NotSupported
 from raftkv.server.health.verdict import NO_LEADER, STARTING, Needs
@@ -179,7 +180,8 @@ class MaintenanceService:
                 with contextlib.suppress(Refused):
                     self._access.caller(context).check_root()
                     detail = condition.detail_for_root
-            response.conditions.add(name=condition.name, detail=detail, member=condition.member)
+            field = response.notes if condition.name in NOTES else response.conditions
+            field.add(name=condition.name, detail=detail, member=condition.member)
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         return response.SerializeToString()

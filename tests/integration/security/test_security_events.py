@@ -122,16 +122,18 @@ def test_an_expired_certificate_is_named_to_root_and_the_sdk_says_why_it_is_refu
     def tls(files):
         return TLS(ca=files.ca, cert=files.cert, key=files.key)
 
-    def doctor(files):
+    def doctor(files, *login):
         words = "doctor", "-o", "json", "--cacert", files.ca, "--cert", files.cert, "--key", files.key
-        return ask_raftkv(nodes.client["n1"], *words)[1]
+        return ask_raftkv(nodes.client["n1"], *words, *login)[1]
 
     secure(nodes, *flags, tls=tls(root))
     assert "client_certificate" not in doctor(root)
     with Client(nodes.endpoints, tls=tls(authority.issue("shop", valid_for=timedelta(seconds=6)))) as shop:
         shop.put("shop/k", "")
-        until(lambda: "client_certificate_expired" in doctor(other))
+        until(lambda: "client_certificate_outlived" in doctor(other))
+        assert "client_certificate_expired" not in doctor(root)
         assert "'shop'" in doctor(root)
+        assert "'shop'" in doctor(other, f"--user=root:{PASSWORD}")
         assert "shop" not in doctor(other)
         shop.put("shop/k", "")
         nodes.stop("n1")
@@ -139,6 +141,9 @@ def test_an_expired_certificate_is_named_to_root_and_the_sdk_says_why_it_is_refu
         until(lambda: any(e.levelno == logging.WARNING and "certificate expired" in e.message for e in caplog.records))
         with pytest.raises(RaftkvError):
             shop.get("shop/k", timeout=0.2)
+    until(lambda: "client_certificate_expired" in doctor(other))
+    assert "a client at 127.0.0.1" in doctor(root)
+    assert "a client at" not in doctor(other)
 
 
 def test_the_jwt_key_changes_with_a_restart_of_all_nodes(tmp_path):

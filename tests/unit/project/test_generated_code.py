@@ -216,6 +216,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         "StatusResponse.raftkv_version": 101,
         "StatusResponse.conditions": 102,
         "StatusResponse.progress": 103,
+        "StatusResponse.notes": 104,
     }
 
 

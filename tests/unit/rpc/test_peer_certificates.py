@@ -1,0 +1,75 @@
+"""Only a handshake shows that a client's certificate needs renewing."""
+
+import asyncio
+import time
+
+import pytest
+
+from raftkv.rpc.peer_certificates import RECENT_CLIENTS_MAX, PeerCertificates
+
+HOUR_S = 3600
+
+
+@pytest.fixture
+async def wait(monkeypatch):
+    """Moves both clocks on by some hours."""
+    loop = asyncio.get_running_loop()
+
+    def wait(hours):
+        for owner in (loop, time):
+            monkeypatch.setattr(owner, "time", lambda clock=owner.time: clock() + hours * HOUR_S)
+
+    return wait
+
+
+def certificate(hours_left, name="shop", **fields):
+    """A certificate with a life of 24 hours."""
+    start, end = (
+        time.strftime("%b %d %H:%M:%S %Y GMT", time.gmtime(time.time() + hours * HOUR_S))
+        for hours in (hours_left - 24, hours_left)
+    )
+    return {"notBefore": start, "notAfter": end, "serialNumber": "01", "subject": ((("commonName", name),),), **fields}
+
+
+async def test_a_certificate_that_was_fresh_in_its_handshake_is_at_most_a_note(wait):
+    clients = PeerCertificates()
+    clients.add("stays", certificate(6.1))
+    clients.add("leaves", certificate(6.1, "job"))
+    clients.remove("leaves")
+    for hours, noted in ((0.5, []), (6, ["shop"])):
+        wait(hours)
+        assert (clients.near_end(), clients.refused_hosts()) == ([], [])
+        assert [each.name for each in clients.expired_while_open(time.time())] == noted
+
+
+async def test_evidence_lasts_for_an_hour_after_the_last_handshake(wait):
+    clients = PeerCertificates()
+    for connection in range(2):
+        clients.add(connection, certificate(5))
+        clients.add_expired("127.0.0.1")
+        wait(0.9)
+        assert (len(clients.near_end()), clients.refused_hosts()) == (1, ["127.0.0.1"])
+    wait(0.2)
+    assert (clients.near_end(), clients.refused_hosts()) == ([], [])
+
+
+@pytest.mark.parametrize("has_common_name", [True, False])
+async def test_only_a_fresh_certificate_of_the_same_name_clears_the_evidence(has_common_name):
+    clients = PeerCertificates()
+
+    def connect(name, hours_left):
+        clients.add(object(), certificate(hours_left, name * has_common_name, subjectAltName=(("DNS", name),)))
+
+    connect("shop", 5)
+    for other in range(2 * RECENT_CLIENTS_MAX):
+        connect(str(other), 24)
+    assert clients.near_end()
+    connect("shop", 24)
+    assert not clients.near_end()
+
+
+async def test_the_evidence_is_bounded():
+    clients = PeerCertificates()
+    for number in range(2 * RECENT_CLIENTS_MAX):
+        clients.add_expired(str(number))
+    assert len(clients.refused_hosts()) == RECENT_CLIENTS_MAX
