@@ -235,7 +235,7 @@ def unreported(data_dir: Path) -> list[Path]:
 def _took_writes(preserved: Path) -> bool:
     try:
         return bool((read_facts(preserved) or {}).get("committed"))
-    except ValueError:  # a damaged marker must neither hide a loss nor stop the node
+    except (OSError, ValueError):  # a damaged marker must neither hide a loss nor stop the node
         return True
 
 

@@ -8,8 +8,8 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from raftkv.storage.bad_sectors import names_unreadable_table
 from raftkv.storage.errors import CorruptRecord, CorruptState
+from raftkv.storage.leveldb.bad_sectors import names_unreadable_table
 
 _SHORTAGES = tuple(map(os.strerror, (errno.EMFILE, errno.ENFILE, errno.ENOMEM)))
 _INFO_LOG_TAIL_BYTES = 64 << 10

@@ -36,9 +36,9 @@ from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import Store, StoreId
-from raftkv.storage.bad_sectors import is_unreadable
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged
+from raftkv.storage.leveldb.bad_sectors import is_unreadable
 from raftkv.storage.log_marker import marked_batches
 
 FILE_NAME = "store"  # the identity file

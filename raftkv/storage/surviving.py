@@ -95,7 +95,8 @@ class Survivor:
                 if (torn_write := find_torn_write(copy)) and torn_write.fault:
                     torn_write.cut()
             except StoreDamaged:
-                if require_complete:  # otherwise, LevelDB may still read the records before the damage
+                _read_identity(copy)  # LevelDB rejects the copy, or keeps only the records before the damage
+                if require_complete:
                     raise
             identity = _read_identity(copy)
             if not require_complete:

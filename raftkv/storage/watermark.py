@@ -20,13 +20,14 @@ from __future__ import annotations
 
 import os
 import struct
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftkv.common.file_sync import sync_descriptor
-from raftkv.storage.bad_sectors import is_unreadable
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged, StoreForeign, SyncFailed
+from raftkv.storage.leveldb.bad_sectors import is_unreadable
 
 _SLOT = struct.Struct(">8sQQQ")  # without the checksum, which follows
 _CHECKSUM = struct.Struct(">I")
@@ -72,7 +73,8 @@ class Watermark:
             StoreDamaged: neither slot is valid, or one lies in a bad sector, where writing it would fail too.
             StoreForeign: the file belongs to another node.
         """
-        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        with _reporting_bad_sectors(path):
+            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
             slots = [slot for offset in (0, _SLOT_SPACING) if (slot := _read_slot(path, descriptor, offset))]
             if not slots:
@@ -97,8 +99,9 @@ class Watermark:
     def owner(path: Path) -> tuple[int, int] | None:
         """Return (cluster id, node id) from the file, or None if the file is missing or neither slot is readable."""
         try:
-            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        except FileNotFoundError:
+            with _reporting_bad_sectors(path):
+                descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        except (FileNotFoundError, StoreDamaged):
             return None
         try:
             for offset in (0, _SLOT_SPACING):
@@ -132,14 +135,20 @@ class Watermark:
             raise OSError(f"only {written} bytes were written")
 
 
-def _read_slot(path: Path, descriptor: int, offset: int) -> tuple[int, int, int] | None:
-    """Return (cluster id, node id, batch number) from the slot at `offset`, or None if the slot is invalid."""
+@contextmanager
+def _reporting_bad_sectors(path: Path) -> Iterator[None]:
     try:
-        raw = os.pread(descriptor, _SLOT.size + _CHECKSUM.size, offset)
+        yield
     except OSError as error:
         if is_unreadable(path):
             raise StoreDamaged(path, f"cannot be read: {error}", DAMAGED_STORE_ADVICE) from error
         raise
+
+
+def _read_slot(path: Path, descriptor: int, offset: int) -> tuple[int, int, int] | None:
+    """Return (cluster id, node id, batch number) from the slot at `offset`, or None if the slot is invalid."""
+    with _reporting_bad_sectors(path):
+        raw = os.pread(descriptor, _SLOT.size + _CHECKSUM.size, offset)
     if len(raw) != _SLOT.size + _CHECKSUM.size or _CHECKSUM.unpack_from(raw, _SLOT.size)[0] != crc32c(
         raw[: _SLOT.size]
     ):

@@ -7,11 +7,14 @@ import structlog
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import StateDamaged, StateFormatUnknown
 from raftkv.storage.errors import CorruptRecord, DiskFailed, StoreDamaged, WriteFailed, has_other_cause
+from raftkv.storage.leveldb.bad_sectors import names_unreadable_table, quotes_io_error
 from raftkv.storage.state_store import StateStore
 
 
 def damage_in(error: BaseException) -> str:
     """Return the damage to the node's files that `error` shows, or "" if it may have another cause."""
+    if isinstance(error, CorruptRecord) and quotes_io_error(error.fault):
+        return f"{error.path}: {error.fault}" if names_unreadable_table(error.path, error.fault) else ""
     if isinstance(error, StoreDamaged | CorruptRecord):
         return "" if isinstance(error, DiskFailed) or has_other_cause(error.fault) else f"{error.path}: {error.fault}"
     if isinstance(error, WriteFailed) and error.is_damage:

@@ -22,7 +22,6 @@ from pathlib import Path
 
 from raftkv.common.file_sync import sync_directory
 from raftkv.common.node_files import DATABASE
-from raftkv.storage.bad_sectors import find_unreadable_file, names_unreadable_table, quotes_io_error
 from raftkv.storage.errors import (
     DAMAGE_ADVICE,
     DAMAGED_STORE_ADVICE,
@@ -39,6 +38,7 @@ from raftkv.storage.errors import (
     WriteFailed,
     has_other_cause,
 )
+from raftkv.storage.leveldb.bad_sectors import find_unreadable_file, names_unreadable_table, quotes_io_error
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.files import LEVELS, Version, current_manifest
 from raftkv.storage.leveldb.missing_tables import confirm_miss
@@ -392,7 +392,7 @@ def _database_files(path: Path) -> Iterator[Path]:
             yield file
 
 
-def explain_open_failure(path: Path, error: Exception) -> Exception:
+def explain_open_failure(path: Path, error: BaseException) -> Exception:
     """Return the `StoreUnusable` with the right advice for an error in opening the database in `path`."""
     text = error_text(error)
     if "LOCK" in text and ("already held" in text or "temporarily unavailable" in text):

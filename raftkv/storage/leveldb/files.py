@@ -81,6 +81,11 @@ class Manifest(NamedTuple):
     next_file_number: int
     last_sequence: int
 
+    @property
+    def table_numbers(self) -> set[int]:
+        """The numbers of the tables of all levels."""
+        return {table.number for level in self.levels for table in level}
+
 
 def log_files(path: Path) -> list[Path]:
     """Return LevelDB's log files in the directory, oldest first."""
@@ -282,9 +287,12 @@ def lacks_edits(path: Path) -> bool:
     if (manifest := read_manifest(path)) is None or not manifest.log_number:
         return False
     logs = [int(file.stem) for file in log_files(path)]
-    tables = {int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst)", file.name)}
-    unlisted = tables - {table.number for level in manifest.levels for table in level}
+    unlisted = _existing_tables(path) - manifest.table_numbers
     return manifest.log_number not in logs and min(max(logs, default=0), max(unlisted, default=0)) > manifest.log_number
+
+
+def _existing_tables(path: Path) -> set[int]:
+    return {int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst)", file.name)}
 
 
 def repair_unsynced_tail(path: Path, before_loss: Callable[[], None] = lambda: None) -> str | None:
@@ -299,9 +307,10 @@ def repair_unsynced_tail(path: Path, before_loss: Callable[[], None] = lambda: N
     Returns:
         A description of what was discarded, or None.
     """
-    oldest_log_number = oldest_needed_log(path)
-    if oldest_log_number is None:
-        return None
+    manifest = read_manifest(path)
+    if manifest is None or not manifest.table_numbers <= _existing_tables(path):
+        return None  # LevelDB rejects the database, and a cut would only add to the damage
+    oldest_log_number = manifest.log_number
     files = [file for file in log_files(path) if int(file.stem) >= oldest_log_number]
 
     def cut(index: int, offset: int, reason: str) -> str | None:

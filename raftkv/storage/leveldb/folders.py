@@ -13,7 +13,7 @@ from pathlib import Path
 from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.common.node_files import DATABASE
 from raftkv.common.own_files import entries, own_file_opener, remove_if_empty, remove_own_files
-from raftkv.storage.bad_sectors import is_unreadable
+from raftkv.storage.leveldb.bad_sectors import is_unreadable
 from raftkv.storage.leveldb.files import empty_manifest, link_or_copy
 
 DIAGNOSTIC_FILES = ("LOCK", "LOG", "LOG.old")

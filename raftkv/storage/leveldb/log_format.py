@@ -28,6 +28,7 @@ _TYPE_OFFSET = 6  # of the type byte in a fragment header
 _BATCH_HEADER = struct.Struct("<QI")  # sequence number, count of operations
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4  # the types of fragments
 DELETION = 0  # the type of an operation, and of a table's entry
+_OPERATION_BYTES_MIN = 8  # on average, in the batches that raftkv writes
 _MASK_DELTA = 0xA282EAD8
 
 
@@ -91,7 +92,7 @@ def read_log(path: Path) -> LogContent:
         fragment = _read_fragment(data, offset)
         # LevelDB accepts the end of the file even in the middle of a record.
         if fragment is None or (not parts and _is_blank_in_last_block(data, offset)):
-            return LogContent(records, None, end, _hides_records(data, offset))
+            break
         if isinstance(fragment, str):
             fault = fragment
             break
@@ -112,7 +113,15 @@ def read_log(path: Path) -> LogContent:
             parts = []
     if not parts and not any(data[offset:]):  # space that was allocated to the file and never written
         return LogContent(records, None, end, has_later_record=False)
-    return LogContent(records, f"{fault} at offset {offset}", end, any(_first_fragments(data, offset)))
+    last_batch = records[-1] if records and path.suffix == ".log" else None
+    later = [
+        (begin, stop)
+        for begin, stop in _first_fragments(data, offset)
+        if _may_follow(last_batch, data[begin:stop], begin)
+    ]
+    if fault is not None:
+        return LogContent(records, f"{fault} at offset {offset}", end, bool(later))
+    return LogContent(records, None, end, _hides_records(data, offset, later, are_in_sequence=last_batch is not None))
 
 
 def log_of_deletes(first_sequence: int, keys: Sequence[bytes]) -> bytes:
@@ -172,18 +181,26 @@ def _is_blank_in_last_block(data: bytes, offset: int) -> bool:
     return _block_end(offset) >= len(data) and _HEADER.unpack_from(data, offset)[1:] == (0, 0)
 
 
-def _hides_records(data: bytes, offset: int) -> bool:
-    """Return whether records follow the header at `offset`, which LevelDB takes for the end of the file.
+def _may_follow(batch: LogRecord | None, fragment: bytes, offset: int) -> bool:
+    """Return whether the fragment at `offset` has a sequence number that fits its distance from an earlier batch.
 
-    An intact fragment alone is no proof, because a torn write may contain a user's value that looks like one.
+    An intact fragment alone proves nothing, because a torn write may contain a user's value that looks like one.
     """
-    if not (fragments := list(_first_fragments(data, offset))):
+    if batch is None or min(len(batch.payload), len(fragment) - _HEADER.size) < _BATCH_HEADER.size:
+        return True
+    operations_between: int = _BATCH_HEADER.unpack_from(fragment, _HEADER.size)[0] - batch.sequences[1]
+    return 0 <= operations_between <= (offset - batch.end) // _OPERATION_BYTES_MIN
+
+
+def _hides_records(data: bytes, offset: int, fragments: list[tuple[int, int]], *, are_in_sequence: bool) -> bool:
+    """Return whether `fragments` begin records, although LevelDB takes the header at `offset` for the file's end."""
+    if not fragments:
         return False
     checksum, length, kind = _HEADER.unpack_from(data, offset)
     if any(unmask(checksum) == crc32c(data[offset + _TYPE_OFFSET : start]) for start, _ in fragments):
         return True  # the record is whole, and only its length is wrong
     is_plausible = kind in (_FULL, _FIRST, _MIDDLE, _LAST) and offset + _HEADER.size + length <= _block_end(offset)
-    return not is_plausible and fragments[-1][1] == len(data)
+    return not is_plausible and (are_in_sequence or fragments[-1][1] == len(data))
 
 
 def _first_fragments(data: bytes, offset: int) -> Iterator[tuple[int, int]]:

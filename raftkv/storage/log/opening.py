@@ -29,8 +29,16 @@ from raftkv.storage.errors import (
     StoreMissing,
     StoreUnusable,
 )
+from raftkv.storage.leveldb.bad_sectors import quotes_io_error
 from raftkv.storage.leveldb.binding import leveldb
-from raftkv.storage.leveldb.engine import Engine, EngineOptions, explain_open_failure, has_database, is_locked
+from raftkv.storage.leveldb.engine import (
+    Engine,
+    EngineOptions,
+    error_text,
+    explain_open_failure,
+    has_database,
+    is_locked,
+)
 from raftkv.storage.leveldb.files import (
     TornWrite,
     current_manifest,
@@ -135,7 +143,9 @@ def _inspect_files(path: Path) -> TornWrite | None:
     try:
         with _copy_without(torn_write, path) as engine:
             tail = _last_tail(engine)
-    except (StoreUnusable, leveldb.Error, BadRecord, OSError):
+    except (StoreUnusable, leveldb.Error, BadRecord, OSError) as error:
+        if quotes_io_error(error_text(error)):
+            raise _explain_failed_copy(path, error) from error
         return None  # a full disk leaves incomplete writes and no room for a copy; `load` still notices a loss
     _check_complete(path, tail, _durable_batches(path))
     return None
@@ -199,13 +209,19 @@ def discard_torn_write(path: Path, identity: Identity) -> str | None:
     """Discard a torn last write if the watermark proves that it was never acknowledged.
 
     Return a description of the repair, or None if nothing was discarded.
+
+    Raises:
+        StoreDamaged: the damage may be more than such a write.
     """
     try:
         if not has_database(path) or is_locked(path):
             return None
-        torn_write = _inspect_files(path)
-        # `cut` truncates the file, and returns the description.
-        return torn_write.cut() if torn_write is not None and _is_complete_without(torn_write, path, identity) else None
+        if (torn_write := _inspect_files(path)) is None:
+            return None
+        if not _is_complete_without(torn_write, path, identity):
+            fault = f"has {torn_write.fault}, in a write that may have been acknowledged"
+            raise StoreDamaged(torn_write.file, fault, DAMAGED_STORE_ADVICE)
+        return torn_write.cut()
     except OSError as error:
         raise explain_open_failure(path, error) from error
 
@@ -224,10 +240,14 @@ def _is_complete_without(torn_write: TornWrite, path: Path, identity: Identity) 
         last_intact_batch = tail.batch if tail else 0
         return last_intact_batch >= watermark.batch
     except (FileNotFoundError, StoreUnusable, leveldb.Error, BadRecord) as error:
-        # An I/O error means that the copy could not be written. That says nothing about the log itself.
-        if isinstance(error.__cause__, leveldb.IOError):
-            raise
-        return False  # the log has other damage, which is reported when the log is opened
+        if isinstance(error, leveldb.IOError) or isinstance(error.__cause__, leveldb.IOError | OSError):
+            raise _explain_failed_copy(path, error) from error
+        return False
+
+
+def _explain_failed_copy(path: Path, error: Exception) -> Exception:
+    """Return the error to raise if the copy of a log cannot be written or read. The log itself may be intact."""
+    return explain_open_failure(path, error.__cause__ or error)
 
 
 @contextmanager

@@ -36,15 +36,11 @@ from raftkv.raft.types import (
     TermStart,
 )
 from raftkv.storage.errors import (
-    DAMAGED_STORE_ADVICE,
-    OTHER_CAUSE_ADVICE,
     CorruptRecord,
     NodeFatal,
-    StoreDamaged,
-    has_other_cause,
 )
 from raftkv.storage.leveldb.binding import leveldb
-from raftkv.storage.leveldb.engine import Engine, EngineOptions, error_text
+from raftkv.storage.leveldb.engine import Engine, EngineOptions, error_text, explain_open_failure
 from raftkv.storage.log import keys
 from raftkv.storage.log import opening as log_opening
 from raftkv.storage.log.keys import BadRecord, Identity, Tail
@@ -126,8 +122,7 @@ class LogStore:
             store._save_boot_count()
         except (leveldb.Error, BadRecord) as error:
             log_opening.close_after_failure(engine, watermark)
-            advice = OTHER_CAUSE_ADVICE if has_other_cause(error_text(error)) else DAMAGED_STORE_ADVICE
-            raise StoreDamaged(path, error_text(error), advice) from error
+            raise explain_open_failure(path, error) from error
         except BaseException:
             log_opening.close_after_failure(engine, watermark)
             raise

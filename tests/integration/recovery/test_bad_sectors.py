@@ -102,6 +102,29 @@ def test_a_table_that_cannot_be_written_is_no_damage(site, disk, call):
 
 
 @pytest.mark.full
+def test_a_read_that_fails_once_during_the_start_is_no_damage(site, disk):
+    site.fill_and_kill("n3")
+    (disk / "once").touch()
+    spoil(disk, max(site.nodes.directory.glob("n3/log/*.ldb")))
+    site.start("n3")
+    site.assert_whole("n3")
+    assert not (disk / "offset").exists()
+    assert not site.copies("n3")
+
+
+@pytest.mark.full
+def test_a_bad_sector_in_preserved_data_stops_no_node(site, disk):
+    site.nodes.kill("n3")
+    site.harm("n3")
+    site.start("n3")
+    site.assert_whole("n3")
+    site.nodes.kill("n3")
+    spoil(disk, site.copies("n3")[0] / "differs")
+    site.start("n3")
+    site.write("n3")
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("pattern", FILES)
 def test_one_unreadable_file_needs_no_person(site, disk, pattern):
     site.fill_and_kill("n3")

@@ -139,10 +139,8 @@ def test_a_missing_file_is_damage():
     assert all(map(damage_in, errors_of(os.strerror(errno.ENOENT))))
 
 
-def test_an_io_error_is_damage_in_a_read_but_needs_an_unreadable_file_at_the_start():
-    at_start, in_read = errors_of(os.strerror(errno.EIO))
-    assert not damage_in(at_start)
-    assert damage_in(in_read)
+def test_an_io_error_without_an_unreadable_file_is_no_damage():
+    assert not any(map(damage_in, errors_of(os.strerror(errno.EIO))))
 
 
 def test_a_newer_format_another_directory_and_a_failed_sync_are_no_damage():

@@ -108,6 +108,47 @@ def test_the_state_is_refused_or_saved_before_it_loses_anything(tmp_path, find):
         assert contents(tmp_path) == before
 
 
+def test_a_state_that_cannot_open_keeps_its_newest_writes(tmp_path):
+    """The edits before the damaged one list a table that has been merged since."""
+    with closing(StateStore.open(tmp_path, create=True)) as state:
+        for _ in range(3):
+            state.compact()
+            state.write([(b"key", b"value")], ())
+    manifest = current_manifest(tmp_path)
+    for data in damaged_headers(manifest.read_bytes(), read_log(manifest).records[-6].start):
+        manifest.write_bytes(data)
+        before = contents(tmp_path)
+        with pytest.raises(StoreDamaged):
+            StateStore.open(tmp_path, create=False).close()
+        assert contents(tmp_path) == before
+
+
+def test_a_damaged_header_before_a_torn_write(tmp_path, file):
+    offset = read_log(file).records[-3].start
+    file.write_bytes(file.read_bytes()[:-100])
+    set_watermark_back(tmp_path)
+    assert_refused_and_unchanged(tmp_path, file, offset)
+
+
+@pytest.mark.parametrize("is_acknowledged", [False, True])
+def test_a_last_record_that_has_lost_both_its_headers(tmp_path, is_acknowledged):
+    with closing(new_log(tmp_path)) as log:
+        log.append(HardState(1, 0, 0), [entry(1, 1, log_of_deletes(1, [b"key"]) * 2000)])
+    file = newest_log_file(tmp_path / "log")
+    data = bytearray(file.read_bytes())
+    for offset in (read_log(file).records[-1].start, BLOCK_BYTES):
+        data[offset : offset + 512] = bytes(512)
+    file.write_bytes(data)
+    if is_acknowledged:
+        with pytest.raises(StoreDamaged, match="may have been acknowledged"):
+            open_log(tmp_path)
+        assert file.read_bytes() == data
+    else:
+        set_watermark_back(tmp_path)
+        with closing(open_log(tmp_path)) as log:
+            assert log.last_index() == 0
+
+
 def test_a_recovery_reports_a_damaged_length_and_uses_the_records_before_it(tmp_path, file):
     data = bytearray(file.read_bytes())
     data[read_log(file).records[-3].start + 5] ^= 0x80

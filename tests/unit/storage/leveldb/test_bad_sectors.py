@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.storage.bad_sectors import find_unreadable_file, names_unreadable_table
+from raftkv.storage.leveldb.bad_sectors import find_unreadable_file, names_unreadable_table
 from raftkv.storage.leveldb.folders import database_files, move_database
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.stores import before_each

@@ -62,8 +62,8 @@ def find_unreadable_file(database: Path) -> Path | None:
         logs = [file for file in log_files(database) if int(file.stem) >= manifest.log_number]
     except OSError as error:
         return database if error.errno in _IO_ERRORS else None
-    return next(filter(is_unreadable, logs + _tables(database, manifest)), None)
+    return next(filter(is_unreadable, [database / "LOCK", *logs, *_tables(database, manifest)]), None)
 
 
 def _tables(database: Path, manifest: Manifest) -> list[Path]:
-    return [database / f"{table.number:06}.ldb" for level in manifest.levels for table in level]
+    return [database / f"{number:06}.ldb" for number in sorted(manifest.table_numbers)]
