@@ -39,6 +39,7 @@ from raftkv.local import AsyncLocalCluster
 
 CALLS = {**application.CALLS, **resuming.CALLS}
 RATIO_MAX = 1.3
+RESUMING_RATIO_MAX = 5  # for new and missing keys, the old node scans the revisions that the new node can skip
 KEYS_MIN = 100  # with fewer, the application would have no job
 OPTIONS = [
     Option("--history", 1_000_000, "so many locks, as many queue items and as many overwrites", quick=2000),
@@ -99,7 +100,9 @@ async def measure(names: list[str], sides: Sides, options: Options, report: Repo
         report.content[f"{keys} keys"]["rows"] = steps[-1]  # they are printed already
 
 
-async def tabulate(names: list[str], sides: Sides, options: Options, report: Report, first_step: Rows) -> Rows:
+async def tabulate(
+    names: list[str], sides: Sides, options: Options, report: Report, first_step: Rows, ratio_max: float = RATIO_MAX
+) -> Rows:
     rows: Rows = {}
     report.line(
         "\n| call | node, new | old | ratio | client, new | old | ratio | node's first call, new | old | growth |"
@@ -114,8 +117,8 @@ async def tabulate(names: list[str], sides: Sides, options: Options, report: Rep
         cells.append(f"{quotient(row['node_us_old'], first_step[name]['node_us_old']):.1f}" if first_step else "")
         report.line(f"| {' | '.join(cells)} |")
     ratios = {name: max(row["node_ratio"], row["client_ratio"]) for name, row in rows.items()}
-    above = [name for name, ratio in ratios.items() if ratio > RATIO_MAX and not name.startswith("idle")]
-    report.goal(f"at most {RATIO_MAX} times the CPU time; above it: {', '.join(above) or 'none'}", not above)
+    above = [name for name, ratio in ratios.items() if ratio > ratio_max and not name.startswith("idle")]
+    report.goal(f"at most {ratio_max} times the CPU time; above it: {', '.join(above) or 'none'}", not above)
     return rows
 
 
@@ -164,7 +167,9 @@ async def run_resuming(names: list[str], options: Options, report: Report) -> No
             await settle(cluster)
             sides[age] = cluster, Application(client, cluster.endpoints[0], stack)
         report.add("after a compaction", {"deleted_keys": deleted_keys})
-        report.content["after a compaction"]["rows"] = await tabulate(names, sides, options, report, {})
+        report.content["after a compaction"]["rows"] = await tabulate(
+            names, sides, options, report, {}, RESUMING_RATIO_MAX
+        )
 
 
 async def run_application(names: list[str], options: Options, report: Report) -> None:

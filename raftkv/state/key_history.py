@@ -12,18 +12,19 @@ from __future__ import annotations
 
 import heapq
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 
-from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, history_prefix, history_prefix_end
+from raftkv.state.keys import CHANGE_ID_BYTES, HISTORY_END, KEY_META, history_prefix, history_prefix_end
 from raftkv.state.store import ReadableStore
 
-BLIND_SEEK_COST = 10_000
-"""In the units of `raftkv.state.steps`. A scan of this many small changes takes as long as passing 75,000 entries."""
 _CHANGES_PER_READ = 256
 """A watch reads about this many changes at a time, and each of its reads repeats the seeks."""
 
 CurrentMetas = Mapping[bytes, bytes | None]
 """The current metadata of each key, or None if the key does not exist."""
+SeekCost = Callable[[Callable[[], object]], float]
+"""Returns the cost of a blind seek, in the units of `raftkv.state.steps`. It may call its argument to try the seek."""
 
 
 def change_ids(source: ReadableStore, metas: CurrentMetas, first: bytes) -> Iterator[bytes]:
@@ -32,13 +33,20 @@ def change_ids(source: ReadableStore, metas: CurrentMetas, first: bytes) -> Iter
     return (change_id for change_id, _ in itertools.groupby(merged) if change_id >= first)
 
 
-def blind_seeks_cost(metas: CurrentMetas, first: bytes) -> int:
+def blind_seeks_cost(source: ReadableStore, metas: CurrentMetas, first: bytes, seek_cost: SeekCost) -> float:
     """Return what `change_ids` may spend on deleted entries until all changes are read."""
-    versions: list[int] = [
-        KEY_META.unpack(meta)[3] if meta else 0 for meta in metas.values() if not meta or meta >= first
-    ]
-    reads = 1 + sum(versions) // _CHANGES_PER_READ
-    return BLIND_SEEK_COST * reads * sum(version <= 1 for version in versions)
+    cost, changes_max = 0.0, 0
+    for key, meta in metas.items():
+        if meta is None or meta >= first:
+            version: int = KEY_META.unpack(meta)[3] if meta else 0
+            changes_max += version
+            if version <= 1:
+                cost += seek_cost(partial(_seek_beyond, source, key))
+    return cost * (1 + changes_max // _CHANGES_PER_READ)
+
+
+def _seek_beyond(source: ReadableStore, key: bytes) -> None:
+    next(source.iterate(history_prefix_end(history_prefix(key)), HISTORY_END), None)
 
 
 def _change_ids(source: ReadableStore, key: bytes, meta: bytes | None, first: bytes) -> Iterator[bytes]:

@@ -28,7 +28,7 @@ from raftkv._pb.common_pb2 import Event, KeyValue
 from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.index.pages import Pair
 from raftkv.state.index.past import Count, Difference, Past, find
-from raftkv.state.key_history import blind_seeks_cost, change_ids
+from raftkv.state.key_history import SeekCost, blind_seeks_cost, change_ids
 from raftkv.state.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
@@ -373,6 +373,7 @@ class Reader:
         key_filter: Callable[[bytes], object] | None = None,
         cost_max: float = float("inf"),
         keys: Collection[bytes] = (),
+        seek_cost: SeekCost | None = None,
     ) -> Iterator[tuple[int, list[Event]]]:
         """Yield the revisions from `from_revision` on, in order, each with all its events.
 
@@ -383,26 +384,33 @@ class Reader:
             key_filter: only events whose key passes this filter are included. If a revision has no such event, it is
                 yielded with an empty list.
             keys: if given, no others pass the filter, and revisions that change none of them may be left out.
+            seek_cost: without it, `keys` are looked up even if a scan of all changes would be cheaper.
         Raises:
             Refused: COMPACTED, before iteration starts. A future revision is not refused; it yields nothing.
             TooMuchWork: during the iteration, once it has cost more than `cost_max`.
         """
         if from_revision < self.compact_revision:
             raise Refused(self.refusal(RefusalCode.COMPACTED))
-        return self._changes(from_revision, limit, prev_kv, key_filter, cost_max, keys)
+        return self._changes(from_revision, limit, prev_kv, key_filter, cost_max, keys, seek_cost)
 
-    def _records_from(self, revision: int, keys: Collection[bytes]) -> Iterator[tuple[bytes, bytes]]:
+    def _records_from(
+        self, revision: int, keys: Collection[bytes], seek_cost: SeekCost | None
+    ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the stored records from `revision` on: at least those of `keys`, or else all."""
         first, end = CHANGE_ID.pack(revision, 0), CHANGE_ID.pack(self.revision + 1, 0)
         records = self.iterate(RECORD_PREFIX + first, RECORD_PREFIX + end)
-        return self._scan_or_look_up(records, revision, keys) if keys else records
+        return self._scan_or_look_up(records, revision, keys, seek_cost) if keys else records
 
     def _scan_or_look_up(
-        self, records: Iterator[tuple[bytes, bytes]], first_revision: int, keys: Collection[bytes]
+        self,
+        records: Iterator[tuple[bytes, bytes]],
+        first_revision: int,
+        keys: Collection[bytes],
+        seek_cost: SeekCost | None,
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield `records` as long as the rest of that scan seems cheaper than a lookup, and then those of `keys`."""
-        metas = {key: self.live(key) for key in keys}
-        lookup_cost = blind_seeks_cost(metas, CHANGE_ID.pack(first_revision, 0)) if self.compact_revision > 0 else 0
+        metas, first = {key: self.live(key) for key in keys}, CHANGE_ID.pack(first_revision, 0)
+        lookup_cost = blind_seeks_cost(self._source, metas, first, seek_cost) if seek_cost else 0
         scan_cost = 0
         for store_key, record in records:
             revision, _ = CHANGE_ID.unpack_from(store_key, 1)
@@ -424,10 +432,11 @@ class Reader:
         key_filter: Callable[[bytes], object] | None,
         cost_left: float,
         keys: Collection[bytes],
+        seek_cost: SeekCost | None,
     ) -> Iterator[tuple[int, list[Event]]]:
         events: list[Event] = []
         revision = 0
-        for store_key, record in self._records_from(from_revision, keys):
+        for store_key, record in self._records_from(from_revision, keys, seek_cost):
             mod_revision, position = CHANGE_ID.unpack_from(store_key, 1)
             if mod_revision != revision:
                 if revision:

@@ -38,6 +38,7 @@ from raftkv.server.services.watch import WatchService
 from raftkv.server.settings.parsing import request_parser
 from raftkv.server.watch.history import LOOP_REVISIONS_MAX
 from raftkv.server.watch.hub import WatchHub
+from raftkv.server.watch.seek_timer import SeekTimer
 
 HEALTH_NAME = "grpc.health.v1.Health"
 """gRPC's health service. It shares the server with these services, but is implemented in `raftkv.server.health`."""
@@ -67,6 +68,7 @@ class Services:
             on_watched=node.local_readers.set_watched,  # a node with watches must learn of each commit at once
             revision_bytes_max=config.max_response_bytes,
             make_room=self.buffers.outgoing.make_room,
+            seek_cost=SeekTimer(node.clock, node.environment.thread_clock).cost_of,
         )
         access = self._access = Access(node)
         self.refusals = access.refusals

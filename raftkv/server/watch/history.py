@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftkv.common.unreadable import Unreadable
 from raftkv.server.watch.change import PackedChanges, WatchChange
 from raftkv.server.watch.matcher import Matcher
+from raftkv.state.key_history import SeekCost
 from raftkv.state.keys import CHANGE_ID
 from raftkv.state.steps import TooMuchWork
 
@@ -178,11 +179,18 @@ class ChunkPlan:
         "_prev_kv",
         "_revision_bytes_max",
         "_revisions_max",
+        "_seek_cost",
         "first_revision",
         "watches",
     )
 
-    def __init__(self, watches: Sequence[Watcher], revisions_max: int, revision_bytes_max: int = 1 << 30) -> None:
+    def __init__(
+        self,
+        watches: Sequence[Watcher],
+        revisions_max: int,
+        revision_bytes_max: int = 1 << 30,
+        seek_cost: SeekCost | None = None,
+    ) -> None:
         self.first_revision = min(watch.next_revision for watch in watches)  # the first revision to read
         self.watches = watches
         newest_first = sorted(watches, key=attrgetter("next_revision"), reverse=True)
@@ -192,6 +200,7 @@ class ChunkPlan:
         self._prev_kv = any(watch.prev_kv for watch in watches)
         self._revisions_max = revisions_max
         self._revision_bytes_max = revision_bytes_max
+        self._seek_cost = seek_cost
         self._first_watches = [watch for watch in watches if watch.next_revision == self.first_revision]
 
     def read(self, reader: Reader) -> HistoryChunk:
@@ -215,6 +224,7 @@ class ChunkPlan:
                 key_filter=is_watched,
                 cost_max=cost_max / self._matcher.lookup_cost,
                 keys=self._keys_to_look_up(reader),
+                seek_cost=self._seek_cost,
             ):
                 for event in events:
                     change, is_needed = WatchChange(last_revision, event), False
@@ -236,7 +246,7 @@ class ChunkPlan:
         return HistoryChunk(last_revision, changes, size=matched_bytes + matched_count * EVENT_COST_BYTES)
 
     def _keys_to_look_up(self, reader: Reader) -> list[bytes]:
-        """Return the watched keys if their own histories are cheaper to read than all changes."""
+        """Return the watched keys if their own histories may be cheaper to read than all changes."""
         watches, revisions = self._needed_from, reader.revision - self.first_revision
         if len(watches) * REVISIONS_PER_LOOKUP > min(revisions, THREAD_REVISIONS_MAX):
             return []

@@ -55,6 +55,7 @@ from raftkv.server.watch.history import (
 )
 from raftkv.server.watch.matcher import Matcher, remove_from_group
 from raftkv.server.watch.turns import watches_for_turn
+from raftkv.state.key_history import SeekCost
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 from raftkv.state.steps import BYTES_PER_COST, Steps, TooMuchWork
@@ -177,6 +178,7 @@ class WatchHub:
         on_watched: Callable[[bool], None] = lambda watched: None,
         revision_bytes_max: int = 1 << 30,
         make_room: Callable[[int], bool] = lambda size: True,
+        seek_cost: SeekCost | None = None,
     ) -> None:
         """
         Args:
@@ -187,6 +189,7 @@ class WatchHub:
             on_watched: called with True when the first watch is added, and with False when the last one is removed.
             revision_bytes_max: a watch is cancelled if its events of one revision are larger.
             make_room: returns whether the node can hold a response of this size now.
+            seek_cost: see `Reader.changes`. It is called in the thread that reads a chunk.
         """
         self._get_machine = machine
         self._machine = machine()
@@ -197,6 +200,7 @@ class WatchHub:
         self._on_watched = on_watched
         self._revision_bytes_max = revision_bytes_max
         self._make_room = make_room
+        self._seek_cost = seek_cost
         self.revision = self._machine.revision
         """The revision up to which synced watches have received all changes, unless they are being sorted out."""
         self._sorting: Steps[None] | None = None
@@ -566,7 +570,7 @@ class WatchHub:
             with contextlib.suppress(TooMuchWork, Unreadable):
                 self._delivery = ChunkDelivery(watches, plan.read_small(self._machine.reader(), LOOP_COST_MAX))
                 return
-        plan = ChunkPlan(watches, THREAD_REVISIONS_MAX, self._revision_bytes_max)
+        plan = ChunkPlan(watches, THREAD_REVISIONS_MAX, self._revision_bytes_max, self._seek_cost)
         try:
             job = self._in_thread(plan.read)
         except Stopping:

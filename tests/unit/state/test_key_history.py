@@ -6,7 +6,6 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv._pb.kv_pb2 import CompactionRequest, PutRequest
-from raftkv.state import key_history
 from raftkv.state.keys import HISTORY_PREFIX, RECORD_PREFIX, history_prefix
 from raftkv.state.mvcc import Reader
 from raftkv.storage.state_store import StateStore
@@ -49,14 +48,14 @@ def live(kv, life, filler=b""):
     return start, revisions
 
 
-def read(kv, start):
+def read(kv, start, seek_cost=10_000):
     """Return the revisions of the key's changes, and the database keys that LevelDB's iterator has reached."""
     reached = []
     with closing(kv.store.view()) as view:
         cursor, view._cursor = view._cursor, Mock(wraps=view._cursor)
         view._cursor.key = lambda: reached.append(cursor.key()) or cursor.key()
         reader = Reader(view, kv.machine.revision, kv.machine.compact_revision)
-        changes = reader.changes(start, 1000, key_filter=KEY.__eq__, keys=[KEY])
+        changes = reader.changes(start, 1000, key_filter=KEY.__eq__, keys=[KEY], seek_cost=lambda _: seek_cost)
         return [revision for revision, events in changes for _ in events], reached
 
 
@@ -65,7 +64,7 @@ def scanned(reached):
 
 
 @pytest.mark.parametrize("life", LIVES)
-def test_the_iterator_never_leaves_the_history_of_the_key(kv, life):
+def test_while_seeks_are_slow_the_iterator_stays_in_the_history_of_the_key(kv, life):
     start, revisions = live(kv, life)
     found, reached = read(kv, start)
     assert found == revisions
@@ -75,20 +74,18 @@ def test_the_iterator_never_leaves_the_history_of_the_key(kv, life):
 
 
 @pytest.mark.parametrize("life", LIVES)
-@pytest.mark.parametrize(("seek_cost", "filler_bytes"), [(100, 0), (250, 30_000)])
-def test_a_scan_of_many_or_large_changes_gives_way_to_a_lookup(kv, monkeypatch, life, seek_cost, filler_bytes):
-    monkeypatch.setattr(key_history, "BLIND_SEEK_COST", seek_cost)
+@pytest.mark.parametrize(("seek_cost", "filler_bytes"), [(0, 0), (100, 0), (250, 30_000)])
+def test_a_scan_of_many_or_large_changes_gives_way_to_a_lookup(kv, life, seek_cost, filler_bytes):
     start, revisions = live(kv, life, bytes(filler_bytes))
-    found, reached = read(kv, start)
+    found, reached = read(kv, start, seek_cost)
     assert found == revisions
     assert scanned(reached) < 40
 
 
 @pytest.mark.parametrize("life", LIVES)
-def test_a_change_at_the_compact_revision_is_found(kv, monkeypatch, life):
-    monkeypatch.setattr(key_history, "BLIND_SEEK_COST", 0)
+def test_a_change_at_the_compact_revision_is_found(kv, life):
     start, revisions = live(kv, life)
     kv.call(CompactionRequest(revision=start))
     while kv.machine.sweeping:
         kv.machine.sweep(100)
-    assert read(kv, start)[0] == revisions
+    assert read(kv, start)[0] == read(kv, start, 0)[0] == revisions
