@@ -21,7 +21,7 @@ from raftkv.common import time_limits
 from raftkv.rpc.buffers import Payload
 from raftkv.rpc.methods import Context  # like `grpc.aio.ServicerContext`
 from raftkv.server.errors import NoLeader, OutOfService, RequestError, Stopping
-from raftkv.server.health.verdict import BEHIND, Needs, Verdict
+from raftkv.server.health.verdict import BEHIND, DISK_STALLED, Needs, Verdict
 from raftkv.server.node_api import NodeApi
 
 CHECKS_WITHOUT_LEADER_MAX = 3
@@ -136,6 +136,7 @@ class Streams:
         self._interrupt_after_stall: dict[Interrupt, None] = {}  # one for each stream with `ends_after_stall`
         self._stall_timer: asyncio.TimerHandle | None = None  # exists while the node is stuck
         self._is_stall_long = False  # whether that timer has fired
+        self._has_disk_stalled = False  # since the node became stuck
         self._checks_without_leader = 0  # how many consecutive checks have found no leader
         self._check_scheduled = False
         self._stopping = False
@@ -195,9 +196,12 @@ class Streams:
         elif not verdict.stuck and self._stall_timer is not None:
             self._stall_timer.cancel()
             self._stall_timer, self._is_stall_long = None, False
+        # A node whose disk hangs across an election can seem cut off from the new leader.
+        self._has_disk_stalled = bool(verdict.stuck) and (self._has_disk_stalled or DISK_STALLED in verdict.reasons)
         if reason := verdict.out_of_service or verdict.stuck:
             for interrupt, (needs, ends_if_cut_off) in self._open.items():
-                if needs > verdict.offers or (ends_if_cut_off and reason != BEHIND):
+                waits = reason == BEHIND or (self._has_disk_stalled and interrupt in self._interrupt_after_stall)
+                if needs > verdict.offers or (ends_if_cut_off and not waits):
                     interrupt.set(OutOfService(reason))
 
     def begin_shutdown(self) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -14,6 +14,7 @@ from raftkv.raft.messages import Append
 from raftkv.raft.room import Room
 from raftkv.rpc.call import CallStatus
 from raftkv.rpc.dialing import dial
+from raftkv.server.health.serving_status import ServingStatus
 from raftkv.server.services.go_clients import GOAWAY_DELAY_S, GOAWAYS_PER_S, NOT_SENT
 from tests.support.waiting import eventually
 from tests.unit.server.served import failure, serve_three, stub, trailers
@@ -187,6 +188,24 @@ async def test_a_follower_that_is_not_heard_ends_the_streams_of_go_clients(virtu
     step = leader.parts.raft.step
     leader.parts.raft.step = lambda sender, *rest: sender == sick.node.node_id or step(sender, *rest)
     assert "leader unreachable" in (await failure(asyncio.wait_for(go_watch.read(), 5))).details()
+
+
+@pytest.mark.parametrize("stall_s", [10, 40])
+async def test_a_node_that_is_not_heard_while_its_disk_hangs_keeps_watches_through_a_short_stall(virtual, stall_s):
+    leader, sick, _ = await serve_three(virtual)
+    go_watch = await open_watch(sick, GO)
+    renewals = sick.channel.stream_stream("/raftkv.v1.Lease/LeaseKeepAlive", bytes, bytes)(metadata=GO)
+    await renewals.write(lease_pb2.LeaseKeepAliveRequest(ID=1).SerializeToString())
+    await renewals.read()
+    step = leader.parts.raft.step
+    leader.parts.raft.step = lambda sender, *rest: sender == sick.node.node_id or step(sender, *rest)
+    with patch.object(ServingStatus, "is_disk_stalled", return_value=True):
+        assert "leader unreachable" in (await failure(asyncio.wait_for(renewals.read(), 5))).details()
+        await asyncio.sleep(stall_s)
+    await asyncio.sleep(1)  # the disk recovers before the node's reads do
+    del leader.parts.raft.step
+    await leader.kv.Put(PUT)
+    assert await (go_watch.read() if stall_s < 30 else failure(go_watch.read()))
 
 
 async def refused_connection(served, metadata):
