@@ -268,14 +268,14 @@ groups:
         expr: raftkv_condition{job=~"raftkv.*", condition="client_certificate_expiring"} == 1
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: A client has connected with a certificate that expires soon."
+          summary: "{{ $labels.instance }}: A client uses a certificate that expires soon."
           runbook: docs/operate/troubleshooting.md#a-certificate-needs-replacing
 
       - alert: RaftkvClientCertificateExpired
         expr: raftkv_condition{job=~"raftkv.*", condition="client_certificate_expired"} == 1
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: A client was refused because its certificate has expired."
+          summary: "{{ $labels.instance }}: A client's certificate has expired, so it cannot connect again."
           runbook: docs/operate/troubleshooting.md#a-certificate-needs-replacing
 
       - alert: RaftkvCertificateUnusable

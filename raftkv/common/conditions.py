@@ -220,13 +220,13 @@ _ROWS: Final = (
         "a-certificate-needs-replacing",
     ),
     Condition(
-        "client_certificate_expiring", "warning", "A client has connected with a certificate that expires soon.",
+        "client_certificate_expiring", "warning", "A client uses a certificate that expires soon.",
         "Renew it. The warning clears when the client connects with the new certificate, or after an hour.",
         "a-certificate-needs-replacing",
     ),
     Condition(
-        "client_certificate_expired", "warning", "A client was refused because its certificate has expired.",
-        "Renew it, and restart the client unless it rereads its files. The node's log has the client's address. "
+        "client_certificate_expired", "warning", "A client's certificate has expired, so it cannot connect again.",
+        "Renew it, and restart the client unless it rereads its files. "
         "The warning clears an hour after the last refusal.",
         "a-certificate-needs-replacing",
     ),

@@ -22,7 +22,7 @@ _CERT_HAS_EXPIRED: Final = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED
 _HTTP2_PREFIX: Final = b"PRI "  # how the preface of HTTP/2 begins
 _USE_HTTPS_RESPONSE: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nThis port speaks TLS: use https://\n"
 
-ProtocolFactory = Callable[[bool, dict[str, Any] | None], asyncio.Protocol]
+ProtocolFactory = Callable[[bool, ssl.SSLObject | None], asyncio.Protocol]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ async def open_accepted(accepted: socket.socket, tls: ServerTls | None, protocol
     """Wait for the client's first bytes, and hand the connection over to the matching asyncio protocol.
 
     Args:
-        protocol_for: creates the protocol. Called as `protocol_for(is_http2, client_certificate)`.
+        protocol_for: creates the protocol. Called as `protocol_for(is_http2, ssl_object)`.
     Raises:
         OpeningFailed: the setup failed, and the connection has been closed.
     """
@@ -162,7 +162,7 @@ class _ProtocolDetector(asyncio.Protocol):
             # Enough bytes have arrived to tell HTTP/2 from HTTP/1.1.
             self.decided.set()
             self.is_handed_over = True
-            protocol = self._protocol_for(data.startswith(_HTTP2_PREFIX), self.transport.get_extra_info("peercert"))
+            protocol = self._protocol_for(data.startswith(_HTTP2_PREFIX), self.transport.get_extra_info("ssl_object"))
             self.transport.set_protocol(protocol)
             protocol.connection_made(self.transport)
             protocol.data_received(data)

@@ -63,7 +63,7 @@ class PeerCertificates:
         self._near_end = _Evidence[PeerCertificate]()
         self._refused_hosts = _Evidence[str]()
 
-    def add(self, connection: object, fields: Mapping[str, Any]) -> None:
+    def add(self, connection: object, fields: Mapping[str, Any], *, is_resumed: bool = False) -> None:
         """Record a new connection. `fields` are those of `SSLObject.getpeercert`."""
         try:
             start, end = (ssl.cert_time_to_seconds(fields[name]) for name in ("notBefore", "notAfter"))
@@ -72,6 +72,8 @@ class PeerCertificates:
         certificate = PeerCertificate(end, common_name_in(fields), fields["serialNumber"])
         self._by_connection[connection] = certificate
         self._open[certificate] += 1
+        if is_resumed:  # a TLS session also keeps its certificate after a renewal
+            return
         client = certificate.name or fields.get("subjectAltName") or fields.get("subject")
         if warning_time(start, end) < time.time():
             self._near_end.add(client, certificate)

@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import errno
 import socket
+import ssl
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
@@ -250,7 +251,7 @@ class Server:
         """Set up the connection for an accepted socket. The new connection replaces the placeholder `pending`."""
         serves_http = is_http_only or not self._http_sockets
 
-        def create_protocol(is_http2: bool = True, certificate: dict[str, Any] | None = None) -> Any:
+        def create_protocol(is_http2: bool = True, ssl_object: ssl.SSLObject | None = None) -> Any:
             connection: ServedConnection
             if is_http2 or self.http1_factory is None or not serves_http:
                 connection = self._create_http2_connection(
@@ -262,8 +263,8 @@ class Server:
             pending.successor = connection
             self._connections.pop(pending, None)
             self._connections[connection] = None
-            if certificate:
-                self.certificates.add(connection, certificate)
+            if ssl_object is not None and (certificate := ssl_object.getpeercert()):
+                self.certificates.add(connection, certificate, is_resumed=bool(ssl_object.session_reused))
             return connection
 
         pending.accepted = None

@@ -113,8 +113,12 @@ class NodeConditions:
         clients = self._server.certificates
         for each in clients.near_end()[:CERTIFICATES_LISTED_MAX]:
             yield _about_certificate("client_certificate_expiring", each)
-        for host in clients.refused_hosts()[:CERTIFICATES_LISTED_MAX]:
-            yield ActiveCondition("client_certificate_expired", detail_for_root=f"a client at {host} was refused")
+        if hosts := clients.refused_hosts():
+            detail = f"addresses refused in the last hour: {len(hosts)}"
+            latest = ", ".join(hosts[:CERTIFICATES_LISTED_MAX])
+            yield ActiveCondition(
+                "client_certificate_expired", detail, detail_for_root=f"{detail}, most recently {latest}"
+            )
         for each in clients.expired_while_open(now)[:CERTIFICATES_LISTED_MAX]:
             yield _about_certificate("client_certificate_outlived", each)
         if any(port.has_unusable_file for port in self._tls.ports):

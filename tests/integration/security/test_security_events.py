@@ -142,8 +142,8 @@ def test_an_expired_certificate_is_named_to_root_and_the_sdk_says_why_it_is_refu
         with pytest.raises(RaftkvError):
             shop.get("shop/k", timeout=0.2)
     until(lambda: "client_certificate_expired" in doctor(other))
-    assert "a client at 127.0.0.1" in doctor(root)
-    assert "a client at" not in doctor(other)
+    assert "most recently 127.0.0.1" in doctor(root)
+    assert "most recently" not in doctor(other)
 
 
 def test_the_jwt_key_changes_with_a_restart_of_all_nodes(tmp_path):

@@ -68,6 +68,13 @@ async def test_only_a_fresh_certificate_of_the_same_name_clears_the_evidence(has
     assert not clients.near_end()
 
 
+async def test_a_resumed_session_is_no_evidence():
+    clients = PeerCertificates()
+    clients.add("resumed", certificate(-1), is_resumed=True)
+    assert not clients.near_end()
+    assert clients.expired_while_open(time.time())
+
+
 async def test_the_evidence_is_bounded():
     clients = PeerCertificates()
     for number in range(2 * RECENT_CLIENTS_MAX):
