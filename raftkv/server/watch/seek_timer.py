@@ -14,8 +14,8 @@ from raftkv.server.tasks import Clock
 SCAN_S_PER_COST: Final = 3e-6
 """The processor time of scanning one small change."""
 SLOW_S: Final = 0.001
-TRIALS_SHARE: Final = 0.001
-"""After a slow seek, no other is tried for so long that slow trials take at most this share of the node's time."""
+TRIALS_SHARE: Final = 0.05
+"""Slow trials take at most this share of the time. They must recur, because LevelDB drops the deleted entries soon."""
 
 
 class SeekTimer:
