@@ -200,7 +200,8 @@ def _hides_records(data: bytes, offset: int, fragments: list[tuple[int, int]], *
     if any(unmask(checksum) == crc32c(data[offset + _TYPE_OFFSET : start]) for start, _ in fragments):
         return True  # the record is whole, and only its length is wrong
     is_plausible = kind in (_FULL, _FIRST, _MIDDLE, _LAST) and offset + _HEADER.size + length <= _block_end(offset)
-    return not is_plausible and (are_in_sequence or fragments[-1][1] == len(data))
+    signs = not is_plausible, are_in_sequence, fragments[-1][1] == len(data)
+    return sum(signs) >= 2  # a torn write with an unusual value can show any one of them
 
 
 def _first_fragments(data: bytes, offset: int) -> Iterator[tuple[int, int]]:

@@ -232,9 +232,9 @@ def _is_complete_without(torn_write: TornWrite, path: Path, identity: Identity) 
     Finding the last intact batch requires opening the database. Opening modifies the files, so this function uses a
     copy.
     """
+    watermark = open_watermark(path, identity, new=False)
+    watermark.close()
     try:
-        watermark = Watermark.open(watermark_path(path), identity.cluster_id, identity.node_id)
-        watermark.close()
         with _copy_without(torn_write, path) as engine:
             tail = _last_tail(engine)
         last_intact_batch = tail.batch if tail else 0

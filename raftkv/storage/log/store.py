@@ -35,10 +35,7 @@ from raftkv.raft.types import (
     SnapshotMeta,
     TermStart,
 )
-from raftkv.storage.errors import (
-    CorruptRecord,
-    NodeFatal,
-)
+from raftkv.storage.errors import CorruptRecord, NodeFatal
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import Engine, EngineOptions, error_text, explain_open_failure
 from raftkv.storage.log import keys

@@ -6,10 +6,11 @@ from contextlib import closing
 
 import pytest
 
+from raftkv.storage.errors import StoreDamaged
 from raftkv.storage.leveldb.bad_sectors import find_unreadable_file, names_unreadable_table
 from raftkv.storage.leveldb.folders import database_files, move_database
 from raftkv.storage.state_store import StateStore
-from tests.unit.storage.stores import before_each
+from tests.unit.storage.stores import before_each, fill, flip, new_log, newest_log_file, open_log
 
 
 @pytest.fixture
@@ -50,6 +51,15 @@ def test_an_unfinished_table_does_not_count_even_if_it_cannot_be_read(table, mon
     (unfinished := table.with_stem("000099")).write_bytes(b"half")
     fail_reads(monkeypatch, unfinished)
     assert verdicts(unfinished) == (False, None)
+
+
+def test_an_unreadable_watermark_is_damage_beside_a_torn_write_too(tmp_path, monkeypatch):
+    with closing(new_log(tmp_path)) as log:
+        fill(log, 3)
+    flip(newest_log_file(tmp_path / "log"), -1)
+    fail_reads(monkeypatch, tmp_path / "log.watermark")
+    with pytest.raises(StoreDamaged, match="watermark: cannot be read"):
+        open_log(tmp_path)
 
 
 def test_an_unreadable_table_stays_behind_when_its_database_moves_to_another_disk(tmp_path, table, monkeypatch):

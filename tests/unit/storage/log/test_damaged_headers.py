@@ -123,6 +123,16 @@ def test_a_state_that_cannot_open_keeps_its_newest_writes(tmp_path):
         assert contents(tmp_path) == before
 
 
+def test_a_damaged_length_and_checksum(tmp_path, file):
+    data, offset = bytearray(file.read_bytes()), read_log(file).records[-2].start
+    data[offset] ^= 1
+    data[offset + 5] ^= 0x20  # the record still fits its block
+    file.write_bytes(data)
+    set_watermark_back(tmp_path)
+    with pytest.raises(StoreDamaged, match="later records follow"):
+        open_log(tmp_path)
+
+
 def test_a_damaged_header_before_a_torn_write(tmp_path, file):
     offset = read_log(file).records[-3].start
     file.write_bytes(file.read_bytes()[:-100])
