@@ -10,7 +10,8 @@ directory, also from other checkouts. Each run adds 1%, because a restart clears
 The old node's scrub takes 2% of a core throughout, as in production. The row `idle-100-ms` shows that, and has no goal.
 
 The rows `resume-…` have a pair of clusters of their own, because they need a compaction. Forty watches of single keys
-resume 5,000 revisions back. On the old cluster, up to 100,000 keys next to them have been deleted and compacted.
+resume 5,000 revisions back. On the old cluster, up to 100,000 keys next to them have been deleted and compacted. The
+rows of created and missing keys miss the goal, because the old node scans the revisions that the new node can skip.
 
 With several numbers after --keys, the live keys grow in steps, and `growth` is the old node's cost ÷ that in the first
 step. It should not exceed the growth of the answer. Backups and hashes have no rows: they cover the history itself.
@@ -39,7 +40,6 @@ from raftkv.local import AsyncLocalCluster
 
 CALLS = {**application.CALLS, **resuming.CALLS}
 RATIO_MAX = 1.3
-RESUMING_RATIO_MAX = 5  # for new and missing keys, the old node scans the revisions that the new node can skip
 KEYS_MIN = 100  # with fewer, the application would have no job
 OPTIONS = [
     Option("--history", 1_000_000, "so many locks, as many queue items and as many overwrites", quick=2000),
@@ -100,9 +100,7 @@ async def measure(names: list[str], sides: Sides, options: Options, report: Repo
         report.content[f"{keys} keys"]["rows"] = steps[-1]  # they are printed already
 
 
-async def tabulate(
-    names: list[str], sides: Sides, options: Options, report: Report, first_step: Rows, ratio_max: float = RATIO_MAX
-) -> Rows:
+async def tabulate(names: list[str], sides: Sides, options: Options, report: Report, first_step: Rows) -> Rows:
     rows: Rows = {}
     report.line(
         "\n| call | node, new | old | ratio | client, new | old | ratio | node's first call, new | old | growth |"
@@ -117,8 +115,8 @@ async def tabulate(
         cells.append(f"{quotient(row['node_us_old'], first_step[name]['node_us_old']):.1f}" if first_step else "")
         report.line(f"| {' | '.join(cells)} |")
     ratios = {name: max(row["node_ratio"], row["client_ratio"]) for name, row in rows.items()}
-    above = [name for name, ratio in ratios.items() if ratio > ratio_max and not name.startswith("idle")]
-    report.goal(f"at most {ratio_max} times the CPU time; above it: {', '.join(above) or 'none'}", not above)
+    above = [name for name, ratio in ratios.items() if ratio > RATIO_MAX and not name.startswith("idle")]
+    report.goal(f"at most {RATIO_MAX} times the CPU time; above it: {', '.join(above) or 'none'}", not above)
     return rows
 
 
@@ -167,9 +165,7 @@ async def run_resuming(names: list[str], options: Options, report: Report) -> No
             await settle(cluster)
             sides[age] = cluster, Application(client, cluster.endpoints[0], stack)
         report.add("after a compaction", {"deleted_keys": deleted_keys})
-        report.content["after a compaction"]["rows"] = await tabulate(
-            names, sides, options, report, {}, RESUMING_RATIO_MAX
-        )
+        report.content["after a compaction"]["rows"] = await tabulate(names, sides, options, report, {})
 
 
 async def run_application(names: list[str], options: Options, report: Report) -> None:
