@@ -1,0 +1,51 @@
+"""`LeaseScope`, which interrupts an attempt to acquire a lock when the attempt's lease is lost."""
+
+from __future__ import annotations
+
+import asyncio
+from types import TracebackType
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftkv.client.coordination.base_lock import Acquisition
+
+
+class LeaseScope:
+    """A `with` block that raises LockLost as soon as the lease is lost, even if no node can be reached.
+
+    Like `asyncio.timeout`, it cancels the current task, and withdraws that request at the end of the block. Any other
+    cancellation takes precedence. Unlike a timeout, it cancels at once, so that an error which comes with the loss,
+    such as `Closed`, does not arrive first.
+    """
+
+    def __init__(self, acquisition: Acquisition) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        self._acquisition, self._task = acquisition, task
+        self._earlier_requests = task.cancelling()  # a cancelled task may take a lock while it cleans up
+        self._has_cancelled = self._has_ended = False
+
+    def __enter__(self) -> None:
+        lease = self._acquisition.lease
+        if lease.lost.is_set():
+            raise self._acquisition.not_held_error()
+        self._remove_callback = lease.on_lost(self._cancel)
+
+    def _cancel(self) -> None:
+        loop = self._task.get_loop()
+        if self._has_ended:
+            return
+        if asyncio.current_task(loop) is self._task:
+            # The block may end without awaiting, and before Python 3.13 the cancellation would hit the code after it.
+            loop.call_soon(self._cancel)
+        else:
+            self._has_cancelled = self._task.cancel()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._has_ended = True
+        self._remove_callback()
+        is_only_request = self._has_cancelled and self._task.uncancel() <= self._earlier_requests
+        if is_only_request and isinstance(error, asyncio.CancelledError):
+            raise self._acquisition.not_held_error() from None
