@@ -38,7 +38,11 @@ def early_retry(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPa
 
 
 def test_a_mutant_is_killed_by_the_test_of_its_boundary(early_retry: Mutant) -> None:
-    assert judge.killer_of(early_retry).endswith("::test_a_round_without_an_answer_is_repeated")
+    """Two tests check that boundary, and whichever was measured as cheaper runs first."""
+    assert judge.killer_of(early_retry).partition("::")[2] in {
+        "test_a_round_without_an_answer_is_repeated",
+        "test_a_round_that_always_takes_longer_than_the_timeout_is_given_more_time",
+    }
 
 
 def test_a_mutant_that_survives_needs_an_explanation(early_retry: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
