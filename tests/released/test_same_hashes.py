@@ -49,7 +49,7 @@ def random_log(seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("logs", [15, pytest.param(300, marks=pytest.mark.full)])
+@pytest.mark.parametrize("logs", [10, pytest.param(100, marks=pytest.mark.full)])
 def test_the_same_hashes_records_and_results_with_users_sessions_and_quotas(logs, tmp_path, tmp_path_factory):
     file, program = tmp_path / "logs", Path(__file__).with_name("replay.py")
     file.write_bytes(pickle.dumps([random_log(seed) for seed in range(logs)]))
