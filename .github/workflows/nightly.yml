@@ -7,16 +7,19 @@ permissions: {contents: read}
 jobs:
   full:
     runs-on: ubuntu-latest
+    strategy:
+      fail-fast: false
+      matrix: {part: [unit, nodes, sdk, recipes, cli, released, compat, soak, manual, versions]}
     container:
       image: python:3.11-bookworm  # .ci/install is written for Debian 12
       options: --init --privileged  # tests make mount and network namespaces
     env: {GIT_CONFIG_COUNT: 1, GIT_CONFIG_KEY_0: safe.directory, GIT_CONFIG_VALUE_0: "*"}  # the checkout has another owner
-    timeout-minutes: 120
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0, persist-credentials: false}  # tests run the code of earlier releases
       - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/run --full
+      - run: .ci/run --full ${{ matrix.part }}
 
   guest:
     runs-on: ubuntu-latest

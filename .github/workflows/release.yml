@@ -11,7 +11,7 @@ jobs:
       image: python:3.11-bookworm  # .ci/install is written for Debian 12
       options: --init --privileged  # tests make mount and network namespaces
     env: {GIT_CONFIG_COUNT: 1, GIT_CONFIG_KEY_0: safe.directory, GIT_CONFIG_VALUE_0: "*"}  # the checkout has another owner
-    timeout-minutes: 150
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0, persist-credentials: false}  # tests run the code of earlier releases

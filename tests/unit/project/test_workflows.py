@@ -23,6 +23,7 @@ def test_workflows_run_only_our_scripts():
         ".ci/emulated",
         ".ci/run",
         ".ci/run --full",
+        ".ci/run --full ${{ matrix.part }}",
         ".ci/guest",
         ".ci/versions 3.13:uncapped",
         "scripts/demo",
