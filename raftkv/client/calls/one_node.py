@@ -140,7 +140,7 @@ async def call_endpoint(
                         endpoint.pinned_reads[sent] = True
                     probe = asyncio.get_running_loop().call_later(PATIENCE_MAX_S / 4, pool.monitor.probe, endpoint)
                     try:
-                        response = await sent
+                        response = await endpoint.response_of(sent)
                     except grpc.aio.AioRpcError as error:
                         await call.after_failure(attempt, method.name, error)
                     except asyncio.CancelledError:

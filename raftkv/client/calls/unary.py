@@ -91,7 +91,7 @@ async def invoke(
                 endpoint.unary_calls_in_flight += 1
                 endpoint.lateness.asked(endpoint, view.term)
                 try:
-                    response = await call
+                    response = await endpoint.response_of(call)
                 except rpc_errors() as error:
                     delay_s = _retry_delay_s(pool, attempt, method, error, is_mutation, deadline, retries)
                 except asyncio.CancelledError:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, cast
 
@@ -162,6 +162,10 @@ class Endpoint(Node):
         self.open_streams[call] = method is not SESSION_STREAM  # that one has its own `Lateness`
         return call
 
+    def response_of(self, call: grpc.aio.UnaryUnaryCall[RequestT, ResponseT]) -> Awaitable[ResponseT]:
+        """Return what a user's task must await for the response of a unary call."""
+        return call if self.uses_builtin_rpc else _await_in_other_task(call)
+
     def open_call(
         self, method: Method[RequestT, ResponseT], request: RequestT, metadata: Sequence[tuple[str, str]] = ()
     ) -> grpc.aio.UnaryUnaryCall[RequestT, ResponseT]:
@@ -223,6 +227,18 @@ class Endpoint(Node):
 
     def __repr__(self) -> str:
         return f"<Endpoint {self.address} {self._get_state().name} member={self.member_id:x}>"
+
+
+async def _await_in_other_task(call: grpc.aio.UnaryUnaryCall[RequestT, ResponseT]) -> ResponseT:
+    """grpc.aio drops the message of a cancellation, by which anyio's timeouts recognize their own."""
+    task = asyncio.ensure_future(call)
+    try:
+        await asyncio.wait((task,))
+        return task.result()
+    finally:
+        call.cancel()
+        if not task.cancel() and not task.cancelled():
+            task.exception()  # or asyncio would log it
 
 
 def _state_of(channel: grpc.aio.Channel, try_to_connect: bool = False) -> ChannelState:

@@ -1,9 +1,10 @@
-"""Both transports carry a lock and a watch through the failure of a leader."""
+"""Both transports carry a lock and a watch through the failure of a leader, and obey anyio's timeouts."""
 
 from __future__ import annotations
 
 import asyncio
 
+import anyio
 import pytest
 
 from raftkv import AsyncClient
@@ -29,3 +30,22 @@ async def test_five_nodes_lose_a_killed_and_a_frozen_leader(transport):
                 event = await anext(watch)
             assert (event.item.text, event.item.version) == (str(number), number)
         assert lock.held
+
+
+@pytest.mark.parametrize("transport", ["auto", "grpcio"])
+async def test_anyio_recognizes_its_own_cancellation(transport):
+    async def is_timed_out(call):
+        with anyio.move_on_after(0.2) as scope:
+            await call
+        return scope.cancelled_caught
+
+    async with (
+        AsyncLocalCluster(1) as cluster,
+        AsyncClient(cluster.endpoints, transport=transport, timeout=30) as client,
+        client.lock("lock", ttl=60),
+    ):
+        assert await is_timed_out(client.lock("lock").acquire())
+        await cluster.pause("n1")
+        assert await is_timed_out(client.cluster.members())
+        assert await is_timed_out(client.maintenance.defragment(endpoint=cluster.endpoints[0]))
+        await cluster.resume("n1")
