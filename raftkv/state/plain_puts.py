@@ -1,7 +1,7 @@
 """The state machine's fast path for *plain puts*: puts with only a short key, a small value and perhaps a guard.
 
 `apply_plain_puts` applies commands until it reaches one that is not a plain put. The state machine applies that
-command on its general path, and then calls `apply_plain_puts` again.
+command on its general path, and calls `apply_plain_puts` again at the next put.
 
 Nodes of different versions may treat different commands as plain, so both paths must have byte-identical effects. The
 two paths must produce the same store writes, results and client sessions, and report the same sessions as used.
@@ -50,6 +50,7 @@ _AS_USER = int(CommandKind.AS_USER)
 _AS_USER_BYTES = IDENTITY_BYTES + 1  # an AS_USER command's header: the identity, then the kind of the wrapped command
 _CALL = struct.Struct(CALL_LAYOUT + "BB")  # a SESSION_CALL's header, then the first two bytes of its PutRequest
 _CALL_BYTES = _CALL.size  # the offset of the key
+_CALL_HEADER_BYTES = struct.calcsize(CALL_LAYOUT)
 # Protobuf encodes a plain PutRequest as:
 #     _KEY_TAG | key length (1 byte) | key | _VALUE_TAG | value length (1 or 2 bytes) | value
 # So a plain put has a key of at most 127 bytes and a value of less than 16 KiB. A guard may follow:
@@ -68,6 +69,18 @@ _unpack_meta = KEY_META.unpack
 _pack_meta = KEY_META.pack
 _pack_record = RECORD_HEAD.pack
 _pack_answer = PUT_ANSWER.pack
+
+
+def is_put(command: CommandFields) -> bool:
+    """Return whether a command is or wraps a put. For any other, `apply_plain_puts` would prepare its loop in vain."""
+    _, kind, data = command
+    start = 0
+    # Each header ends with the kind of the command that it wraps.
+    if kind == _AS_USER and len(data) >= _AS_USER_BYTES:
+        kind, start = data[_AS_USER_BYTES - 1], _AS_USER_BYTES
+    if kind == _SESSION_CALL and len(data) >= start + _CALL_HEADER_BYTES:
+        kind = data[start + _CALL_HEADER_BYTES - 1]
+    return kind == _PUT
 
 
 def apply_plain_puts(

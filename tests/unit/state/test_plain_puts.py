@@ -22,7 +22,7 @@ from raftkv.state.commands import Command, CommandFields, CommandKind, Group, en
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refusal
 from raftkv.state.store import MemoryStore
-from tests.unit.state.driver import Driver, SessionCall, command, op
+from tests.unit.state.driver import AsUser, Driver, SessionCall, command, op
 from tests.unit.state.ops import KEYS, VALUES, Chooser, Ops
 
 SEED = st.integers(0, 2**32 - 1)
@@ -248,6 +248,7 @@ def left(monkeypatch: pytest.MonkeyPatch) -> list[CommandFields]:
         return found
 
     monkeypatch.setattr(machines, "apply_plain_puts", spy)
+    monkeypatch.setattr(machines, "is_put", lambda each: plain_puts.is_put(each) or commands_left.append(each))
     return commands_left
 
 
@@ -255,6 +256,15 @@ def call_of(session: int, seq: int, done: int = 0, request: Any = None) -> Sessi
     request = PutRequest(key=b"k%d" % seq, value=b"v") if request is None else request
     kind = CommandKind.PUT if isinstance(request, PutRequest) else CommandKind.TXN
     return SessionCall(session, seq, kind, request.SerializeToString(), done)
+
+
+@pytest.mark.parametrize("inner", [PutRequest(), TxnRequest()])
+def test_a_put_is_recognized_in_every_wrapping(inner: Any) -> None:
+    call = call_of(1, 1, request=inner)
+    for request in (inner, call, AsUser(bytes(16), inner), AsUser(bytes(16), call)):
+        seq, kind, headers = command(request)
+        assert plain_puts.is_put((seq, kind, headers)) == isinstance(inner, PutRequest)
+        assert not any(plain_puts.is_put((seq, kind, headers[:size])) for size in range(len(headers)))
 
 
 @pytest.mark.parametrize("quota_prefixes", [(), (b"k", b"k1", b"there")])
