@@ -115,3 +115,22 @@ async def test_a_loss_that_the_task_finds_itself_interrupts_only_the_block(virtu
         assert not asyncio.current_task().cancelling()
         with pytest.raises(LockLost), LeaseScope(acquisition):
             pytest.fail("the lease is lost already")
+
+
+async def test_a_cancellation_just_after_the_loss_keeps_its_message(virtual):
+    """anyio recognizes its own cancellation by the message."""
+    await virtual.start()
+    async with virtual.client() as client, client.lock("x", ttl=600):
+        outcomes = set()
+        for steps in range(1, 8):
+            lock = client.lock("x", timeout=60)
+            task = asyncio.create_task(lock.acquire())
+            await asyncio.sleep(1)
+            lock.abandon()
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            task.cancel("why")
+            with pytest.raises((asyncio.CancelledError, LockLost)) as raised:
+                await task
+            outcomes.add("lost" if raised.type is LockLost else str(raised.value))
+        assert outcomes == {"lost", "why"}
