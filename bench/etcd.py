@@ -2,7 +2,10 @@
 
 The table is that of the manual. Both clusters run all the time, with their default settings. Their rounds alternate, so
 other work on the machine affects both alike. Each figure is the median of its rounds. CPU times are for one operation,
-summed over the nodes or over the clients. Values have 256 bytes, gets are linearizable, and each lock has a new name.
+summed over the nodes or over the clients. Values have 256 bytes, and gets are linearizable.
+
+Each free lock has a new name. The SDK grants a lease for every lock, and etcd is measured both that way and with one
+lease for all locks of a client. Sixteen processes wait for the contended lock. On etcd, they use the Lock service.
 
 raftkv's SDK gets all endpoints and writes exactly once. It is never measured on etcd. etcd gets plain grpcio for
 blocking calls, and the faster of grpc.aio and etcd-client-py for asyncio. These connect to the leader, where they are
@@ -90,6 +93,8 @@ def call_all(drivers: Sequence[ShapeDriver], method: str, *arguments: object) ->
 def python_round(drivers: Sequence[ShapeDriver], *arguments: object) -> dict[str, float]:
     results = call_all(drivers, "measure", *arguments)
     total = {name: sum(result[name] for result in results) for name in results[0]}
+    # Contenders for a lock finish one after the other, so the sum of their own rates would be too high.
+    total["figure"] = total["operations"] / max(result["operations"] / result["figure"] for result in results)
     total["client_us"] = total.pop("client_s") / total["operations"] * 1e6
     return total
 

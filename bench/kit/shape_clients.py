@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import random
 from collections.abc import Awaitable, Callable
@@ -16,12 +17,15 @@ import grpc
 
 from bench.kit.driver import TIMEOUT_S, TTL_S, VALUE_BYTES
 from raftkv import TLS, AsyncClient, Client
-from raftkv._pb import auth_pb2, kv_pb2, lease_pb2
+from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, lock_pb2
 
 KEYS = 1000
 VALUE = b"v" * VALUE_BYTES
 OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0)]
 WATCHED = b"app/config"
+CONTENDED = b"app/contended"
+HOLD_S = 0.02
+LOCK_TTL_S = 30
 Operations = dict[str, Callable[[], Awaitable[object]]]
 
 
@@ -54,10 +58,22 @@ async def blocking_sdk(stack: AsyncExitStack, settings: dict[str, Any]) -> Opera
         assert {each.key: each.value for each in client.range("app/keys/", prefix=True)}
 
     async def lock() -> None:
-        with client.lock(new_order(), ttl=30):
+        with client.lock(new_order(), ttl=LOCK_TTL_S):
             pass
 
-    return {"put": put, "get": get, "list": list_keys, "lock": lock}
+    async def contend(hold_s: float) -> None:
+        with client.lock(CONTENDED, ttl=LOCK_TTL_S):
+            await asyncio.sleep(hold_s)
+
+    return {
+        "put": put,
+        "get": get,
+        "list": list_keys,
+        "lock": lock,
+        "leased-lock": lock,
+        "contended-lock": lambda: contend(0),
+        "held-lock": lambda: contend(HOLD_S),
+    }
 
 
 async def asyncio_sdk(stack: AsyncExitStack, settings: dict[str, Any]) -> Operations:
@@ -67,10 +83,10 @@ async def asyncio_sdk(stack: AsyncExitStack, settings: dict[str, Any]) -> Operat
         assert (await client.get(any_key())).value == VALUE
 
     async def lock() -> None:
-        async with client.lock(new_order(), ttl=30):
+        async with client.lock(new_order(), ttl=LOCK_TTL_S):
             pass
 
-    return {"put": lambda: client.put(any_key(), VALUE), "get": get, "lock": lock}
+    return {"put": lambda: client.put(any_key(), VALUE), "get": get, "lock": lock, "leased-lock": lock}
 
 
 def open_channel(library: Any, settings: dict[str, Any]) -> Any:
@@ -85,9 +101,9 @@ async def grpcio(library: Any, stack: AsyncExitStack, settings: dict[str, Any]) 
     channel, is_blocking, metadata = open_channel(library, settings), library is grpc, []
     (stack.callback if is_blocking else stack.push_async_callback)(channel.close)
 
-    def method(service: str, messages: Any, name: str) -> Callable[..., Awaitable[Any]]:
+    def method(service: str, messages: Any, name: str, package: str = "etcdserverpb") -> Callable[..., Awaitable[Any]]:
         request, response = getattr(messages, f"{name}Request"), getattr(messages, f"{name}Response")
-        send = channel.unary_unary(f"/etcdserverpb.{service}/{name}", request.SerializeToString, response.FromString)
+        send = channel.unary_unary(f"/{package}.{service}/{name}", request.SerializeToString, response.FromString)
 
         async def call(**fields: object) -> Any:
             result = send(request(**fields), timeout=TIMEOUT_S, metadata=metadata or None)
@@ -99,7 +115,9 @@ async def grpcio(library: Any, stack: AsyncExitStack, settings: dict[str, Any]) 
     if "user" in settings:
         login = await method("Auth", auth_pb2, "Authenticate")(name=settings["user"], password=settings["password"])
         metadata.append(("token", login.token))
-    lease = (await method("Lease", lease_pb2, "LeaseGrant")(TTL=TTL_S)).ID
+    grant, revoke = (method("Lease", lease_pb2, name) for name in ("LeaseGrant", "LeaseRevoke"))
+    acquire, release = (method("Lock", lock_pb2, name, "v3lockpb") for name in ("Lock", "Unlock"))
+    kept_lease = (await grant(TTL=TTL_S)).ID
 
     async def get() -> None:
         assert (await read(key=any_key())).kvs[0].value == VALUE
@@ -107,12 +125,27 @@ async def grpcio(library: Any, stack: AsyncExitStack, settings: dict[str, Any]) 
     async def list_keys() -> None:
         assert {each.key: each.value for each in (await read(key=b"app/keys/", range_end=b"app/keys0")).kvs}
 
-    async def lock() -> None:
-        """The least that a lock takes: two writes. The libraries also grant a lease each time."""
+    async def take_free_lock(lease: int) -> bytes:
         name = new_order()
         is_free = {"key": name, "result": "EQUAL", "version": 0}
         assert (await txn(compare=[is_free], success=[{"request_put": {"key": name, "lease": lease}}])).succeeded
-        assert (await delete(key=name)).deleted
+        return name
+
+    async def lock() -> None:
+        """The least that a lock takes: two writes."""
+        assert (await delete(key=await take_free_lock(kept_lease))).deleted
+
+    async def leased_lock() -> None:
+        """The least that a lock with a lease of its own takes: three writes."""
+        lease = (await grant(TTL=LOCK_TTL_S)).ID
+        await take_free_lock(lease)
+        await revoke(ID=lease)
+
+    async def contend(hold_s: float) -> None:
+        """The lease identifies the contender, so a client must have only one caller."""
+        held = await acquire(name=CONTENDED, lease=kept_lease)
+        await asyncio.sleep(hold_s)
+        await release(key=held.key)
 
     return {
         "put": lambda: put(key=any_key(), value=VALUE),
@@ -120,6 +153,9 @@ async def grpcio(library: Any, stack: AsyncExitStack, settings: dict[str, Any]) 
         "get": get,
         "list": list_keys,
         "lock": lock,
+        "leased-lock": leased_lock,
+        "contended-lock": lambda: contend(0),
+        "held-lock": lambda: contend(HOLD_S),
     }
 
 

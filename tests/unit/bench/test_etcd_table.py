@@ -1,8 +1,9 @@
 """The table of the benchmark `etcd` is fair to etcd, and is the one in the manual."""
 
 import re
+from types import SimpleNamespace
 
-from bench.etcd import HEADING, table_line
+from bench.etcd import HEADING, python_round, table_line
 from bench.kit.shapes import SHAPES
 from tests.support import ROOT
 
@@ -22,6 +23,12 @@ def test_a_row_has_the_fastest_client_of_etcd() -> None:
     line = table_line("Puts", {"raftkv": ours, "etcd": theirs})
     assert line == "| Puts | SDK / fast | 1,500 | 2,000 | 0.75 | 1.50 | 0.25 |"
     assert table_line("Puts", {"raftkv": ours}) == "| Puts | SDK | 1,500 |  |  |  |  |"
+
+
+def test_the_rate_of_contenders_is_that_of_their_lock() -> None:
+    """Each holds the lock once, for a second."""
+    results = [{"figure": 1 / finished_s, "operations": 1, "client_s": 0} for finished_s in (1, 2, 3, 4)]
+    assert python_round([SimpleNamespace(call=lambda *_, each=each: each) for each in results])["figure"] == 1
 
 
 def test_the_manual_has_the_rows_and_clients_of_the_benchmark() -> None:
