@@ -158,10 +158,6 @@ class Reader:
             return self.index.scan(self._source, start, stop, keys_per_cost)
         return self._scan_past(start, stop, cutoff, keys_per_cost)
 
-    def is_empty(self, start: bytes, stop: bytes | None) -> bool:
-        """Return whether a range has no live key. A crowded one costs no more than a small one."""
-        return self.index.is_empty(self._source, start, stop)
-
     def count(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[int]:
         """Return how many keys `scan` would yield."""
         if cutoff == self.now or (stop is not None and start >= stop):

@@ -30,7 +30,6 @@ from raftkv.server.watch.hub import WatchHub
 from raftkv.state import machine
 from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.machine import StateMachine
-from raftkv.state.mvcc import Reader
 from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.sessions import SessionAnswers
 from tests.soak.services import run
@@ -219,7 +218,7 @@ def the_sdk_trusts_its_lease_too_long(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_lock_with_a_holder_seems_free(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Reader, "is_empty", lambda self, start, stop: True)
+    patch.setattr(LiveIndex, "is_empty", lambda self, source, start, stop: True)
 
 
 def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
@@ -227,7 +226,7 @@ def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
 
 MUTANTS = (
-    (a_session_forgets_its_answers, 97),
+    (a_session_forgets_its_answers, 22),
     (the_sdk_calls_an_unknown_outcome_a_failure, 5),
     (the_sdk_trusts_its_lease_too_long, 0),
     (a_lock_with_a_holder_seems_free, 6),
@@ -236,16 +235,16 @@ MUTANTS = (
     (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 28),
     (a_lease_is_renewed_although_it_ends_behind_a_large_command, 4),
     (reads_skip_the_quorum, 2),
-    (watches_skip_what_a_snapshot_brings, 3),
+    (watches_skip_what_a_snapshot_brings, 10),
     (waiters_overtake_their_predecessors, 2),
     (waiters_sleep_through_a_release, 38),
-    (watches_outlive_their_permission, 0),
+    (watches_outlive_their_permission, 6),
     (reads_need_no_permission, 2),
     (quotas_refuse_nothing, 4),
     (the_sweep_frees_no_space, 2),
     (the_sweep_goes_too_far, 32),
     (a_refresh_counts_before_it_is_confirmed, 17),
-    (readers_see_half_a_batch, 5),
+    (readers_see_half_a_batch, 10),
     (a_heartbeat_sent_asleep_reaches_nobody, 1),
     (a_prolonged_sleep_ends_late, 1),
 )
