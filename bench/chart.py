@@ -15,11 +15,19 @@ SYSTEMS = {"raftkv": "#0f9488", "etcd": "#64748b"}
 PANELS = [  # title, and the table's rows
     ("Time without a write, ms: SDK on both", ["Leader killed", "Leader frozen", "Leader cut off"]),
     (
-        "Calls a second: SDK on raftkv, grpcio on etcd",
-        ["Puts, 16 processes", "Gets, 16 processes", "Locks, 16 processes", "Puts, one caller, five nodes"],
+        "Operations a second: SDK on raftkv, grpcio on etcd",
+        [
+            "Puts, 16 processes",
+            "Gets, 16 processes",
+            "Puts, one caller, five nodes",
+            "Free locks, 16 processes, a lease for each",
+            "Free locks, 16 processes, etcd reuses a lease",
+            "Contended lock, released at once",
+        ],
     ),
 ]
-PANEL_WIDTH, BAR_WIDTH, PLOT_HEIGHT = 430, 210, 220
+PANEL_WIDTH, BAR_WIDTH, PLOT_HEIGHT = 430, 210, 270
+LABEL_CHARACTERS = 25  # in one line
 
 
 def figures(row: str) -> list[int]:
@@ -30,7 +38,7 @@ def figures(row: str) -> list[int]:
 
 def draw() -> str:
     """The chart as SVG."""
-    parts = ['<rect width="880" height="300" rx="8" fill="#fff"/>']
+    parts = ['<rect width="880" height="350" rx="8" fill="#fff"/>']
     for panel, (title, rows) in enumerate(PANELS):
         left = 170 + panel * PANEL_WIDTH
         values = {row: figures(row) for row in rows}
@@ -38,15 +46,18 @@ def draw() -> str:
         parts.append(f'<text x="{left - 150}" y="28" font-weight="bold" font-size="14">{title}</text>')
         for number, row in enumerate(rows):
             top = 48 + number * PLOT_HEIGHT // len(rows)
-            parts.append(f'<text x="{left - 8}" y="{top + len(SYSTEMS) * 9 + 4}" text-anchor="end">{row}</text>')
+            label = row.rsplit(", ", 1) if len(row) > LABEL_CHARACTERS else [row]
+            for line, text in enumerate(label):
+                y = top + 29 - 7 * len(label) + 14 * line
+                parts.append(f'<text x="{left - 8}" y="{y}" text-anchor="end">{text}</text>')
             for line, (value, color) in enumerate(zip(values[row], SYSTEMS.values(), strict=True)):
                 y, width = top + line * 18, round(value * scale)
                 parts.append(f'<rect x="{left}" y="{y}" width="{width}" height="16" fill="{color}"/>')
                 parts.append(f'<text x="{left + width + 5}" y="{y + 13}">{value:,}</text>')
     for number, (name, color) in enumerate(SYSTEMS.items()):
-        parts.append(f'<rect x="{365 + number * 90}" y="274" width="12" height="12" fill="{color}"/>')
-        parts.append(f'<text x="{382 + number * 90}" y="285">{name}</text>')
-    head = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 880 300" font-family="sans-serif" font-size="12.5">'
+        parts.append(f'<rect x="{365 + number * 90}" y="324" width="12" height="12" fill="{color}"/>')
+        parts.append(f'<text x="{382 + number * 90}" y="335">{name}</text>')
+    head = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 880 350" font-family="sans-serif" font-size="12.5">'
     return "\n".join([head, *parts, "</svg>"])
 
 

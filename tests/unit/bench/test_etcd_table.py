@@ -1,5 +1,6 @@
 """The table of the benchmark `etcd` is fair to etcd, and is the one in the manual."""
 
+import json
 import re
 from types import SimpleNamespace
 
@@ -42,6 +43,17 @@ def test_the_ratios_agree_with_the_figures() -> None:
     rows = re.findall(r" / \S+ \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|", RESULTS.replace(",", ""))
     assert len(rows) == len(SHAPES)
     assert not [row for row in rows if round(float(row[0]) / float(row[1]), 2) != float(row[2])]
+
+
+def test_all_figures_are_of_one_version() -> None:
+    axes = json.loads((ROOT / "bench" / "growth.json").read_text()).values()
+    [version] = {axis["measured"]["raftkv"] for axis in axes}
+    assert re.findall(r"(?<!PySyncObj )\b0\.\d+\.\d+", RESULTS) == [version]
+
+
+def test_the_readme_quotes_the_measured_failover() -> None:
+    [measured_ms] = re.findall(r"\| Leader killed \| raftkv \| (\d+)", RESULTS)
+    assert set(re.findall(r"(\d+) ms", (ROOT / "README.md").read_text())) == {measured_ms}
 
 
 def test_the_summary_quotes_the_complete_results() -> None:
