@@ -20,7 +20,7 @@ PANELS = [  # title, and the table's rows
             "Puts, 16 processes",
             "Gets, 16 processes",
             "Puts, one caller, five nodes",
-            "Free locks, 16 processes, a lease for each",
+            "Free locks, 16 processes, a lease per lock",
             "Free locks, 16 processes, etcd reuses a lease",
             "Contended lock, released at once",
         ],

@@ -26,7 +26,7 @@ WORKLOADS = {"put": Puts(), "read": Gets("linearizable"), "txn": Txns(), "lock":
 VALUE_BYTES = 256
 KEYS = 1000  # for reads and transactions; each put writes a new key
 TIMEOUT_S = 60.0
-TTL_S = 3600  # etcd's clients never revoke a lock's lease, and its expiry would disturb a later round
+TTL_S = 3600  # etcd's libraries never revoke a lock's lease, and its expiry would disturb a later round
 
 
 class Driver(Popen[bytes]):
