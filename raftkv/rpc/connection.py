@@ -126,7 +126,7 @@ class Connection(asyncio.Protocol):
             on_lost: called when the connection is closed.
         """
         self.message_bytes_max = limits.message_bytes_max
-        self.socket_read_count = 0
+        self.socket_read_count = self._received_bytes = 0
         self.buffers: Buffers | None = None
         self.room = ConnectionRoom()
         self.response_cost = 1
@@ -206,6 +206,7 @@ class Connection(asyncio.Protocol):
             self.before_read()
         self._pings.peer_was_active = True  # this postpones the next keepalive ping
         self.socket_read_count += 1
+        self._received_bytes += len(data)
         self.traffic.received += len(data)
         self._receive(self._reader.read(data), data)
 
@@ -278,6 +279,11 @@ class Connection(asyncio.Protocol):
     def received_data_bytes(self) -> int:
         """How many bytes of messages have arrived, complete or not. Pings and other control frames do not count."""
         return self._data_bytes + self._reader.partial_data_bytes
+
+    @property
+    def wanted_bytes(self) -> int:
+        """How many bytes have arrived, apart from the messages of calls that this side had already ended."""
+        return self._received_bytes - self._reader.orphaned_bytes
 
     @property
     def ssl_object(self) -> ssl.SSLObject | None:

@@ -90,6 +90,7 @@ class FrameReader:
         self.fast_path: Callable[[int, int, int, bytes], bool] | None = None
         """An optional fast path for HEADERS, PING, WINDOW_UPDATE, and DATA frames with flags. It is called with (type,
         flags, stream id, payload), and returns True if it has handled the frame. Otherwise the frame goes to h2."""
+        self.orphaned_bytes = 0  # of complete plain DATA frames whose calls have ended on this side
         self._newest_stream_id = 0  # the highest id in a HEADERS frame; only tracked if `held_calls` is set
         self._calls = calls
         self._frame_bytes_max = frame_bytes_max
@@ -199,6 +200,8 @@ class FrameReader:
                 if call is not None and call.bypasses_h2 and not call.remote_closed:
                     yield call, data[offset + _HEADER_BYTES : frame_end]
                     h2_start = frame_end
+                elif call is None:
+                    self.orphaned_bytes += frame_end - offset
             offset = frame_end
         if h2_start < offset:
             yield None, data[h2_start:offset]

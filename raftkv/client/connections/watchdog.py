@@ -144,13 +144,21 @@ class Watchdog:
         must_reach_node = was_suspect or endpoint.pinned_reads  # a proxy may answer a ping itself
         pong = None if connection is None or must_reach_node else connection.try_ping()
         answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS))
+
+        def arrivals() -> int:
+            if connection is None:
+                return 0
+            # After a partition, TCP may resume in one direction long before the other. The node then goes on feeding
+            # the streams that the client has cancelled, which must not make a silent connection look sound again.
+            return connection.wanted_bytes if endpoint.ignores_probe else connection.socket_read_count
+
         try:
             for waits in itertools.count():
-                responses, reads = endpoint.response_count, connection and connection.socket_read_count
+                responses, arrived = endpoint.response_count, arrivals()
                 await asyncio.wait([answer], timeout=timeout_s)
                 if answer.done():
                     break
-                if (responses, reads) == (endpoint.response_count, connection and connection.socket_read_count):
+                if (responses, arrived) == (endpoint.response_count, arrivals()):
                     was_suspect = endpoint.ignores_probe = True
                     if not endpoint.suspect or waits % timing.SILENT_WAITS_PER_FAILURE == 0:
                         view.on_probe_unanswered(endpoint, epoch)

@@ -78,11 +78,19 @@ async def test_calls_stay_away_from_a_path_that_loses_large_packets(virtual, way
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seconds", [4, 8, 14, 40])
-async def test_all_calls_work_soon_after_a_partition(virtual, seconds):
+@pytest.mark.parametrize(
+    ("seconds", "delay_s"),
+    [
+        *((seconds, 0) for seconds in (4, 8, 14, 40)),
+        *(pytest.param(8, number * 0.37, marks=pytest.mark.full) for number in range(1, 17)),
+    ],
+)
+async def test_all_calls_work_soon_after_a_partition(virtual, seconds, delay_s):
+    """The delay changes which connection comes back first, and which one had the watch."""
     await virtual.start(3)
     async with started(Application(virtual.client(), calls=("put", "get", "list", "status"), ttl=100)) as app:
         app.tolerated = (Unavailable, OutcomeUnknown)
+        await asyncio.sleep(delay_s)
         virtual.network.drop(["clients"], NODES)
         await asyncio.sleep(seconds)
         virtual.network.dropped.clear()
