@@ -9,7 +9,7 @@ jobs:
     runs-on: ubuntu-latest
     strategy:
       fail-fast: false
-      matrix: {part: [unit, nodes, sdk, recipes, cli, released, compat, soak, manual, versions]}
+      matrix: {part: [unit, nodes, sdk, recipes, cli, released, compat, soak, manual, libraries, pythons]}
     container:
       image: python:3.11-bookworm  # .ci/install is written for Debian 12
       options: --init --privileged  # tests make mount and network namespaces
