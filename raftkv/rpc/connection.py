@@ -282,7 +282,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def wanted_bytes(self) -> int:
-        """How many bytes have arrived, apart from the messages of calls that this side had already ended."""
+        """How many bytes have arrived, apart from complete DATA frames of calls that this side had ended."""
         return self._received_bytes - self._reader.orphaned_bytes
 
     @property
