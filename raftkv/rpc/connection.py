@@ -126,7 +126,7 @@ class Connection(asyncio.Protocol):
             on_lost: called when the connection is closed.
         """
         self.message_bytes_max = limits.message_bytes_max
-        self.socket_read_count = self._received_bytes = 0
+        self.socket_read_count = 0
         self.buffers: Buffers | None = None
         self.room = ConnectionRoom()
         self.response_cost = 1
@@ -206,7 +206,6 @@ class Connection(asyncio.Protocol):
             self.before_read()
         self._pings.peer_was_active = True  # this postpones the next keepalive ping
         self.socket_read_count += 1
-        self._received_bytes += len(data)
         self.traffic.received += len(data)
         self._receive(self._reader.read(data), data)
 
@@ -282,8 +281,8 @@ class Connection(asyncio.Protocol):
 
     @property
     def wanted_bytes(self) -> int:
-        """How many bytes have arrived, apart from complete DATA frames of calls that this side had ended."""
-        return self._received_bytes - self._reader.orphaned_bytes
+        """How many bytes a client has received, apart from complete DATA frames of calls that it had ended."""
+        return self.traffic.received - self._reader.orphaned_bytes
 
     @property
     def ssl_object(self) -> ssl.SSLObject | None:

@@ -17,6 +17,7 @@ from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.timing import PATIENCE_MAX_S, SETTLED_S
 from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import SESSION_STREAM, Method, RequestT, ResponseT, StreamedT, StreamMethod
+from raftkv.common.shield import shield
 from raftkv.rpc.channel import READY, Channel, ChannelState
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.grpc_library import creating_channel, grpc, rpc_errors
@@ -233,12 +234,10 @@ async def _await_in_other_task(call: grpc.aio.UnaryUnaryCall[RequestT, ResponseT
     """grpc.aio drops the message of a cancellation, by which anyio's timeouts recognize their own."""
     task = asyncio.ensure_future(call)
     try:
-        await asyncio.wait((task,))
-        return task.result()
+        return await shield(task)
     finally:
         call.cancel()
-        if not task.cancel() and not task.cancelled():
-            task.exception()  # or asyncio would log it
+        task.cancel()
 
 
 def _state_of(channel: grpc.aio.Channel, try_to_connect: bool = False) -> ChannelState:
