@@ -87,17 +87,18 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
         await old.close()
         restore(file, layout)
         async with AsyncLocalCluster(directory=layout.directory, arguments=OFTEN) as new:
-            # The lock is held as in the backup, until its lease runs out; who held it later has lost it.
-            assert (await client.put("x", "1", guards=[Guard(key, first)])).revision > saved_at + BUMP
-            for guard in (lost, Guard(key, lost.token)):
-                with pytest.raises(LockLost):
-                    await client.put("x", "2", guards=[guard])
-            # A write that was on its way is repeated only if it had not been sent.
+            # A write that was on its way is repeated only if it had not been sent. Its response tells the client that
+            # its session is gone. Until then, any other write that has to be resent would lose its outcome too.
             try:
                 await under_way
                 done = {b"under-way"}
             except OutcomeUnknown:
                 done = set()
+            # The lock is held as in the backup, until its lease runs out; who held it later has lost it.
+            assert (await client.put("x", "1", guards=[Guard(key, first)])).revision > saved_at + BUMP
+            for guard in (lost, Guard(key, lost.token)):
+                with pytest.raises(LockLost):
+                    await client.put("x", "2", guards=[guard])
             found = await content(client)
             assert found.keys() - in_backup.keys() == {b"x"} | done
             assert found.items() >= in_backup.items()
