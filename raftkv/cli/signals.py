@@ -14,6 +14,8 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from types import FrameType
 from typing import Any, NoReturn, TypeVar
 
+from raftkv.common.early_interrupt import run_interruptibly
+
 R = TypeVar("R")
 
 # Windows has no SIGHUP, and only Windows has SIGBREAK, which is Ctrl-Break.
@@ -53,7 +55,7 @@ def run_until_signal(main: Coroutine[Any, Any, R]) -> R:
     """
     received_signals: list[int] = []
 
-    async def run_main() -> R:
+    def install_handlers() -> None:
         task = asyncio.current_task()
         assert task is not None
 
@@ -63,10 +65,9 @@ def run_until_signal(main: Coroutine[Any, Any, R]) -> R:
 
         for signum in _not_ignored(*_TERMINATING):
             asyncio.get_running_loop().add_signal_handler(signum, cancel, signum)
-        return await main
 
     try:
-        return asyncio.run(run_main())
+        return run_interruptibly(asyncio.run, main, install_handlers)
     except asyncio.CancelledError:
         if not received_signals:
             raise

@@ -24,6 +24,7 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError, RaftkvError, Unavailable
 from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
 from raftkv.common import time_limits
+from raftkv.common.early_interrupt import run_interruptibly
 from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
 
 if TYPE_CHECKING:
@@ -65,7 +66,7 @@ def start_call(
 
 def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run the asynchronous part of a command. Ctrl-C cancels it and raises KeyboardInterrupt."""
-    return _runner().run(coroutine)
+    return run_interruptibly(_runner().run, coroutine)
 
 
 @functools.cache
