@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections.abc import AsyncIterator, Callable
 
 import pytest
 
 from raftkv.client import AsyncClient, Compacted, Unavailable
+from raftkv.client.connections import timing
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.local import AsyncLocalCluster, LocalCluster
@@ -150,7 +152,10 @@ async def test_a_watch_that_was_away_raises_compacted(endpoints: tuple[str, ...]
 
 @pytest.mark.parametrize("transport", ["auto", "grpcio"])
 @pytest.mark.parametrize("fault", ["frozen", "cut off"])
-async def test_a_login_leaves_a_member_that_fails_after_the_handshake(network: Network, fault, transport) -> None:
+async def test_a_login_leaves_a_member_that_fails_after_the_handshake(network, fault, transport, monkeypatch):
+    # On a busy machine, one slow probe would make the client wait, as it does for an etcd that is hashing passwords.
+    # tests/unit/client/test_timing.py checks that rule.
+    monkeypatch.setattr(timing, "BUSY_PROBE_S", math.inf)
     cluster, proxies = network
     leader = await cluster.wait_leader(timeout_s=60)
     followers = {cluster.endpoint(name): name for name in cluster.names if name != leader}
