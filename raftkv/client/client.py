@@ -66,6 +66,7 @@ from raftkv.client.options import (
     check_seconds,
     timeout_from,
 )
+from raftkv.client.python311 import defers_repeats
 from raftkv.client.quotas import Quotas
 from raftkv.client.slips import warn_at_caller
 from raftkv.rpc import grpc_library
@@ -420,6 +421,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
             async for response in responses:
                 yield response
 
+    @defers_repeats
     async def close(self, *, grace_s: float = 0.0) -> None:
         """Release all locks, revoke the leases that this client keeps alive, and close all connections.
 

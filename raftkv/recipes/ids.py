@@ -24,7 +24,7 @@ from time import time_ns
 from typing import Final, NamedTuple, Self
 
 from raftkv.client import AsyncClient, ConfigError, Duration, LockLost, OutcomeUnknown, Overloaded, RaftkvError, Text
-from raftkv.client.for_recipes import cancel_on_caller_deadline, check_ttl, no_deadline
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_ttl, defers_repeats, no_deadline
 from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.common.shield import shield
@@ -121,6 +121,7 @@ class Ids(Named):
         ms, worker = divmod(upper_bits, 1 << WORKER_BITS)
         return IdParts((ms + self._epoch_ms) / 1000, worker, sequence)
 
+    @defers_repeats
     async def close(self) -> None:
         """Release the worker number and the unused part of its reservation. A later `next` claims a new number."""
         while self._reserve_task is not None and not self._reserve_task.done():

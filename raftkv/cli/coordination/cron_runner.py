@@ -21,7 +21,18 @@ from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.several_clusters import is_about_another_cluster
 from raftkv.cli.common.stderr_relay import StderrRelay, say, write_in_background
 from raftkv.cli.signals import Signals
-from raftkv.client import AsyncClient, AuthError, Closed, ConfigError, Get, Key, PermissionDenied, Put, RaftkvError
+from raftkv.client import (
+    AsyncClient,
+    AuthError,
+    Closed,
+    ConfigError,
+    Get,
+    Key,
+    Leadership,
+    PermissionDenied,
+    Put,
+    RaftkvError,
+)
 from raftkv.common import time_limits
 from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed, JobKeys
 from raftkv.recipes.coordination.leader_task import BACKOFF
@@ -175,7 +186,7 @@ class _Runner:
         if self._signal:
             self._forward(self._signal)
         try:
-            exit_code = await self._wait(child)
+            exit_code = await self._wait(child, run)
         except asyncio.CancelledError as cancelled:
             raise cancelled from _describe(await child.wait(), stderr)  # the text of the interrupted run
         await stderr.flush()
@@ -188,7 +199,7 @@ class _Runner:
             say(f"Error: {what} failed with exit code {exit_code}")
             raise _describe(exit_code, stderr)
 
-    async def _wait(self, child: Child) -> int | None:
+    async def _wait(self, child: Child, run: ScheduledRun) -> int | None:
         """Return the child's exit code, or None after the time limit. If it got a signal, raise CancelledError."""
         # Ctrl-Z does not reach the child, which would run on next to the command of the next leader.
         loop = asyncio.get_running_loop()
@@ -203,6 +214,9 @@ class _Runner:
                 await child.terminate(self._limits.grace_s)
                 return None
         except asyncio.CancelledError:
+            # The grace period may be longer than the time that the SDK allows for a cleanup after a loss.
+            if isinstance(run._leadership, Leadership) and not run._leadership.held:
+                run._leadership._leave_body_alone()
             say("Warning: leadership was lost; sending SIGTERM to the command")
             await child.terminate(self._limits.grace_s)
             raise

@@ -6,6 +6,8 @@ import asyncio
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from raftkv.client.coordination.interruption import Interruption
+
 if TYPE_CHECKING:
     from raftkv.client.coordination.base_lock import Acquisition
 
@@ -19,11 +21,8 @@ class LeaseScope:
     """
 
     def __init__(self, acquisition: Acquisition) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self._acquisition, self._task = acquisition, task
-        self._earlier_requests = task.cancelling()  # a cancelled task may take a lock while it cleans up
-        self._has_cancelled = self._has_ended = False
+        self._acquisition = acquisition
+        self._interruption = Interruption()
 
     def __enter__(self) -> None:
         lease = self._acquisition.lease
@@ -32,20 +31,12 @@ class LeaseScope:
         self._remove_callback = lease.on_lost(self._cancel)
 
     def _cancel(self) -> None:
-        loop = self._task.get_loop()
-        if self._has_ended:
-            return
-        if asyncio.current_task(loop) is self._task:
-            # The block may end without awaiting, and before Python 3.13 the cancellation would hit the code after it.
-            loop.call_soon(self._cancel)
-        else:
-            self._has_cancelled = self._task.cancel()
+        self._interruption.request()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._has_ended = True
         self._remove_callback()
-        is_only_request = self._has_cancelled and self._task.uncancel() <= self._earlier_requests
+        is_only_request = self._interruption.end()
         if is_only_request and isinstance(error, asyncio.CancelledError):
             raise self._acquisition.not_held_error() from None

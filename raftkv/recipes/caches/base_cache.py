@@ -41,7 +41,14 @@ from raftkv.client import (
     Text,
     Unauthenticated,
 )
-from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, keep_open_during, no_deadline, to_bytes
+from raftkv.client.for_recipes import (
+    cancel_on_caller_deadline,
+    check_seconds,
+    defers_repeats,
+    keep_open_during,
+    no_deadline,
+    to_bytes,
+)
 from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.common.shield import shield
@@ -530,6 +537,7 @@ class BaseCache(abc.ABC, Generic[V]):
             pending_writes=len(self._pending_writes.by_key),
         )
 
+    @defers_repeats
     async def close(self) -> None:
         """Flush buffered writes and stop the watch.
 

@@ -38,7 +38,7 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import to_bytes
+from raftkv.client.for_recipes import defers_repeats, to_bytes
 from raftkv.common import time_limits
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.following import FollowedKeys, follow_in_place
@@ -134,6 +134,7 @@ class JobGroup(Named):
         self._is_campaigning = True
         return self
 
+    @defers_repeats
     async def __aexit__(self, *_: object) -> None:
         try:
             await self._leave(reserve=False)

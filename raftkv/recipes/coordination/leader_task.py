@@ -36,9 +36,9 @@ from raftkv.client import (
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import is_shutting_down, to_bytes
+from raftkv.client.for_recipes import defers_repeats, is_shutting_down, to_bytes
 from raftkv.common.backoff import Backoff
-from raftkv.common.cancelling import being_cancelled
+from raftkv.common.cancelling import being_cancelled, cancellation_count
 from raftkv.common.context_variables import copy_user_context
 from raftkv.host_process import sigterm
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
@@ -271,6 +271,7 @@ class LeaderTask(Named, Generic[T]):
         self._background.start(self._run(self._campaign_despite_errors))
         return self
 
+    @defers_repeats
     async def __aexit__(self, *_: object) -> None:
         background, self._background = self._background, None
         assert background is not None
@@ -337,6 +338,12 @@ class LeaderTask(Named, Generic[T]):
 
     async def _campaign_until_done(self) -> T:
         policy = CampaignPolicy(self._name, asyncio.get_running_loop().time)
+        # The caller's task may have handled a cancellation or a failed TaskGroup, which is no request to stop.
+        earlier_cancellations = cancellation_count()
+
+        def is_cancelled() -> bool:
+            return cancellation_count() > earlier_cancellations
+
         while True:
             results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
             try:
@@ -345,16 +352,19 @@ class LeaderTask(Named, Generic[T]):
                     policy.elected()
                     self._leadership = leadership
                     self._times_led += 1
-                    await self._lead(leadership, results)
+                    await self._lead(leadership, results, is_cancelled)
             except LockLost as loss:
-                policy.lost(loss, is_ending=bool(results))
+                policy.lost(loss, is_ending=bool(results) or is_cancelled())
+                # A loss during the cleanup of `work` may have replaced a cancellation.
+                if is_cancelled() and not results:
+                    raise asyncio.CancelledError from loss
             except RaftkvError as error:
                 has_room = policy.needs_room(error) and await self._make_room()
                 # An error in the cleanup of `work` may have replaced a cancellation.
-                if not results and (being_cancelled() or not (has_room or policy.tolerates(error))):
+                if not results and (is_cancelled() or not (has_room or policy.tolerates(error))):
                     raise
             except asyncio.CancelledError as error:
-                if being_cancelled():
+                if is_cancelled():
                     raise
                 LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             finally:
@@ -366,7 +376,7 @@ class LeaderTask(Named, Generic[T]):
     async def _make_room(self) -> bool:
         return self._expendable is not None and await make_room(self._client, self._expendable)
 
-    async def _lead(self, leadership: Leadership, results: list[T]) -> None:
+    async def _lead(self, leadership: Leadership, results: list[T], is_cancelled: Callable[[], bool]) -> None:
         async def work() -> None:
             results.append(await self._work(leadership))
 
@@ -384,5 +394,5 @@ class LeaderTask(Named, Generic[T]):
             raise
         finally:
             if not isinstance(error, GeneratorExit):  # the loop is gone
-                was_told = being_cancelled()
+                was_told = is_cancelled()
                 await record_end_of_leadership(recorder, self._name, error, was_told=was_told, held=leadership.held)

@@ -25,7 +25,7 @@ from typing import Any, Final, Self
 from urllib.parse import quote, unquote
 
 from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, LockState, RaftkvError, Text
-from raftkv.client.for_recipes import check_ttl, to_bytes
+from raftkv.client.for_recipes import check_ttl, defers_repeats, to_bytes
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.context_variables import copy_user_context
 from raftkv.common.randomness import RANDOM
@@ -117,6 +117,7 @@ class ShardedTask(Named):
         self._background.start(self._run(copy_user_context(), is_background=True))
         return self
 
+    @defers_repeats
     async def __aexit__(self, *_: object) -> None:
         background, self._background = self._background, None
         assert background is not None
@@ -287,7 +288,7 @@ class _Worker:
             return
 
         def report() -> None:
-            if claim.lock.held:  # otherwise `_on_lost` reports it
+            if claim.lock.held:  # otherwise the lock reports it
                 text = "%s: the work on shard %r has not ended %g s after it was asked to stop, and keeps the shard"
                 LOG.error(text, self._title, shard, self._task._ttl_s)
 
@@ -302,17 +303,12 @@ class _Worker:
 
     def _on_lost(self, shard: str, claim: _Claim) -> None:
         """The others may leave the shard to this worker, so it cannot wait for ever for the old call to end."""
-
-        def give_up() -> None:
-            if not claim.task.done():
-                LOG.error("%s: the work on shard %r goes on without its lock", self._title, shard)
-                self._forget(shard, claim)
-
-        asyncio.get_running_loop().call_later(self._task._ttl_s + RETRY_S, give_up)
+        asyncio.get_running_loop().call_later(self._task._ttl_s + RETRY_S, self._forget, shard, claim)
 
     async def _hold(self, shard: str, claim: _Claim) -> None:
         try:
             async with claim.lock as lock:
+                lock._describe_body(f"{self._title}: the work on shard {shard!r}")
                 lock.when_lost(lambda: self._on_lost(shard, claim))
                 await (lock.lost.wait() if shard == _MEMBERSHIP else self._own(shard, lock))
         except RaftkvError as error:

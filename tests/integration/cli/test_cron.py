@@ -142,6 +142,19 @@ def test_lost_leadership_stops_the_command_even_if_nobody_reads_stderr(cron: Cro
     assert "leadership was lost; sending SIGTERM to the command" in stop(process, signal.SIGHUP)[1]
 
 
+@pytest.mark.full
+def test_lost_leadership_kills_a_stubborn_command_after_a_long_grace_period(cron: Cron) -> None:
+    cron.make_due()
+    process = cron.start(RARELY, f"echo $RAFTKV_GUARD > guard; {STUBBORN}", "--ttl", "9s", "--grace", "13s")
+    pids = cron.pids()
+    cron.client.delete(cron.take("guard").strip().rpartition(":")[0])
+    cron.job(lambda job: job.runner)  # it has campaigned again
+    wait_gone(pids)
+    _, error = stop(process)
+    assert "did not exit in time" in error
+    assert "Error" not in error
+
+
 def test_a_command_that_hangs_is_stopped_at_its_time_limit(cron: Cron) -> None:
     cron.make_due()
     process = cron.start(RARELY, f"test -e hung && exit; touch hung; {STUBBORN}", "--max-runtime=3s", "--grace=100ms")

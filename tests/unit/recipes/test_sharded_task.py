@@ -137,10 +137,10 @@ async def test_a_function_that_outlives_its_lease_is_cancelled_once_and_does_not
         try:
             await asyncio.Event().wait()
         finally:
-            await asyncio.sleep(20)
+            await asyncio.sleep(9)
             events.append("end")
 
-    running = asyncio.ensure_future(ShardedTask(make(), "feeds", 1, work).run())
+    running = asyncio.ensure_future(ShardedTask(make(), "feeds", 1, work, ttl=3).run())
     await asyncio.sleep(3)
     await make().delete("feeds/", prefix=True)
     await asyncio.sleep(25)

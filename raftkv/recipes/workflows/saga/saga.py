@@ -53,6 +53,7 @@ from raftkv.client.for_recipes import (
     check_seconds,
     check_ttl,
     current_scope,
+    defers_repeats,
     enforce_deadline,
     is_shutting_down,
 )
@@ -438,7 +439,7 @@ class Saga(Named):
         finally:
             for task in tasks:
                 task.cancel()
-            await runs.stop(spare_cleanup=is_shutting_down(self._client))
+            await defers_repeats(runs.stop)(spare_cleanup=is_shutting_down(self._client))
             await asyncio.wait(tasks)
         for future in finished:
             future.result()

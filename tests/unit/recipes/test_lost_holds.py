@@ -1,0 +1,236 @@
+"""What happens to a block or a function whose lock is lost, on a real node in virtual time."""
+
+import asyncio
+import contextlib
+import sys
+from datetime import UTC, datetime
+
+import pytest
+
+from raftkv import LockLost
+from raftkv.recipes import (
+    Cache,
+    LeaderTask,
+    Queue,
+    ReadWriteLock,
+    Saga,
+    ScheduledTask,
+    Semaphore,
+    ShardedTask,
+    Step,
+)
+from raftkv.recipes.coordination import scheduled_task
+
+REPEATS = sys.version_info < (3, 12)
+TTL = 3
+BLOCKS = {
+    "lock": lambda client: client.lock("held", TTL),
+    "leadership": lambda client: client.election("held", TTL).campaign("me"),
+    "permit": lambda client: Semaphore(client, "held", 1, ttl=TTL).permit(),
+    "writer": lambda client: ReadWriteLock(client, "held", ttl=TTL).write(),
+    "claim": lambda client: Queue(client, "held").take(ttl=TTL),
+}
+TASKS = {
+    "leader": lambda client, work: LeaderTask(client, "held", work, ttl=TTL),
+    "scheduled": lambda client, work: ScheduledTask(client, "held", work, every=1, ttl=TTL),
+    "sharded": lambda client, work: ShardedTask(client, "held", 1, work, ttl=TTL),
+}
+
+
+@pytest.fixture(autouse=True)
+def _virtual_time_of_day(virtual, monkeypatch):
+    monkeypatch.setattr(scheduled_task, "now", lambda: datetime.fromtimestamp(virtual.wall_clock(), UTC))
+
+
+def errors(caplog):
+    return [each.getMessage() for each in caplog.records if each.levelname == "ERROR"]
+
+
+def lose_soon(store):
+    """Let the leases that exist now run out in a second."""
+    for lease in store.leases.values():
+        asyncio.get_running_loop().call_later(1, lease.let_run_out)
+
+
+async def ignore_cancellations(seconds):
+    """Run for this long, and return the seconds after which cancellations have arrived."""
+    clock = asyncio.get_running_loop().time
+    began_at = clock()
+    times = []
+    while (left_s := began_at + seconds - clock()) > 0.001:
+        try:
+            await asyncio.sleep(left_s)
+        except asyncio.CancelledError:
+            times.append(round(clock() - began_at))
+    return times
+
+
+async def handle_a_cancellation():
+    asyncio.current_task().cancel()
+    assert await ignore_cancellations(1) == [0]
+
+
+@pytest.mark.parametrize("kind", BLOCKS)
+async def test_a_lost_block_that_runs_on_is_reported_once_and_cancelled_again(make, store, caplog, kind):
+    await Queue(make(), "held").put("item")
+    with pytest.raises(LockLost):  # noqa: PT012
+        async with BLOCKS[kind](make()):
+            lose_soon(store)
+            times = await ignore_cancellations(25)
+    assert times == ([1, 11, 21] if REPEATS else [1])
+    assert await ignore_cancellations(15) == []
+    assert asyncio.current_task().cancelling() == 0
+    [error] = errors(caplog)
+    assert "'held' goes on without its lock" in error
+    assert ("wait_for" in error) is REPEATS
+
+
+@pytest.mark.parametrize("kind", TASKS)
+@pytest.mark.parametrize("is_lost", [True, False])
+async def test_a_lost_function_is_cancelled_again_but_a_stopped_one_is_not(make, store, caplog, kind, is_lost):
+    started = asyncio.Event()
+    times = []
+
+    async def work(*_):
+        if not started.is_set():
+            started.set()
+            times.extend(await ignore_cancellations(25))
+
+    async with TASKS[kind](make(), work):
+        await started.wait()
+        if is_lost:
+            lose_soon(store)
+        await asyncio.sleep(26 if is_lost else 1)
+    assert times == ([1, 11, 21] if REPEATS and is_lost else [1])
+    assert sum("without its lock" in each for each in errors(caplog)) == is_lost
+
+
+async def test_a_lost_block_stops_after_a_pause_inside_wait_for(make):
+    steps = 0
+    with pytest.raises(LockLost):  # noqa: PT012
+        async with make().lock("held", TTL):
+            asyncio.get_running_loop().call_later(0.5, asyncio.get_running_loop().stall, 5)
+            while steps < 100:
+                await asyncio.wait_for(asyncio.sleep(0.2), 60)
+                steps += 1
+    assert steps < 60
+
+
+async def test_a_lost_block_with_a_short_cleanup_is_left_alone(make, store, caplog):
+    with pytest.raises(LockLost):  # noqa: PT012
+        async with make().lock("held", 10):
+            lose_soon(store)
+            times = await ignore_cancellations(10.9)
+    assert (times, await ignore_cancellations(15), errors(caplog)) == ([1], [], [])
+
+
+async def test_a_lost_block_from_a_helper_task_is_reported(make, store, caplog):
+    stack = contextlib.AsyncExitStack()
+    await asyncio.gather(stack.enter_async_context(make().lock("held", TTL)))
+    lose_soon(store)
+    assert await ignore_cancellations(15) == []
+    with pytest.raises(LockLost):
+        await stack.aclose()
+    [error] = errors(caplog)
+    assert "The task that entered the block has ended" in error
+
+
+async def test_a_lost_block_of_an_adopted_lock_is_reported_after_the_real_ttl(make, store, caplog):
+    handover = (await make().lock("held", 6).acquire()).hand_over()
+    counts = []
+    with contextlib.suppress(LockLost):
+        async with make().adopt_lock(handover):
+            lose_soon(store)
+            for seconds in (6, 2):
+                await ignore_cancellations(seconds)
+                counts.append(len(errors(caplog)))
+    assert counts == [0, 1]
+
+
+@pytest.mark.parametrize("reaction", ["acquire", "resign"])
+async def test_a_lost_block_that_has_dealt_with_the_loss_is_left_alone(make, store, caplog, reaction):
+    async with BLOCKS["leadership"](make()) as leadership:
+        lose_soon(store)
+        assert await ignore_cancellations(2) == [1]
+        await getattr(leadership, reaction)()
+        assert await ignore_cancellations(15) == []
+    assert (asyncio.current_task().cancelling(), errors(caplog)) == (0, [])
+
+
+@pytest.mark.parametrize("kind", BLOCKS)
+@pytest.mark.parametrize("is_also_cancelled", [False, True])
+async def test_a_loss_raises_lock_lost_after_an_earlier_cancellation(make, store, kind, is_also_cancelled):
+    await Queue(make(), "held").put("item")
+    await handle_a_cancellation()
+    with pytest.raises(asyncio.CancelledError if is_also_cancelled else LockLost):  # noqa: PT012
+        async with BLOCKS[kind](make()) as lock:
+            if is_also_cancelled:
+                lock.when_lost(asyncio.current_task().cancel)
+            lose_soon(store)
+            await asyncio.sleep(5)
+    assert asyncio.current_task().cancelling() == 1 + is_also_cancelled
+
+
+async def test_a_leader_task_campaigns_again_after_an_earlier_cancellation(make, store):
+    async def work(_):
+        if task.times_led == 1:
+            lose_soon(store)
+            await asyncio.sleep(5)
+        return task.times_led
+
+    await handle_a_cancellation()
+    task = TASKS["leader"](make(), work)
+    assert await task.run() == 2
+
+
+async def test_a_leader_task_stops_although_its_cleanup_raises_lock_lost(make):
+    client = make()
+
+    async def work(leadership):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await make().delete(leadership.key)
+            await client.put("result", "", guards=[leadership])
+
+    running = asyncio.create_task(LeaderTask(client, "held", work).run())
+    await asyncio.sleep(1)
+    running.cancel()
+    await asyncio.sleep(5)
+    assert running.cancelled()
+
+
+@pytest.mark.parametrize("kind", [*TASKS, "saga", "cache", "client"])
+async def test_a_lost_block_lets_the_cleanups_of_recipes_finish(make, store, kind):
+    client = make()
+    finished = []
+
+    async def clean_up(*_):
+        await asyncio.sleep(25)
+        finished.append(kind)
+
+    async def work(*_):
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await clean_up()
+
+    async def body(stack):
+        if kind in TASKS:
+            await stack.enter_async_context(TASKS[kind](client, work))
+        elif kind == "saga":
+            saga = Saga(client, "saga", [Step(work)])
+            await saga.start(1)
+            await saga.work()
+        else:
+            cache = Cache(client, "cache", work, store=clean_up, write_behind=60)
+            await stack.enter_async_context(cache if kind == "cache" else client)
+            await cache.put("key", "value")
+        await asyncio.Event().wait()
+
+    with pytest.raises(LockLost):  # noqa: PT012
+        async with make().lock("outer"), contextlib.AsyncExitStack() as stack:
+            [lease] = store.leases.values()
+            asyncio.get_running_loop().call_later(3, lease.let_run_out)
+            await body(stack)
+    assert finished == [kind]
