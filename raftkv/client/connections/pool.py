@@ -117,7 +117,8 @@ class Pool:
         self.hooks: Final = hooks  # the user's event callbacks
         self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
         self.state = ConnectionState.LOST
-        self.closed = self.has_given_up = False
+        self.closed = False
+        self._give_up_reason: str | None = None
         self.counters: Final = Counters()
         self._authenticate: Final = authenticate
         self.server_names: dict[str, str] = {}
@@ -185,8 +186,8 @@ class Pool:
     def _raise_if_unusable(self, loop: asyncio.AbstractEventLoop) -> None:
         pid = os.getpid()
         if self.closed:
-            reason = ", because the program has cancelled all tasks and the cluster did not answer after that"
-            raise Closed("this client is closed" + reason * self.has_given_up)
+            reason = f", because {self._give_up_reason}" if self.has_given_up else ""
+            raise Closed(f"this client is closed{reason}")
         if self._pid not in (0, pid):
             raise Closed(
                 f"this client belongs to process {self._pid} and this process ({pid}) was forked from it; connections "
@@ -268,14 +269,24 @@ class Pool:
         await self.wait_until(self.view.any_ready, CLOSE_WAIT_S)
         self._suspend_if_disconnected()
 
-    def give_up(self) -> None:
-        """Close without waiting, because the program is ending and the cluster does not answer."""
+    def begin_close(self) -> None:
+        """Release the locks and leases in the background, and refuse new ones."""
+        for callback in self.close_start_callbacks:
+            callback()
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether `give_up` has closed the pool."""
+        return self._give_up_reason is not None
+
+    def give_up(self, reason: str) -> None:
+        """Close without waiting, because the program is ending. Later calls raise Closed with `reason`."""
         if self.closed:
             return
         self.stop_tasks()
-        for callback in self.close_start_callbacks:
-            callback()
-        self.closed = self.has_given_up = True
+        self.begin_close()
+        self.closed = True
+        self._give_up_reason = reason
         self._close_tasks()
         self._set_state(ConnectionState.LOST)
 
@@ -303,8 +314,7 @@ class Pool:
         if self.loop is not asyncio.get_running_loop():
             raise ConfigError("event loop", "a client must be closed in the event loop where it was used")
         if self._failure is None:
-            for callback in self.close_start_callbacks:
-                callback()
+            self.begin_close()
         deadline = self.loop.time() + CLOSE_WAIT_S
         try:
             while self.tasks.awaited_by_close and (left_s := deadline - self.loop.time()) > 0:

@@ -25,6 +25,7 @@ import contextvars
 from collections.abc import AsyncGenerator, Callable
 from typing import Final, Protocol
 
+from raftkv.client import python311
 from raftkv.client.connections.tasks import Tasks, is_background
 from raftkv.client.errors import OutcomeUnknown, Unavailable
 from raftkv.host_process import real_time
@@ -38,6 +39,7 @@ IDLE_S: Final = 0.1  # inside `async with client`, the tasks wait this long for 
 BREAK_AFTER_S: Final = 3.0
 PAUSE_MAX_S: Final = 1.5  # a deleted key goes unnoticed during a pause
 QUIET_TURNS: Final = 4  # of the event loop, in which a task that has just got a response makes its next call
+NO_ANSWER_REASON: Final = "the program has cancelled all tasks and the cluster did not answer after that"
 
 
 class ShutdownPool(Protocol):
@@ -48,7 +50,8 @@ class ShutdownPool(Protocol):
     def start_tasks(self) -> None: ...
     def stop_tasks(self) -> None: ...
     def replace_channels(self) -> None: ...
-    def give_up(self) -> None: ...
+    def begin_close(self) -> None: ...
+    def give_up(self, reason: str) -> None: ...
 
 
 class Shutdown:
@@ -79,14 +82,16 @@ class Shutdown:
         self._started_at = self._needed_at = 0.0
         self._unanswered_s = 0.0  # how long calls and releases have waited since the cluster's last answer
         self._sentinel: asyncio.Task[None] | None = None  # not None while the tasks are started
-        self._sentinel_dismissed = asyncio.Event()
+        self._sentinel_dismissed: asyncio.Future[None] | None = None
+        self._survivors: Final = python311.Survivors(on_overdue=pool.begin_close)
         self._generator: AsyncGenerator[None, None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()  # replaced whenever it is set
 
     def start(self) -> None:
         """Start the pool's tasks."""
-        self._loop, self._sentinel_dismissed = asyncio.get_running_loop(), asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        self._sentinel_dismissed = self._survivors.new_future()
         sentinel = self._stand_guard(self._sentinel_dismissed)
         self._sentinel = self._loop.create_task(sentinel, name="raftkv-client", context=contextvars.Context())
         self._pool.start_tasks()
@@ -103,9 +108,10 @@ class Shutdown:
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
         self._paused_until = self._loop.time() + self._pause_s
         self._began_at, self._may_restart = self._loop.time(), False
+        self._survivors.begin()
         self._stop()
         if real_time.is_frozen(self._loop):  # no tick would come, and no wait would time out
-            self._pool.give_up()
+            self._pool.give_up(NO_ANSWER_REASON)
         elif not self._pool.tasks.is_closed:
             self._schedule_tick()
 
@@ -230,7 +236,8 @@ class Shutdown:
 
     def _dismiss_sentinel(self) -> None:
         self._sentinel = None
-        self._sentinel_dismissed.set()
+        if self._sentinel_dismissed is not None and not self._sentinel_dismissed.done():
+            self._sentinel_dismissed.set_result(None)
 
     def _schedule_tick(self) -> None:
         if self._timer is not None:
@@ -244,19 +251,26 @@ class Shutdown:
         if self._awaits_answer():
             self._unanswered_s += min(now - scheduled_at, 5 * TICK_S)  # a blocked loop is not the cluster's fault
         if self._unanswered_s > CLOSE_WAIT_S:
-            self._pool.give_up()
+            self._pool.give_up(NO_ANSWER_REASON)
+        if tasks.is_closed:
+            self._survivors.forget()
+        else:
+            self._survivors.review(now)
+            if self._survivors.are_overdue and not tasks.awaited_by_close:
+                self._pool.give_up(python311.SURVIVAL_REASON)
         self.review()
         # The timer goes on after `close`, because it keeps the generator from the collector, which would start a task.
-        if now < self._began_at + SHUTDOWN_MAX_S or tasks.is_stopping:
+        if now < self._began_at + SHUTDOWN_MAX_S or tasks.is_stopping or self._survivors.are_alone:
             self._schedule_tick()
         elif not tasks.is_closed:
             self._began_at, self._unanswered_s, self._pause_s = None, 0.0, TICK_S / 2
+            self._survivors.forget()
             if not tasks.is_started:
                 self._restart()
 
-    async def _stand_guard(self, dismissed: asyncio.Event) -> None:
+    async def _stand_guard(self, dismissed: asyncio.Future[None]) -> None:
         try:
-            await dismissed.wait()
+            await dismissed
         except asyncio.CancelledError:
             if self.is_under_way() and self._generator is None and not self._pool.tasks.is_closed:
                 self._generator = self._outlast_all_tasks()

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import sys
 
 import pytest
 
@@ -185,3 +186,74 @@ async def test_a_second_cancellation_at_any_moment_leaves_nothing(make, store, t
     await cancel_all()
     await asyncio.sleep(1)
     assert (holder.cancelled(), leased_keys(store), other_tasks()) == (True, [], set())
+
+
+async def survive(client):
+    """Ignore one cancellation, and at once wait in a new task, as a loop around `wait_for` does on Python 3.11."""
+
+    async def keep_writing():
+        while True:
+            await client.put("progress", "")
+            await asyncio.sleep(0.5)
+
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.Event().wait()
+    await asyncio.create_task(keep_writing())
+
+
+def cancel_in_order(first):
+    for task in (first, *(other_tasks() - {first})):
+        task.cancel()
+
+
+@pytest.mark.parametrize("main_ends_after_s", [0, 15, 50])
+def test_a_shutdown_closes_the_client_of_a_surviving_task_on_python_311(
+    make, store, virtual, caplog, main_ends_after_s
+):
+    client = make()
+
+    async def main():
+        await client.lock("held", 600).acquire()
+        survivor = asyncio.create_task(survive(client))
+        await asyncio.sleep(1)
+        cancel_in_order(survivor)
+        await asyncio.sleep(main_ends_after_s)
+        return survivor
+
+    survivor = virtual.run(main())
+    virtual.run(asyncio.sleep(19))
+    assert not survivor.done()
+    virtual.run(asyncio.sleep(3))
+    errors = [each.getMessage() for each in caplog.records if each.levelname == "ERROR"]
+    if sys.version_info >= (3, 12):
+        assert (survivor.cancel(), errors) == (True, [])
+    else:
+        with pytest.raises(Closed, match="still running 20 s later"):
+            survivor.result()
+        [error] = errors
+        assert "wait_for" in error
+        assert not leased_keys(store)
+
+
+@pytest.mark.parametrize("was_cancelled_earlier", [False, True])
+async def test_a_shutdown_spares_the_client_of_a_cancelling_task_that_carries_on(make, caplog, was_cancelled_earlier):
+    client = make()
+    await client.connect()
+    survivor = asyncio.create_task(survive(client))
+    if was_cancelled_earlier:
+        asyncio.current_task().cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.sleep(1)
+    cancel_in_order(survivor)
+    await asyncio.sleep(25)
+    await client.put("key", "")
+    assert survivor.cancel()
+    assert "ERROR" not in caplog.text
+
+
+def test_a_shutdown_without_survivors_spares_the_client_for_later_tasks(make, virtual):
+    client = make()
+    virtual.run(client.connect())
+    virtual.run(cancel_all())
+    virtual.run(asyncio.sleep(25))
+    assert virtual.run(client.put("key", ""))
