@@ -101,7 +101,7 @@ class Connectivity:
         return self._pool.state
 
     def on_change(self, listener: Callable[[ConnectionState], None]) -> Callable[[], None]:
-        """Call `listener` with each new state, in the client's event loop; it must not block.
+        """Call `listener` with each new state, in the client's event loop. It must be quick, and must not block.
 
         Returns:
             A function that removes the listener.

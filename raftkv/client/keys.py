@@ -15,7 +15,7 @@ from raftkv.common.prefixes import prefix_end as prefix_end
 Text: TypeAlias = str | bytes
 """Keys and values: bytes, or text that is encoded as UTF-8."""
 
-_HINTS: Final = {"value": "; `put_json` and `Json().dumps` encode other values"}
+_HINTS: Final = {"value": "; `raftkv.Json().dumps` encodes other values"}
 # The descriptors of the slots. A field that is added to `KeyValue` makes this line fail until it is set too.
 _set_key, _set_value, _set_create_revision, _set_mod_revision, _set_version, _set_lease = (
     vars(KeyValue)[field.name].__set__ for field in fields(KeyValue)
@@ -51,8 +51,8 @@ def key_list(keys: Iterable[Text]) -> list[Text]:
     return list(keys)
 
 
-def to_bytes(value: Text, field: str) -> bytes:
-    """Convert `value` to bytes. `field` is the name used in error messages.
+def to_bytes(value: Text, field: str, hint: str = "") -> bytes:
+    """Convert `value` to bytes. `field` is the name used in error messages, and `hint` ends a TypeError's.
 
     Raises:
         TypeError: the value is neither str nor bytes.
@@ -67,7 +67,7 @@ def to_bytes(value: Text, field: str) -> bytes:
             raise encoding_error(error, f"{field}: ") from None
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
-    raise TypeError(f"{field} must be str or bytes, not {type(value).__name__}{_HINTS.get(field, '')}")
+    raise TypeError(f"{field} must be str or bytes, not {type(value).__name__}{hint or _HINTS.get(field, '')}")
 
 
 def encoding_error(error: ValueError, message_prefix: str = "") -> InvalidRequest:

@@ -107,7 +107,7 @@ class BlockingLease(Block):
             A function that removes the callback.
 
         Blocking API:
-            `callback` must not block.
+            `callback` must be quick, because the loop thread also renews the locks of all blocking clients.
         """
         remove_callback = self._loop_thread.run(as_coroutine(lambda: self._wrapped.on_lost(callback)))
         return lambda: self._loop_thread.run(as_coroutine(remove_callback))
@@ -317,7 +317,7 @@ class BlockingBaseLock(Block):
         """Call `callback` in the loop thread when this acquisition is lost; immediately if it is lost already.
 
         Blocking API:
-            `callback` must not block.
+            `callback` must be quick, because the loop thread also renews the locks of all blocking clients.
         """
         self._loop_thread.run(as_coroutine(lambda: self._wrapped.when_lost(callback)))
 

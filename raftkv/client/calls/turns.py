@@ -21,16 +21,27 @@ class Turns:
     @contextlib.asynccontextmanager
     async def take(self, timeout_s: float | None, description: str) -> AsyncIterator[None]:
         """Run the block alone. Raise DeadlineExceeded if no earlier block succeeds for `timeout_s` seconds."""
+        await self.begin(timeout_s, description)
+        has_succeeded = False
+        try:
+            yield
+            has_succeeded = True
+        finally:
+            self.end(has_succeeded=has_succeeded)
+
+    async def begin(self, timeout_s: float | None, description: str) -> None:
+        """Wait for a turn as `take` does. The turn lasts until any task calls `end`."""
         try:
             await self._acquire(timeout_s)
         except TimeoutError:
             text = f"{description} did not start: no earlier one succeeded within {timeout_s:g} s"
             raise DeadlineExceeded(text, code="DEADLINE_EXCEEDED") from None
-        try:
-            yield
+
+    def end(self, *, has_succeeded: bool) -> None:
+        """End the current turn."""
+        if has_succeeded:
             self._succeeded_at = asyncio.get_running_loop().time()
-        finally:
-            self._mutex.release()
+        self._mutex.release()
 
     async def _acquire(self, timeout_s: float | None) -> None:
         if timeout_s is None:

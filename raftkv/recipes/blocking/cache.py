@@ -7,96 +7,20 @@ classes document all arguments and errors.
 
 from __future__ import annotations
 
-import asyncio
-import contextvars
-import threading
-from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import Callable
 from contextlib import AbstractContextManager
-from functools import partial
-from typing import Any, Final, Generic, Self, TypeVar, Unpack
+from typing import Final, Generic, Self, Unpack
 
 from raftkv.client import Client, Duration, Text
-from raftkv.client.for_recipes import Block, LoopThread
-from raftkv.common.shield import shield
+from raftkv.client.for_recipes import Block
 from raftkv.recipes.blocking.context_adapter import BlockingContext
+from raftkv.recipes.blocking.worker_pool import WorkerPool
 from raftkv.recipes.caches import cache, key_cache
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, CacheStats, key_text
-from raftkv.recipes.caches.cache_entries import V
-from raftkv.recipes.support.failures import FailureLog
+from raftkv.recipes.caches.cache_entries import V, estimate_size
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 
-T = TypeVar("T")
 THREADS_MAX: Final = 64  # how many of a `Cache`'s functions run at once, not counting those that wait for a cache
-_this_thread: Final = threading.local()  # `pool` is set in the threads of a `_Pool`
-
-
-def _call_without_exit(function: Callable[..., T], *args: object) -> T:
-    try:
-        return call_synchronous(function, *args)
-    except (SystemExit, KeyboardInterrupt) as error:  # asyncio would let these stop the event loop
-        raise RuntimeError(f"{function!r} raised {error!r} in a thread of the cache") from error
-
-
-class _Pool:
-    """Runs functions in threads. One that waits for a cache gives up its slot, which the awaited load may need."""
-
-    def __init__(self) -> None:
-        self._slots = asyncio.Semaphore(THREADS_MAX)
-        self._failures = FailureLog()
-        self.executor = ThreadPoolExecutor(THREADS_MAX**2, "raftkv-cache", lambda: setattr(_this_thread, "pool", self))
-
-    async def run(self, function: Callable[..., T], *args: object) -> T:
-        context = contextvars.copy_context()
-        await self._slots.acquire()
-        future = asyncio.wrap_future(self._submit(partial(context.run, _call_without_exit, function, *args)))
-        future.add_done_callback(self._release)
-        try:
-            return await shield(future)  # a cancelled function goes on running, so it keeps its slot
-        except asyncio.CancelledError:
-            future.add_done_callback(partial(self._log_late_error, function))
-            raise
-
-    def _log_late_error(self, function: object, future: asyncio.Future[Any]) -> None:
-        if not future.cancelled() and (error := future.exception()) is not None:
-            self._failures.add(error, "raftkv cache: %r failed after its caller had left", function)
-
-    def _submit(self, job: Callable[[], T]) -> Future[T]:
-        future: Future[T] = Future()
-
-        def run_job() -> None:
-            try:
-                future.set_result(job())
-            except Exception as error:  # noqa: BLE001 - the caller gets it
-                future.set_exception(error)
-
-        # At exit, Python starts no more threads, but buffered writes must still be stored.
-        if LoopThread.run_at_exit(run_job):
-            return future
-        try:
-            return self.executor.submit(job)
-        except RuntimeError as error:
-            if "interpreter shutdown" not in str(error):
-                future.set_exception(error)
-                return future
-        # The main thread has ended, and executors with it. Other threads and `atexit` functions still use the cache.
-        try:
-            threading.Thread(target=run_job, name="raftkv-cache").start()
-        except RuntimeError:  # Python 3.12
-            run_job()
-        return future
-
-    def _release(self, future: asyncio.Future[Any]) -> None:
-        self._slots.release()
-        if not future.cancelled():
-            future.exception()  # otherwise, asyncio logs it if the caller has gone
-
-    async def without_slot(self, waiting: Coroutine[Any, Any, T]) -> T:
-        self._slots.release()
-        try:
-            return await waiting
-        finally:
-            await self._slots.acquire()
 
 
 class BlockingBaseCache(Block, Generic[V]):
@@ -105,13 +29,17 @@ class BlockingBaseCache(Block, Generic[V]):
     def __init__(self, client: Client, async_cache: BaseCache[V]) -> None:
         self._loop_thread = client.loop_thread  # runs a coroutine on the client's event loop, and waits for it
         self._wrapped = async_cache
+        # `size_of` has a pool of its own, because a `load` that calls `put` keeps its slot meanwhile.
+        self._size_pool = WorkerPool("cache", THREADS_MAX)
+        if async_cache._size_of is not estimate_size:
+            async_cache._call_user_code = self._size_pool.run
 
     def get(self, key: Text) -> V | None:
         """Return the key's value, or None if it does not exist. Callers share the object and must not mutate it."""
         entry = self._wrapped._fresh_entry(key)  # None if the key is not cached, or its entry has expired
         if entry is not None:
             return entry.value
-        pool: _Pool | None = getattr(_this_thread, "pool", None)
+        pool = WorkerPool.current()
         miss = self._wrapped.get(key)
         return self._loop_thread.run(miss if pool is None else pool.without_slot(miss))
 
@@ -125,13 +53,14 @@ class BlockingBaseCache(Block, Generic[V]):
         """Return the current statistics."""
         return self._wrapped.stats()
 
-    # Generated by scripts/blocking.
+    # Docstring generated by scripts/blocking.
     def close(self) -> None:
         """Flush buffered writes and stop the watch.
 
         If a write fails, raise its error. Calling `close` again retries that write.
         """
         self._loop_thread.run(self._wrapped.close())
+        self._size_pool.close()
 
     def __enter__(self) -> Self:
         twin = self._wrapped
@@ -211,7 +140,7 @@ class Cache(BlockingBaseCache[V]):
         check_synchronous("load", load)
         if store is not None:
             check_synchronous("store", store)
-        pool = self._pool = _Pool()
+        pool = self._pool = WorkerPool("cache", THREADS_MAX)
 
         async def load_in_thread(key: str) -> V | None:
             return await pool.run(load, key)
@@ -260,4 +189,4 @@ class Cache(BlockingBaseCache[V]):
     def close(self) -> None:
         """Flush buffered writes, stop watching for changes, and shut down the thread pool."""
         super().close()
-        self._pool.executor.shutdown(wait=False)
+        self._pool.close()

@@ -60,6 +60,7 @@ from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.user_code import UserCodeCaller, call_in_loop
 
 LOG: Final = logging.getLogger("raftkv")
 WATCH_WAIT_S: Final = 5.0  # how long loads wait for the watch to start before they proceed without it
@@ -209,6 +210,7 @@ class CacheOptions(TypedDict, total=False):
         max_bytes: the capacity in bytes, 64 MiB by default. Both limits apply separately to the write-behind buffer,
             and `put` blocks while that is full.
         size_of: returns the size of a value in bytes. The default estimate follows only containers and dataclasses.
+            A blocking cache calls your function in a worker thread.
         load_timeout: seconds allowed for each load, 30 by default. Its callers then get `TimeIsUp`, and the next one
             starts a new load.
         write_behind: if set, writes are buffered and reach the source after this many seconds. They are retried unless
@@ -264,6 +266,8 @@ class BaseCache(abc.ABC, Generic[V]):
     `V` is the type of the cached values. `prefix` selects the keys to watch, and `CacheOptions` describes the other
     arguments.
     """
+
+    _call_user_code: UserCodeCaller = staticmethod(call_in_loop)  # for `size_of`
 
     def __init__(
         self,
@@ -325,7 +329,7 @@ class BaseCache(abc.ABC, Generic[V]):
         """Write `value` to the source and invalidate the key. A value of None deletes the key."""
 
     @abc.abstractmethod
-    def _on_event(self, event: Event) -> None:
+    async def _on_event(self, event: Event) -> None:
         """Handle a watch event."""
 
     # --- reading ----------------------------------------------------------------------------------------------------
@@ -404,6 +408,7 @@ class BaseCache(abc.ABC, Generic[V]):
         try:
             async with deadline(self._load_timeout_s):
                 value, revision = await self._read(key)
+            size = await self._entry_size(key, value)
         except InvalidRequest:  # our permission may have been revoked, in which case no stale entry may be served
             self._entries.remove(key)
             raise
@@ -421,18 +426,19 @@ class BaseCache(abc.ABC, Generic[V]):
                 del self._flights[key]
         if is_current:
             ttl_s = self._miss_ttl_s if value is None else self._ttl_s
-            self._cache_value(key, value, revision, started_at + ttl_s * (1 - self._jitter * RANDOM.random()))
+            self._cache_value(key, value, size, revision, started_at + ttl_s * (1 - self._jitter * RANDOM.random()))
         return value
 
-    def _cache_value(self, key: str, value: V | None, revision: int, fresh_until: float) -> None:
+    def _cache_value(self, key: str, value: V | None, size: int, revision: int, fresh_until: float) -> None:
         if value is None and not self._miss_ttl_s:
             self._entries.remove(key)
         else:
-            self._entries.add(key, self._make_entry(key, value, revision, fresh_until))
+            self._entries.add(key, CacheEntry(value, size, revision, fresh_until, fresh_until + self._stale_ttl_s))
 
-    def _make_entry(self, key: str, value: V | None, revision: int, fresh_until: float) -> CacheEntry[V]:
-        size = ENTRY_OVERHEAD_BYTES + sys.getsizeof(key) + (0 if value is None else self._size_of(value))
-        return CacheEntry(value, size, revision, fresh_until, fresh_until + self._stale_ttl_s)
+    async def _entry_size(self, key: str, value: V | None) -> int:
+        """Return the bytes that an entry would take. In a blocking cache, other tasks may run meanwhile."""
+        value_size = 0 if value is None else await self._call_user_code(self._size_of, value)
+        return ENTRY_OVERHEAD_BYTES + sys.getsizeof(key) + value_size
 
     def _validate_key(self, key: Text) -> str:
         if self._closed:
@@ -457,7 +463,9 @@ class BaseCache(abc.ABC, Generic[V]):
         if self._write_behind is None:
             await self._write(key, value)
         else:
-            await self._write_behind.add(key, self._make_entry(key, value, revision=0, fresh_until=math.inf))
+            size = await self._entry_size(key, value)
+            entry = CacheEntry(value, size, revision=0, fresh_until=math.inf, stale_until=math.inf)
+            await self._write_behind.add(key, entry)
             self._invalidate_locally(key)
             # Raise Closed if the cache was closed while `add` waited, because the write may then never be flushed.
             self._validate_key(raw_key)
@@ -490,7 +498,7 @@ class BaseCache(abc.ABC, Generic[V]):
                         self._invalidate_all_locally()
                         self._watch_started_or_failed.set()
                         async for event in watch:
-                            self._on_event(event)
+                            await self._on_event(event)
                     return Closed("the client of this cache was closed")
                 except Compacted:
                     self._invalidate_all_locally()

@@ -86,10 +86,13 @@ class KeyCache(BaseCache[bytes]):
                 return
             await pause_after_conflict(conflicts)
 
-    def _on_event(self, event: Event) -> None:
+    async def _on_event(self, event: Event) -> None:
         key = key_text(event.key)
+        value = event.value if event.kind == "put" else None
+        # The size comes first, so that no other task can run between the removal of the entry and its replacement.
+        size = 0 if self._lookup(key) is None else await self._entry_size(key, value)
         old_entry = self._invalidate_locally(key, older_than_revision=event.revision)
         if old_entry is not None:  # the key was cached, and its entry was older than the event
             # If the watch lags, the cluster may already have an even newer value. So the event does not prove that the
             # value is fresh, and the new entry keeps the old entry's expiry time.
-            self._cache_value(key, event.value if event.kind == "put" else None, event.revision, old_entry.fresh_until)
+            self._cache_value(key, value, size, event.revision, old_entry.fresh_until)

@@ -87,7 +87,7 @@ async def follow_in_place(client: AsyncClient, key: Text, *, prefix: bool = True
         finally:
             watch.stop()
         try:
-            read_result = await _read_until_success(client, key, prefix)
+            read_result = await read_until_success(client, key, prefix)
         except Closed:
             return
         state = _state_from_read(items, read_result)
@@ -116,7 +116,8 @@ def _state_after(items: dict[bytes, KeyValue], events: tuple[Event, ...], revisi
     return FollowedKeys(items, changed, tuple(event.key for event in events if event.kind == "delete"), revision)
 
 
-async def _read_until_success(client: AsyncClient, key: Text, prefix: bool) -> RangeResult:
+async def read_until_success(client: AsyncClient, key: Text, prefix: bool) -> RangeResult:
+    """Read the keys linearizably, however long an outage lasts."""
     while True:
         try:
             return await client.range(key, prefix=prefix, serializable=False, timeout=None)

@@ -1,4 +1,4 @@
-"""`LiveSettings`: the typed value of one key, kept up to date by `follow`.
+"""`LiveSettings`: the typed value of one key, kept up to date by a watch.
 
     settings = LiveSettings(client, "web/settings", Settings)
     print((await settings.get()).greeting)
@@ -11,12 +11,13 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from typing import Final, Generic, TypeVar
 
 from raftkv.client import (
     AsyncClient,
     Closed,
+    Compacted,
     ConfigError,
     DeadlineExceeded,
     Duration,
@@ -24,17 +25,19 @@ from raftkv.client import (
     Json,
     KeyValue,
     RaftkvError,
+    RangeResult,
     Text,
 )
 from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, to_bytes
 from raftkv.common.user_text import decode_text
-from raftkv.recipes.coordination.following import follow
+from raftkv.recipes.coordination.following import read_until_success
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.codec import check_decodable
 from raftkv.recipes.support.failures import LOG, FailureLog
 from raftkv.recipes.support.ignored_fields import ignored_fields
 from raftkv.recipes.support.names import Named, check_count
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.user_code import UserCodeCaller, call_in_loop
 from raftkv.recipes.support.waiting import raise_on_timeout
 
 T = TypeVar("T")
@@ -73,6 +76,9 @@ class LiveSettings(Named, Generic[T]):
         self._item: KeyValue | None = None  # what was loaded last, valid or not
         self._revision = 0  # the settings reflect all writes up to this one
         self._is_ahead_of_watch = False
+        self._call_user_code: UserCodeCaller = call_in_loop  # for the type's validators
+        # The blocking class validates in a thread, and a slow validation must not replace the result of a later one.
+        self._advance_mutex = asyncio.Lock()
         self._changed: asyncio.Event | None = None  # wakes `wait_for_revision`
         self._tasks = BackgroundTasks("raftkv settings")
         self._task: asyncio.Task[None] | None = None
@@ -132,8 +138,10 @@ class LiveSettings(Named, Generic[T]):
                 if task.done():
                     raise Closed(f"{text}, because they were closed")
                 if not read.items:  # no event may be coming, or several that this read has overtaken
-                    self._is_ahead_of_watch = True
-                    self._advance(None, read.revision)
+                    async with self._advance_mutex:
+                        if self._revision < revision:
+                            await self._advance(None, read.revision)
+                            self._is_ahead_of_watch = True
                 elif read.items[0] == self._item:
                     self._revision = read.revision
                 else:
@@ -173,15 +181,13 @@ class LiveSettings(Named, Generic[T]):
     async def _follow(self) -> None:
         failures = FailureLog()
         while True:
-            self._is_ahead_of_watch = False
             try:
-                async with aclosing(follow(self._client, self._name, prefix=False)) as states:
-                    async for state in states:
-                        if self._is_ahead_of_watch and state.revision <= self._revision:
-                            break  # read again instead of skipping it: a wiped cluster's revisions start over
-                        self._advance(state.get(self._name), state.revision)
-                    else:
-                        return
+                self._is_ahead_of_watch = False
+                read = await self._client.range(self._name, serializable=False)
+                while await self._follow_from(read):
+                    self._is_ahead_of_watch = False
+                    read = await read_until_success(self._client, self._name, prefix=False)
+                return
             except Closed:
                 return
             except RaftkvError as error:
@@ -190,17 +196,48 @@ class LiveSettings(Named, Generic[T]):
                 failures.add(error, "raftkv settings: cannot read %r", self._name)
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    def _advance(self, item: KeyValue | None, revision: int) -> None:
+    async def _follow_from(self, read: RangeResult) -> bool:
+        """Apply `read` and the later changes. Return True if a new read is needed, and False if the watch was closed.
+
+        This does not use `follow`, which is an asynchronous generator. Nobody cancels a task that `get` starts during a
+        shutdown, so `asyncio.run` would close that generator while it is running.
+        """
+        if not await self._advance_unless_overtaken(next(iter(read), None), read.revision):
+            return True
+        watch = self._client.watch(self._name, start_revision=read.revision + 1)
+        try:
+            async for event in watch:
+                item = event.item if event.kind == "put" else None
+                if not await self._advance_unless_overtaken(item, event.revision):
+                    return True
+        except Compacted:
+            return True
+        finally:
+            watch.stop()
+        return False
+
+    async def _advance_unless_overtaken(self, item: KeyValue | None, revision: int) -> bool:
+        """Apply a state of the key, or return False if `wait_for_revision` has applied a later one.
+
+        The caller must then read again instead of skipping the state, because a wiped cluster's revisions start over.
+        """
+        async with self._advance_mutex:
+            if self._is_ahead_of_watch and revision <= self._revision:
+                return False
+            await self._advance(item, revision)
+            return True
+
+    async def _advance(self, item: KeyValue | None, revision: int) -> None:
         if item != self._item or not self._revision or isinstance(self._error, RaftkvError):
-            self._load(item)
+            await self._load(item)
         self._item, self._revision = item, revision
         self._has_tried.set()
         self._wake_waiters()
 
-    def _load(self, item: KeyValue | None) -> None:
+    async def _load(self, item: KeyValue | None) -> None:
         try:
             data = b"{}" if item is None else decode_text(item.value).encode()
-            self._latest = (self._codec.loads(data),)
+            self._latest = (await self._call_user_code(self._codec.loads, data),)
             self._error = None
         except Exception as error:  # noqa: BLE001 - the type's validators may raise anything
             problem = "does not exist" if item is None else f"is invalid at revision {item.mod_revision}"

@@ -90,7 +90,10 @@ class CircuitBreaker:
         return self._breaker.remaining_open_s()
 
     def on_change(self, listener: Callable[[BreakerState], object]) -> Callable[[], object]:
-        """Call `listener` with each new state; it must not block. Return a function that removes it."""
+        """Call `listener` with each new state. Return a function that removes the listener.
+
+        The listener must be quick, because `share_breaker` also calls it in the client's event loop.
+        """
         return self._listeners.add(listener)
 
     def trip(self) -> None:

@@ -111,7 +111,7 @@ class SafeMode:
     def on_change(self, listener: Callable[[bool], object]) -> Callable[[], object]:
         """Call `listener` with each new value of `active`. Return a function that removes the listener.
 
-        The listener must not block.
+        The listener must be quick, and must not block.
         """
         return self._listeners.add(listener)
 

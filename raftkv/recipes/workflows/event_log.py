@@ -104,6 +104,17 @@ class _Anchor:
     batch: KeyValue | None = None
 
 
+class _Page(NamedTuple):
+    """The encoded events after version `after`, up to and including `until`.
+
+    The reader decodes them, so that the blocking class can call the user's codec in its caller's thread.
+    """
+
+    batches: Sequence[KeyValue]
+    after: int
+    until: int
+
+
 class EventLog(Named):
     """One sequence of events. Instances are cheap, so every account or order can have its own log.
 
@@ -129,7 +140,6 @@ class EventLog(Named):
 
     # --- writing ----------------------------------------------------------------------------------------------------
 
-    @cancel_on_caller_deadline
     async def append(self, *events: object, expected_version: int | None = None, guards: Guards = ()) -> int:
         """Atomically append 1 to 1,000 events, and return the version of the last event.
 
@@ -143,11 +153,15 @@ class EventLog(Named):
             RequestTooLarge: the encoded events exceed 1 MiB.
             OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
         """
-        body, guards = self._encode(events, expected_version), guards_of(guards)
+        return await self._append(self._encode(events, expected_version), len(events), expected_version, guards)
+
+    @cancel_on_caller_deadline
+    async def _append(self, body: bytes, count: int, expected_version: int | None, guards: Guards) -> int:
+        guards = guards_of(guards)
         async with self._append_mutex if expected_version is None else contextlib.nullcontext():
             head = _Head(self._last_seen_version if expected_version is None else expected_version, time_us=0)
             conflicts = 0
-            while (actual_head := await self._try_append(head, len(events), body, guards)) is not None:
+            while (actual_head := await self._try_append(head, count, body, guards)) is not None:
                 self._check_expected(actual_head, expected_version)
                 head = actual_head
                 if conflicts:  # the first conflict may only be a wrong guess of the head, so it needs no pause
@@ -155,7 +169,7 @@ class EventLog(Named):
                     head = await self._read_head()
                     self._check_expected(head, expected_version)
                 conflicts += 1
-            self._last_seen_version = head.version + len(events)
+            self._last_seen_version = head.version + count
             return self._last_seen_version
 
     async def append_with(self, attempt: Attempt, *events: object, expected_version: int | None = None) -> int:
@@ -165,13 +179,15 @@ class EventLog(Named):
         in the same transaction as the run's result. The commit fails if the log changes in the meantime. Call this
         method at most once per log and attempt.
         """
-        body = self._encode(events, expected_version)
+        return await self._append_with(attempt, self._encode(events, expected_version), len(events), expected_version)
+
+    async def _append_with(self, attempt: Attempt, body: bytes, count: int, expected_version: int | None) -> int:
         head = await self._read_head()
         self._check_expected(head, expected_version)
-        conditions, puts = self._append_conditions_and_puts(head, len(events), body)
+        conditions, puts = self._append_conditions_and_puts(head, count, body)
         attempt.require(*conditions)
         attempt.write(*puts)
-        return head.version + len(events)
+        return head.version + count
 
     def _encode(self, events: Sequence[object], expected_version: int | None) -> bytes:
         """Validate the arguments of an append, and return the encoded events."""
@@ -256,7 +272,7 @@ class EventLog(Named):
         """
         async with contextlib.aclosing(self._read_pages(after, until, after_time)) as pages:
             async for page in pages:
-                for event in page:
+                for event in self._events_in(page):
                     yield event
 
     async def subscribe(self, *, after: int = 0, after_time: float | None = None) -> AsyncGenerator[LogEvent, None]:
@@ -274,7 +290,7 @@ class EventLog(Named):
         """
         async with contextlib.aclosing(self._subscribe_to_pages(after, after_time)) as pages:
             async for page in pages:
-                for event in page:
+                for event in self._events_in(page):
                     yield event
 
     def _batch_key(self, version: int) -> bytes:
@@ -297,6 +313,14 @@ class EventLog(Named):
     def _missing_event_error(self, version: int) -> ConditionFailed:
         return ConditionFailed(f"event {version} of log {self._name!r} was deleted", code="EVENT_MISSING")
 
+    def _events_in(self, page: _Page) -> list[LogEvent]:
+        """Decode a page. Any thread may call this."""
+        events: list[LogEvent] = []
+        for batch in page.batches:
+            events += self._decode(batch, page.after + len(events))
+        del events[page.until - page.after :]
+        return events
+
     def _decode(self, batch: KeyValue, after: int) -> list[LogEvent]:
         """Return the events of `batch` that come after version `after`."""
         _, _, encoded_events = batch.value.partition(b"\n")
@@ -308,10 +332,8 @@ class EventLog(Named):
             LogEvent(version, time, data) for version, data in enumerate(events[after - preceding_version :], after + 1)
         ]
 
-    async def _read_pages(
-        self, after: int, until: int | None, after_time: float | None
-    ) -> AsyncGenerator[list[LogEvent], None]:
-        """Yield the events of `read` in lists, one (*page*) per range request."""
+    async def _read_pages(self, after: int, until: int | None, after_time: float | None) -> AsyncGenerator[_Page, None]:
+        """Yield the events of `read` in pages, one per range request."""
         _check_version("after", after)
         until = VERSION_MAX if until is None else _check_version("until", until)
         anchor = _Anchor(None if after_time is None else await self._batch_at(after, after_time))
@@ -321,7 +343,7 @@ class EventLog(Named):
 
     async def _pages_between(
         self, after: int, until: int, anchor: _Anchor | None = None
-    ) -> AsyncGenerator[list[LogEvent], None]:
+    ) -> AsyncGenerator[_Page, None]:
         """Yield the pages up to version `until`, which must exist. All come from the log that has `anchor`."""
         anchor = anchor or _Anchor()
         # The next read fetches at most `limit` batches from a range of about `version_span` versions. Both numbers
@@ -337,18 +359,16 @@ class EventLog(Named):
                 continue
             await self._check_anchor(anchor, after)
             anchor.batch = next((batch for batch in batches if self._version_of(batch) >= until), batches[-1])
-            page: list[LogEvent] = []
-            for batch in batches:
-                page += self._decode(batch, after + len(page))
+            event_count = self._version_of(batches[-1]) - after
             batches_per_page = PAGE_BYTES * len(batches) // sum(len(batch.value) for batch in batches)
             limit = max(1, min(batches_per_page, 8 * limit, BATCH_MAX))
-            # A batch has `len(page) / len(batches)` events on average. Reach just into the last of `limit` batches.
-            version_span = (limit - 1) * len(page) // len(batches) + 1 if len(page) > len(batches) else 1
-            del page[until - after :]
-            after += len(page)
+            # A batch has `event_count / len(batches)` events on average. Reach just into the last of `limit` batches.
+            version_span = (limit - 1) * event_count // len(batches) + 1 if event_count > len(batches) else 1
+            page = _Page(batches, after, min(until, after + event_count))
+            after = page.until
             yield page
 
-    async def _subscribe_to_pages(self, after: int, after_time: float | None) -> AsyncGenerator[list[LogEvent], None]:
+    async def _subscribe_to_pages(self, after: int, after_time: float | None) -> AsyncGenerator[_Page, None]:
         _check_version("after", after)
         revision = 0
         anchor = _Anchor()
@@ -361,7 +381,7 @@ class EventLog(Named):
                 await self._check_anchor(anchor, after)
                 async with contextlib.aclosing(self._pages_between(after, await self.version(), anchor)) as pages:
                     async for page in pages:
-                        after += len(page)
+                        after = page.until
                         yield page
                 async with self._client.watch(self._events_prefix, prefix=True, start_revision=revision + 1) as watch:
                     async for change in watch:
@@ -372,8 +392,9 @@ class EventLog(Named):
                                 raise self._replaced_error(after)
                             continue
                         anchor.batch = change.item
-                        if page := self._decode(change.item, after):
-                            after += len(page)
+                        page = _Page((change.item,), after, self._version_of(change.item))
+                        if page.until > after:
+                            after = page.until
                             yield page
                 return
             except Compacted:
@@ -427,31 +448,41 @@ class EventLog(Named):
                 name whose version does not exceed the requested version.
         """
         check_synchronous("apply", apply)
-        start, end = await self._plan_rebuild(initial, until, at, snapshots)
+        snapshot, end = await self._plan_rebuild(until, at, snapshots)
+        start = self._first_state(snapshot, initial)
         state = start.state
         async with contextlib.aclosing(self._pages_between(start.version, end)) as pages:
             async for page in pages:
-                for event in page:
+                for event in self._events_in(page):
                     state = apply(state, event)
         return LogState(end, state)
 
     async def _plan_rebuild(
-        self, initial: StateT, until: int | None, at: float | datetime | None, snapshots: str | None
-    ) -> tuple[LogState[StateT], int]:
-        """Return the state with which `rebuild` begins, and the version at which it ends."""
+        self, until: int | None, at: float | datetime | None, snapshots: str | None
+    ) -> tuple[LogState[bytes] | None, int]:
+        """Return the encoded snapshot with which `rebuild` begins, if any, and the version at which it ends."""
         end = min(VERSION_MAX if until is None else _check_version("until", until), await self.version(at=at))
-        start = None if snapshots is None else await self._snapshots.load(snapshots, end)
-        return start or LogState(0, copy.deepcopy(initial)), end
+        snapshot = None if snapshots is None else await self._snapshots.load(snapshots, end)
+        return snapshot, end
+
+    def _first_state(self, snapshot: LogState[bytes] | None, initial: StateT) -> LogState[StateT]:
+        """Decode `snapshot`, or else copy `initial`. Any thread may call this."""
+        if snapshot is None:
+            return LogState(0, copy.deepcopy(initial))
+        return LogState(snapshot.version, self._snapshots.decode(snapshot.state))
 
     async def save_snapshot(self, name: str, state: LogState[Any]) -> None:
         """Store a state of any size, for `rebuild(snapshots=name)`. Use one snapshot name per `apply` function.
 
         Does nothing if a snapshot with this name and version exists.
         """
-        data = self._snapshots.encode(state.state)  # encode before awaiting: other tasks may mutate the state
-        if _check_version("state.version", state.version) > (version := await self.version()):
-            raise ConfigError("state.version", f"{state.version} is after the log's version {version}")
-        await self._snapshots.save(name, state.version, data)
+        # The state is encoded before anything is awaited, because other tasks may mutate it.
+        await self._save_snapshot(name, state.version, self._snapshots.encode(state.state))
+
+    async def _save_snapshot(self, name: str, version: int, data: bytes) -> None:
+        if _check_version("state.version", version) > (log_version := await self.version()):
+            raise ConfigError("state.version", f"{version} is after the log's version {log_version}")
+        await self._snapshots.save(name, version, data)
 
     async def delete_snapshots(self, name: str, *, before: int = VERSION_MAX) -> None:
         """Delete the snapshots of this name: all, or those with a version below `before`. Events are kept."""

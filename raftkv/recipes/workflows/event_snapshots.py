@@ -66,6 +66,10 @@ class SnapshotStore:
             warnings.warn(f"raftkv: state: {problem}", RuntimeWarning, stacklevel=3)
         return data
 
+    def decode(self, data: bytes) -> Any:
+        """Return the state that `encode` has serialized."""
+        return self._codec.loads(data)
+
     async def save(self, name: str, version: int, data: bytes) -> None:
         """Store a snapshot, unless there is one with this name and version."""
         token = secrets.token_hex(8).encode()
@@ -87,8 +91,8 @@ class SnapshotStore:
             self._client, Branches(when=conditions, then=(Put(key, token),), otherwise=(clean_up,))
         )
 
-    async def load(self, name: str, until: int) -> LogState[Any] | None:
-        """Return the latest snapshot up to and including version `until`; None if there is none."""
+    async def load(self, name: str, until: int) -> LogState[bytes] | None:
+        """Return the latest encoded snapshot up to and including version `until`; None if there is none."""
         start_key, end_key = self._key(b"snapshots", name, version=0), self._key(b"snapshots", name, until + 1)
         while True:
             latest_snapshot = await self._client.range(start_key, end_key, sort="-key", limit=1, serializable=False)
@@ -99,7 +103,7 @@ class SnapshotStore:
             prefix = self._parts_prefix(name, version, token=latest_snapshot.items[0].value)
             parts = self._client.scan(prefix, page_size=4, revision=latest_snapshot.revision, serializable=False)
             try:
-                return LogState(version, self._codec.loads(b"".join([part.value async for part in parts])))
+                return LogState(version, b"".join([part.value async for part in parts]))
             except Compacted:  # the revision at which we were reading is gone, so start over
                 continue
 

@@ -56,3 +56,30 @@ def test_with_grpcio(check, client):
 @pytest.mark.parametrize(("ending", "client"), ROWS)
 def test_one_holder_with_nothing_else_that_delays_the_exit(check, ending, client, holder):
     check(ending, client, [holder], cleanup="none")
+
+
+READS_IN_FINALLY = """
+import asyncio, sys, raftkv
+from raftkv.recipes import KeyCache, LiveSettings
+
+async def worker(settings, cache):
+    try:
+        await asyncio.sleep(3600)
+    finally:
+        await asyncio.sleep(0.01)
+        print(await settings.get(), await cache.get("settings"))
+
+async def main():
+    client = raftkv.AsyncClient(sys.argv[1], namespace=sys.argv[2])
+    settings = LiveSettings(client, "settings", dict)
+    task = asyncio.create_task(worker(settings, KeyCache(client, "")))
+    await settings.get()
+
+asyncio.run(main())
+"""
+
+
+def test_live_settings_can_be_read_in_a_finally_clause(raftkv_client, raftkv_namespace):
+    command = [sys.executable, "-c", READS_IN_FINALLY, ",".join(raftkv_client.endpoints), raftkv_namespace]
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=100, check=False)
+    assert (done.stdout, done.stderr) == ("{} None\n", "")

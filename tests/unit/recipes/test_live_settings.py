@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, TypedDict
 
@@ -12,7 +11,6 @@ import pytest
 
 from raftkv import Closed, ConfigError, FutureRevision, Unavailable
 from raftkv.recipes import KeyCache, LiveSettings
-from raftkv.recipes.coordination import live_settings
 from tests.support.waiting import eventually
 
 
@@ -207,15 +205,13 @@ async def test_validators_see_only_the_stored_value_once(virtual, make):
 @pytest.fixture
 def slow_watch(monkeypatch):
     """Each state takes a second to arrive."""
-    follow = live_settings.follow
+    advance = LiveSettings._advance_unless_overtaken
 
-    async def slowly(*arguments, **options):
-        async with aclosing(follow(*arguments, **options)) as states:
-            async for state in states:
-                await asyncio.sleep(1)
-                yield state
+    async def slowly(*arguments):
+        await asyncio.sleep(1)
+        return await advance(*arguments)
 
-    monkeypatch.setattr(live_settings, "follow", slowly)
+    monkeypatch.setattr(LiveSettings, "_advance_unless_overtaken", slowly)
 
 
 @pytest.mark.usefixtures("slow_watch")
@@ -270,7 +266,7 @@ async def test_a_wait_that_cannot_succeed(virtual, make, store):
 
 
 async def test_a_key_cache_reflects_a_revision_before_its_watch_does(virtual, make, monkeypatch):
-    monkeypatch.setattr(KeyCache, "_on_event", lambda *_: None)
+    monkeypatch.setattr(KeyCache, "_on_event", lambda *_: asyncio.sleep(0))
     client = make()
     async with KeyCache(make(), "s") as cache:
         await cache.get("s")

@@ -1,0 +1,102 @@
+"""`WorkerPool` runs a user's functions for a recipe, so that they cannot stall the loop thread of all clients."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raftkv.client.for_recipes import LoopThread
+from raftkv.common.shield import shield
+from raftkv.recipes.support.failures import FailureLog
+from raftkv.recipes.support.sync_async_checks import call_synchronous
+
+T = TypeVar("T")
+_this_thread: Final = threading.local()
+
+
+def _call_without_exit(recipe: str, function: Callable[..., T], *args: object) -> T:
+    try:
+        return call_synchronous(function, *args)
+    except (SystemExit, KeyboardInterrupt) as error:  # asyncio would let these stop the event loop
+        raise RuntimeError(f"{function!r} raised {error!r} in a thread of the {recipe}") from error
+
+
+class WorkerPool:
+    """Runs up to `slots` functions at once, each in a thread. `recipe` names the pool's owner in messages."""
+
+    def __init__(self, recipe: str, slots: int) -> None:
+        self._recipe = recipe
+        self._slots = asyncio.Semaphore(slots)
+        self._failures = FailureLog()
+        # There may be more threads than slots, because of `without_slot`.
+        self._executor = ThreadPoolExecutor(slots**2, f"raftkv-{recipe}", lambda: setattr(_this_thread, "pool", self))
+
+    @staticmethod
+    def current() -> WorkerPool | None:
+        """Return the pool to which the calling thread belongs, if any."""
+        return getattr(_this_thread, "pool", None)
+
+    def close(self) -> None:
+        """Let the threads end once their functions have returned."""
+        self._executor.shutdown(wait=False)
+
+    async def run(self, function: Callable[..., T], *args: object) -> T:
+        """Call `function` in a thread, and return its result."""
+        context = contextvars.copy_context()
+        await self._slots.acquire()
+        future = asyncio.wrap_future(
+            self._submit(partial(context.run, _call_without_exit, self._recipe, function, *args))
+        )
+        future.add_done_callback(self._release)
+        try:
+            return await shield(future)  # a cancelled function goes on running, so it keeps its slot
+        except asyncio.CancelledError:
+            future.add_done_callback(partial(self._log_late_error, function))
+            raise
+
+    def _log_late_error(self, function: object, future: asyncio.Future[Any]) -> None:
+        if not future.cancelled() and (error := future.exception()) is not None:
+            self._failures.add(error, "raftkv %s: %r failed after its caller had left", self._recipe, function)
+
+    def _submit(self, job: Callable[[], T]) -> Future[T]:
+        future: Future[T] = Future()
+
+        def run_job() -> None:
+            try:
+                future.set_result(job())
+            except Exception as error:  # noqa: BLE001 - the caller gets it
+                future.set_exception(error)
+
+        # At exit, Python starts no more threads, but buffered writes must still be stored.
+        if LoopThread.run_at_exit(run_job):
+            return future
+        try:
+            return self._executor.submit(job)
+        except RuntimeError as error:
+            if "interpreter shutdown" not in str(error):
+                future.set_exception(error)
+                return future
+        # The main thread has ended, and executors with it. Other threads and `atexit` functions still use the pool.
+        try:
+            threading.Thread(target=run_job, name=f"raftkv-{self._recipe}").start()
+        except RuntimeError:  # Python 3.12
+            run_job()
+        return future
+
+    def _release(self, future: asyncio.Future[Any]) -> None:
+        self._slots.release()
+        if not future.cancelled():
+            future.exception()  # otherwise, asyncio logs it if the caller has gone
+
+    async def without_slot(self, waiting: Coroutine[Any, Any, T]) -> T:
+        """Await `waiting` for one of the functions. Its slot is free meanwhile, because `waiting` may need one."""
+        self._slots.release()
+        try:
+            return await waiting
+        finally:
+            await self._slots.acquire()

@@ -1,0 +1,19 @@
+"""Lets a blocking recipe choose the thread in which its asyncio twin calls a user's synchronous function."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Protocol, TypeVar
+
+T = TypeVar("T")
+
+
+class UserCodeCaller(Protocol):
+    """Calls a function with arguments, and returns its result."""
+
+    async def __call__(self, function: Callable[..., T], *args: object) -> T: ...
+
+
+async def call_in_loop(function: Callable[..., T], *args: object) -> T:
+    """Call `function` at once, in the event loop."""
+    return function(*args)

@@ -1,0 +1,130 @@
+"""The blocking API never calls a user's function, codec or validator in the thread that all clients share."""
+
+import json
+import signal
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from copy import copy
+from dataclasses import dataclass
+
+import pytest
+
+from raftkv import ConfigError
+from raftkv.recipes import blocking
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def client(raftkv_client):
+    return raftkv_client.with_options(timeout=30)
+
+
+def test_update_calls_its_function_in_the_callers_thread(client):
+    with closing(sqlite3.connect(":memory:")) as database:
+        assert client.update("key", lambda _: database.execute("select 'row'").fetchone()[0]).text == "row"
+
+
+def test_update_lets_its_function_use_the_client(client):
+    def change(old):
+        if old is None:
+            client.put("key", "conflict")
+        return client.update("other", lambda _: old.text if old else "").text + "!"
+
+    assert client.update("key", change).text == "conflict!"
+
+
+def test_updates_of_one_client_take_turns(client):
+    def increment(_):
+        return client.update("key", lambda old: str(int(old.text) + 1 if old else 1), max_retries=0).text
+
+    with ThreadPoolExecutor(8) as threads:
+        assert sorted(map(int, threads.map(increment, range(40)))) == list(range(1, 41))
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        (lambda _: 1 / 0, ZeroDivisionError),
+        (lambda _: 1, TypeError),
+        (lambda _: signal.default_int_handler(signal.SIGINT, None), KeyboardInterrupt),
+    ],
+)
+def test_update_ends_its_turn_after_an_error(client, change, error):
+    # The traceback keeps the update alive, so that only an explicit end of its turn helps.
+    with pytest.raises(error) as raised:
+        client.update("key", change)
+    assert (client.update("key", lambda _: "next").version, raised.type) == (1, error)
+
+
+def test_update_of_the_same_key_from_its_function_is_refused(client):
+    with copy(client) as other:
+        for inner in (client, client.with_options(timeout=None), other):
+            with pytest.raises(ConfigError, match="'key' cannot be updated from within"):
+                client.update("key", lambda _, inner=inner: inner.update("key", lambda _: "").text)
+    assert client.update("key", lambda _: "next").version == 1
+
+
+def test_event_log_calls_its_codec_in_the_callers_thread(client):
+    threads = set()
+
+    class Codec:
+        def dumps(self, value):
+            threads.add(threading.current_thread())
+            return json.dumps(value)
+
+        def loads(self, data):
+            threads.add(threading.current_thread())
+            return json.loads(data)
+
+    def add(total, event):
+        return total + event.data
+
+    log = blocking.EventLog(client, "log", codec=Codec())
+    log.append(1)
+    log.save_snapshot("sum", log.rebuild(add, 0))
+    with closing(log.subscribe()) as events:
+        assert next(events).data == 1
+        blocking.once(client, key="id", name="once")(lambda id: log.append_with(blocking.current_attempt(), 2))(1)
+        assert next(events).data == 2
+    assert [event.data for event in log.read()] == [1, 2]
+    assert log.rebuild(add, 100, snapshots="sum").state == 3
+    assert threads == {threading.current_thread()}
+
+
+def test_live_settings_validate_outside_the_loop_thread(client):
+    @dataclass
+    class Settings:
+        limit: int = 0
+
+        def __post_init__(self):
+            # This call raises in the loop thread.
+            client.get("other")
+
+    with closing(blocking.LiveSettings(client, "settings", Settings)) as settings:
+        assert settings.get().limit == 0
+        settings.wait_for_revision(client.put_json("settings", {"limit": 1}).revision)
+        assert settings.get().limit == 1
+        settings.wait_for_revision(client.delete("settings").revision)
+        assert (settings.get().limit, settings.error) == (0, None)
+
+
+def test_caches_measure_values_outside_the_loop_thread(client):
+    measured = {}
+
+    def size_of(value):
+        measured[value] = measured.get(value) or client.loop_thread.is_current
+        return len(value)
+
+    client.put("key", "read")
+    with blocking.KeyCache(client, "key", size_of=size_of, write_behind=60) as cache:
+        assert cache.get("key") == b"read"
+        client.put("key", "watched")
+        until(lambda: cache.get("key") == b"watched", "the new value")
+        cache.put("key", "buffered")
+    with blocking.Cache(client, "cache", lambda _: b"loaded", size_of=size_of) as cache:
+        assert cache.get("key") == b"loaded"
+    assert measured == dict.fromkeys([b"read", b"watched", b"buffered", b"loaded"], False)
