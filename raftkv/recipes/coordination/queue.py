@@ -459,7 +459,9 @@ class Claim(RecipeLock):
     A claim works like a lock. The base class provides `acquire`, `guard` and `async with`.
     """
 
-    _noun_in_errors = "queue"  # as in "queue 'jobs' was not free"
+    _noun_in_errors = "queue"
+    _busy_in_errors = "is empty: no item is available"
+    _timed_out_in_errors = "was empty: no item became available"
 
     def __init__(
         self, client: AsyncClient, queue: Queue, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None

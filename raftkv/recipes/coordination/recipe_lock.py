@@ -185,6 +185,10 @@ class RecipeAcquisition(Acquisition):
 class RecipeLock(BaseLock[RecipeAcquisition]):
     """Base of the recipes' locks. Each call of `acquire` creates a new `RecipeAcquisition`."""
 
+    # LockTimeout says the first text if the caller does not wait, and otherwise the second, followed by "within 5 s".
+    _busy_in_errors = "is not free"
+    _timed_out_in_errors = "was not free"
+
     def __init__(self, client: AsyncClient, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None) -> None:
         check_client(client, AsyncClient)
         # All users of one `name` share the lock. `ttl_s` is our lease's TTL, and `owner` becomes the value of our key.
@@ -229,12 +233,13 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         """Get a lease, put our key, and wait until the lock is held."""
         description = f"{self._noun_in_errors} {self._name!r}"  # for example "semaphore 'database'"
         acquisition.may_wait = timeout_s != 0
+        timeout_text = f"{description} {self._timed_out_in_errors}"
         try:
-            async with raise_on_timeout(timeout_s or None, LockTimeout, f"{description} was not free", "LOCK_TIMEOUT"):
+            async with raise_on_timeout(timeout_s or None, LockTimeout, timeout_text, "LOCK_TIMEOUT"):
                 await acquisition.grant_lease()
                 await self._wait_until_acquired(acquisition)
         except _WouldWait:
-            raise LockTimeout(f"{description} is not free", code="LOCK_TIMEOUT") from None
+            raise LockTimeout(f"{description} {self._busy_in_errors}", code="LOCK_TIMEOUT") from None
         except LockTimeout:
             if acquisition.lease.id:  # 0 until the lease is granted
                 raise

@@ -654,3 +654,17 @@ async def test_a_party_that_leaves_slowly_does_not_wait_for_the_next_round(make:
 async def test_the_default_owner_is_host_and_pid(kind: str, make: Make, store: Store) -> None:
     async with KINDS[kind](make()) as lock:
         assert store.items[lock.key].text == f"{socket.gethostname()}:{os.getpid()}"
+
+
+@pytest.mark.parametrize(("timeout", "text"), [(0, "is empty"), (2, "was empty: .* within 2 s")])
+async def test_a_queue_without_items_says_that_it_is_empty(make, timeout, text):
+    with pytest.raises(LockTimeout, match=f"queue 'mails' {text}") as raised:
+        await Queue(make(), "mails").take(timeout=timeout).acquire()
+    assert raised.value.code == "LOCK_TIMEOUT"
+
+
+async def test_a_queue_recommends_only_an_encoding_that_it_accepts(make):
+    with pytest.raises(TypeError, match=r"not dict; `raftkv.Json\(\).dumps` encodes"):
+        await Queue(make(), "mails").put({})
+    with pytest.raises(TypeError, match="put_json"):
+        await make().put("key", {})
