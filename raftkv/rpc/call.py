@@ -370,6 +370,11 @@ class Call:
         """Whether a message has begun to arrive, and is not complete yet."""
         return bool(self._receive_buffer)
 
+    @property
+    def partial_bytes(self) -> int:
+        """How much of an incomplete message has arrived."""
+        return len(self._receive_buffer)
+
     async def read(self) -> bytes | None:
         """Wait for the next message and return it. Return None at the end of the stream.
 

@@ -88,17 +88,21 @@ class MemberTracker:
         used = {each.member_id for each in pool.view.nodes}
         return [each for each, id in self._last_listed.items() if id not in used and each not in pool.addresses]
 
+    def is_own_address(self, endpoint: Endpoint) -> bool:
+        """Return whether exactly one member is known to advertise the endpoint's address, so that it is no proxy."""
+        return _plain_address(endpoint.address) in self._own_addresses
+
     def may_be_balanced(self, endpoint: Endpoint) -> bool:
         """Return whether another connection to this endpoint might reach a member that no endpoint has reached."""
         unreached = self.names.keys() - {each.member_id for each in self._pool.view.nodes}
-        return endpoint.address not in self._own_addresses and bool(unreached or not self.names)
+        return not self.is_own_address(endpoint) and bool(unreached or not self.names)
 
     def remember(self, response: MemberListResponse) -> None:
         """Take the names and addresses from a member list."""
         if self._pool.view.cluster_id in (0, response.header.cluster_id):
             self.names |= {member.ID: member.name for member in response.members}
             self._last_listed = self._addresses_in(response)
-            urls = [url.rpartition("://")[2] for member in response.members for url in member.clientURLs]
+            urls = [url for member in response.members for url in set(map(_plain_address, member.clientURLs))]
             self._own_addresses = {url for url in urls if urls.count(url) == 1}
             self.name_endpoints()
 
@@ -269,3 +273,9 @@ class MemberTracker:
                     if is_local or not is_loopback(address):
                         addresses[address] = member.ID
         return addresses
+
+
+def _plain_address(url: str) -> str:
+    """Return the host and port of a URL or an address, with one spelling for localhost."""
+    host, _, port = url.rpartition("://")[2].rpartition(":")
+    return f"{'127.0.0.1' if host == 'localhost' else host}:{port}"

@@ -34,6 +34,7 @@ class Node(abc.ABC):
         self.is_learner = False  # a non-voting member, which refuses most requests
         self.is_leaderless = False  # an etcd node has refused a request for lack of a leader, and has named none since
         self.reports_progress = False  # an etcd node that can be asked how far a watch has got
+        self.lacks_health_service = False  # as `etcd grpc-proxy` does
         self.alive_generation = -1  # the generation of the view in which the node last responded
         self.response_count = 0
         self.round_trip_s = 0.0  # an upper estimate; timeouts that detect a dead node are longer by this much

@@ -224,6 +224,7 @@ class ClusterView(Generic[NodeT]):
         node.breaker.connection_ready()
         node.suspect, node.is_leaderless, node.health, node.kind = False, False, Health.UNKNOWN, _UNKNOWN
         node.round_trip_s, node.alive_generation = min(took_s, ROUND_TRIP_MAX_S), -1
+        node.lacks_health_service = False
         self._mark_alive(node)
 
     def on_disconnected(self, node: NodeT) -> None:

@@ -113,6 +113,7 @@ class Watchdog:
             except rpc_errors() as error:
                 self._is_draining = error.details() == "etcdserver: server stopped"
                 if error.code().name == "UNIMPLEMENTED":
+                    self._endpoint.lacks_health_service = True
                     self._pool.view.on_health(self._endpoint, Health.SERVICE_UNKNOWN)
                     return
             finally:

@@ -2,7 +2,7 @@
 
 Each watch has a `WatchQueue`, from which the application reads. A `WatchStream` runs a task that receives batches of
 events from one gRPC stream and puts them into one or more queues. When the gRPC stream fails, the task opens a new one,
-on another node if possible.
+on another node if possible. Behind a proxy, it also replaces a gRPC stream that has stopped answering; see `silence`.
 
 Two watches of a client are *equal* if they request the same events, regardless of their start revision. Each watch
 starts with its own stream. Among equal watches, the first stream to catch up with the cluster's revision becomes the
@@ -32,6 +32,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Literal
 
 from raftkv._pb import common_pb2, kv_pb2, watch_pb2
+from raftkv.client.callbacks import LOG
 from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import (
     STREAM_ENDED,
@@ -44,8 +45,11 @@ from raftkv.client.calls.faults import (
 from raftkv.client.calls.retry import Retries, Retry
 from raftkv.client.calls.unary import invoke
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
+from raftkv.client.connections.node import ServerKind
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tasks import is_background
+from raftkv.client.coordination.silence import SilenceTimer
+from raftkv.client.coordination.watch_probes import WatchProbes
 from raftkv.client.errors import Closed, Compacted, InvalidRequest, PermissionDenied, RaftkvError, Unavailable
 from raftkv.client.keys import Namespace
 from raftkv.client.methods import RANGE, WATCH
@@ -260,6 +264,7 @@ class WatchStream:
         self._cancel: Callable[[], None] = lambda: None  # cancels the `_run` task; set by `start`
         self._connection: tuple[_Stream, Endpoint] | None = None  # the current gRPC stream and its node
         self._progress_write: asyncio.Task[None] | None = None  # gRPC allows one write at a time
+        self._probes = WatchProbes()
         self._fragments: list[common_pb2.Event] = []  # the events received so far from a fragmented response
         self._retries = Retries(pool, retry)  # since a node last created the watch
         # The cluster's revision when the watch was created. The stream has caught up once it passes this revision.
@@ -359,6 +364,9 @@ class WatchStream:
                 await pool.login.ensure_logged_in()
                 with Attempt(pool, await pool.pick(RoutingPurpose.STALE_READ, retries.tried)) as attempt:
                     fault = await self._watch_at(attempt)
+                    # A healthy node may be silent too, so this is not reported as a failed attempt.
+                    if fault is None:
+                        continue
                     will_log_in = attempt.failed(fault)
                 count = retries.count + 1
                 if fault.kind.is_final and not will_log_in:
@@ -379,13 +387,14 @@ class WatchStream:
         for queue in tuple(self._queues):
             queue.on_stream_ended(self.failure or Closed(WATCH_CLOSED_MESSAGE))
 
-    async def _watch_at(self, attempt: Attempt) -> Fault:
-        """Open a gRPC stream, read it until it ends, and return why it has ended."""
+    async def _watch_at(self, attempt: Attempt) -> Fault | None:
+        """Open a gRPC stream, read it until it ends, and return why it has ended, or None if it has stayed silent."""
         endpoint = attempt.endpoint
         call: _Stream = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata)
         self._connection = (call, endpoint)
         self._fragments.clear()
-        self._request.start_revision = self.next_revision
+        self._request.start_revision = max(self.next_revision, self._probes.hidden_revision)
+        silence = SilenceTimer(self._pool.members, endpoint, call, self._probes.patience_s(may_lag=False), self._probe)
         progress_task: asyncio.Task[None] | None = None
         try:
             await self._send_request(call)
@@ -396,12 +405,14 @@ class WatchStream:
                 if not isinstance(response, watch_pb2.WatchResponse):
                     break
                 attempt.answered(response.header)
+                is_for_readers = self._probes.on_response(response, endpoint.clock())
+                silence.on_response(self._probes.patience_s(may_lag=self.next_revision <= response.header.revision))
                 if (
                     response.canceled
                     and (fault := fault_from_cancel_reason(response.cancel_reason)).kind in AUTH_FAULT_KINDS
                 ):
                     return fault
-                if not await self._handle(response, endpoint.address):
+                if is_for_readers and not await self._handle(response, endpoint.address):
                     break
         except grpc.aio.AioRpcError as error:
             return fault_from_rpc_error(error)
@@ -412,13 +423,32 @@ class WatchStream:
                 raise
             # The pool abandoned the stream, because the node became unresponsive or stopped serving.
         finally:
+            silence.stop()
             self.address = ""
             for task in (progress_task, self._progress_write):
                 if task is not None:
                     task.cancel()
             self._connection = self._progress_write = None
             endpoint.close_stream(call)
-        return STREAM_ENDED
+        if not silence.has_expired:
+            return STREAM_ENDED
+        LOG.debug("raftkv client: reopening a watch that is silent at %s", endpoint.address)
+        self._probes.on_timeout(endpoint.clock())
+        return None
+
+    def _probe(self) -> bool:
+        """Ask the node of a silent stream for a sign of life, if possible. Return whether the node owes a response."""
+        assert self._connection is not None
+        _, endpoint = self._connection
+        # The node has yet to confirm that it has created the watch.
+        if not self.address:
+            return True
+        # `etcd grpc-proxy` ignores all progress requests. A quiet watch would be reopened until it is compacted.
+        is_etcd_proxy = endpoint.lacks_health_service and endpoint.kind is not ServerKind.RAFTKV
+        if is_etcd_proxy or all(queue.full for queue in self._queues):
+            return False
+        self._probes.on_probe()
+        return self._send_progress_request()
 
     async def _poll_progress(self, endpoint: Endpoint) -> None:
         """Keep `next_revision` recent, so that a watch on quiet keys does not resume from a compacted revision.
@@ -432,6 +462,10 @@ class WatchStream:
 
     def request_progress(self) -> bool:
         """Ask the node for a progress report, if there is a node. Return False if its reports cannot be trusted."""
+        self._probes.on_request()
+        return self._send_progress_request()
+
+    def _send_progress_request(self) -> bool:
         # Before the watch is created, a report could overtake its first events.
         if self._connection is None or not self.address:
             return True

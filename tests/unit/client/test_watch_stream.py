@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 import pytest
 
-from raftkv._pb import common_pb2, watch_pb2
+from raftkv._pb import common_pb2, maintenance_pb2, watch_pb2
 from raftkv.client import AsyncClient, Compacted, Watch
 from raftkv.client.coordination.watch_stream import QUEUE_BATCHES_MAX
 from tests.support.waiting import eventually
@@ -265,3 +265,24 @@ async def test_tasks_that_read_one_watch_together_miss_nothing(node: WatchedNode
         node.write("k", 2, 3)
         first = [value for reader in readers for value in await reader]
         assert sorted(first + await read(watch, 2)) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(
+    ("version", "has_health", "is_reopened"),
+    [("3.5.30", True, True), ("3.5.12", True, False), ("3.5.30", False, False)],
+    ids=["etcd", "etcd with untrustworthy reports", "etcd grpc-proxy"],
+)
+async def test_a_silent_watch_on_etcd_is_reopened_only_if_it_can_be_probed(
+    make_client: MakeClient, version: str, has_health: bool, is_reopened: bool
+) -> None:
+    etcd = WatchedNode(FakeCluster(), 1)
+    etcd.shows_leader = False
+    etcd.has_health = has_health
+    etcd._status = lambda _: maintenance_pb2.StatusResponse(version=version, leader=1)
+    await etcd.start()
+    try:
+        async with make_client(etcd).watch("key"):
+            await asyncio.sleep(10)
+        assert (etcd.begun > 1) is is_reopened
+    finally:
+        await etcd.stop()

@@ -1,0 +1,198 @@
+"""Watches and waits behind a proxy that balances each call, with real nodes in virtual time."""
+
+import asyncio
+import contextlib
+from functools import partial
+
+import grpc
+import pytest
+
+from raftkv import AsyncClient, LockLost
+from raftkv._pb.watch_pb2 import WatchRequest
+from raftkv.client import methods
+from raftkv.client.connections import health
+from raftkv.client.coordination.watch_stream import QUEUE_BATCHES_MAX, WatchStream
+from raftkv.recipes import follow
+from raftkv.rpc.call import CallStatus
+from raftkv.rpc.channel import Channel
+from raftkv.rpc.limits import Limits
+from raftkv.rpc.server import Server
+
+ADDRESS = "127.0.0.9:2379"
+# Like nginx, the proxy does not find a frozen node by pings.
+LIMITS = Limits(message_bytes_max=4 << 20, calls_max=1000, keepalive_s=3600)
+PATHS = [each.path for each in vars(methods).values() if isinstance(each, methods.Method | methods.StreamMethod)]
+
+
+class Proxy:
+    """Sends new watches and waits for locks to `backend`, and all other calls to the leader."""
+
+    def __init__(self, virtual):
+        self.virtual = virtual
+        self.watch_requests = []
+        self.failed_attempts = []
+
+    async def start(self):
+        members = await self.virtual.start(3)
+        [self.leader] = self.virtual.leaders()
+        self.backend = next(each for each in members if each is not self.leader)
+        self.channels = {each: Channel(each.config.listen_client, LIMITS) for each in members}
+        paths = (*PATHS, health.CHECK_PATH, health.WATCH_PATH)
+        self.virtual.network.listen(ADDRESS, Server({path: partial(self.forward, path) for path in paths}, LIMITS))
+        self.client = AsyncClient(ADDRESS, event_hooks={"attempt_failed": self.failed_attempts.append})
+        self.direct = self.virtual.client(self.leader)
+
+    async def close(self):
+        for each in (self.client, self.direct, *self.channels.values()):
+            await each.close()
+
+    def freeze(self, *, noticed_after_s=0):
+        self.backend.loop.stall(600)
+        asyncio.get_running_loop().call_later(noticed_after_s, setattr, self, "backend", self.leader)
+
+    async def forward(self, path, call):
+        member = self.backend if path in (methods.WATCH.path, methods.LOCK.path) else self.leader
+        upstream = self.channels[member].stream_stream(path, bytes, bytes)()
+
+        async def forward_requests():
+            with contextlib.suppress(CallStatus, grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                while (request := await call.read()) is not None:
+                    if path == methods.WATCH.path:
+                        self.watch_requests.append(WatchRequest.FromString(request).WhichOneof("request_union"))
+                    await upstream.write(request)
+                await upstream.done_writing()
+
+        requests = asyncio.create_task(forward_requests())
+        try:
+            async for response in upstream:
+                call.send_response_headers()
+                call.send(response)
+        except grpc.aio.AioRpcError as error:
+            call.close(CallStatus(error.code(), error.details(), tuple(error.trailing_metadata())))
+        finally:
+            requests.cancel()
+            upstream.cancel()
+
+
+@pytest.fixture
+def proxy(virtual):
+    proxy = Proxy(virtual)
+    virtual.run(proxy.start())
+    yield proxy
+    virtual.run(proxy.close())
+
+
+async def read_for(seconds, iterator):
+    found = []
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            async for each in iterator:
+                found.append(each)  # noqa: PERF401 - a comprehension would lose them at the timeout
+    return found
+
+
+@pytest.mark.parametrize("noticed_after_s", [0, 6])
+async def test_a_watch_leaves_a_frozen_node_unnoticed(proxy, noticed_after_s):
+    async with proxy.client.watch("key", progress=True) as watch:
+        await proxy.direct.put("key", "before")
+        await proxy.direct.put("other", "")
+        batches = await read_for(5, watch.batches())
+        proxy.freeze(noticed_after_s=noticed_after_s)
+        await proxy.direct.put("key", "after")
+        await proxy.direct.put("other", "")
+        batches += await read_for(15, watch.batches())
+    assert [[event.value for event in batch] for batch in batches] == [[b"before"], [b"after"]]
+    assert not proxy.failed_attempts
+
+
+async def test_a_watch_resumes_from_its_last_probe_after_a_compaction(proxy):
+    async with proxy.client.watch("key") as watch:
+        for _ in range(3):
+            written = await proxy.direct.put("other", "")
+        await asyncio.sleep(3)
+        proxy.freeze()
+        await proxy.direct.compact(written.revision)
+        await proxy.direct.put("key", "after")
+        assert [event.value for event in await read_for(8, watch)] == [b"after"]
+
+
+async def test_follow_and_observe_leave_a_frozen_node(proxy):
+    async with proxy.direct.election("chair").campaign("before") as leadership:
+        sources = follow(proxy.client, "chair/"), proxy.client.election("chair").observe()
+        reading = asyncio.gather(*(read_for(10, each) for each in sources))
+        await asyncio.sleep(1)
+        proxy.freeze()
+        await leadership.proclaim("after")
+        states, leaders = await reading
+    assert [each.changed[0].text for each in states] == [each.text for each in leaders] == ["before", "after"]
+
+
+async def test_a_lock_notices_the_deletion_of_its_key_despite_a_frozen_node(proxy):
+    with pytest.raises(LockLost, match="its key was deleted"):  # noqa: PT012
+        async with proxy.client.lock("held", 600) as lock:
+            await asyncio.sleep(3)
+            proxy.freeze()
+            await proxy.direct.delete(lock.key)
+            await asyncio.sleep(10)
+
+
+async def test_a_wait_for_a_lock_leaves_a_frozen_node_and_keeps_its_place(proxy):
+    async with proxy.direct.lock("held", 600):
+        first = asyncio.create_task(proxy.client.lock("held", 600).acquire())
+        await asyncio.sleep(1)
+        second = asyncio.create_task(proxy.direct.lock("held", 600).acquire())
+        await asyncio.sleep(4)
+        proxy.freeze()
+    await asyncio.sleep(8)
+    assert (first.result().held, second.cancel(), proxy.failed_attempts) == (True, True, [])
+
+
+async def test_a_watch_shows_the_answer_to_its_readers_request_after_probes(proxy):
+    async with proxy.client.watch("key", progress=True) as watch:
+        for _ in range(2):
+            written = await proxy.direct.put("other", "")
+            assert await read_for(4, watch.batches()) == []
+            watch.request_progress()
+            assert [batch.revision for batch in await read_for(1, watch.batches())] == [written.revision]
+    assert proxy.watch_requests.count("create_request") == 1
+
+
+@pytest.mark.slow
+async def test_a_watch_in_the_future_is_reopened_with_a_backoff(proxy):
+    revision = (await proxy.direct.put("key", "")).revision + 3
+    async with proxy.client.watch("key", start_revision=revision) as watch:
+        await asyncio.sleep(40)
+        assert proxy.watch_requests.count("create_request") == 5
+        for _ in range(3):
+            await proxy.direct.put("key", "")
+        assert [event.revision for event in await read_for(1, watch)] == [revision]
+
+
+async def test_a_watch_with_a_full_queue_is_healthy(proxy):
+    async with proxy.client.watch("key") as watch:
+        for _ in range(2 * QUEUE_BATCHES_MAX):
+            await proxy.direct.put("key", "")
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(10)
+        assert proxy.watch_requests == ["create_request"]
+        assert len(await read_for(1, watch)) == 2 * QUEUE_BATCHES_MAX
+
+
+async def test_a_watch_that_receives_a_large_event_slowly_is_healthy(proxy, virtual):
+    async with proxy.client.watch("key") as watch:
+        await asyncio.sleep(0.5)
+        # The proxy runs in the process of the clients.
+        virtual.network.bytes_per_s["clients", "clients"] = 100_000
+        await proxy.direct.put("key", bytes(1_000_000))
+        assert (len(await read_for(8, watch)), len(await read_for(4, watch))) == (0, 1)
+    assert proxy.watch_requests.count("create_request") == 1
+
+
+@pytest.mark.parametrize("discover", ["replacements", "none"])
+async def test_a_watch_at_a_members_own_address_is_not_probed(virtual, monkeypatch, discover):
+    requests = []
+    monkeypatch.setattr(WatchStream, "_send_progress_request", lambda stream: requests.append(stream.key))
+    await virtual.start()
+    async with virtual.client(discover=discover) as client, client.watch("key"):
+        await asyncio.sleep(10)
+    assert not requests
