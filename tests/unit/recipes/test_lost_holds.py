@@ -105,15 +105,17 @@ async def test_a_lost_function_is_cancelled_again_but_a_stopped_one_is_not(make,
     assert sum("without its lock" in each for each in errors(caplog)) == is_lost
 
 
-async def test_a_lost_block_stops_after_a_pause_inside_wait_for(make):
-    steps = 0
+async def test_a_lost_block_stops_if_the_loss_meets_the_result_of_wait_for(make, store):
+    step = asyncio.Future()
+    has_finished = False
     with pytest.raises(LockLost):  # noqa: PT012
-        async with make().lock("held", TTL):
-            asyncio.get_running_loop().call_later(0.5, asyncio.get_running_loop().stall, 5)
-            while steps < 100:
-                await asyncio.wait_for(asyncio.sleep(0.2), 60)
-                steps += 1
-    assert steps < 60
+        async with make().lock("held", TTL) as lock:
+            lock.when_lost(lambda: step.done() or step.set_result(None))
+            lose_soon(store)
+            await asyncio.wait_for(step, 60)
+            await asyncio.sleep(11)
+            has_finished = True
+    assert not has_finished
 
 
 async def test_a_lost_block_with_a_short_cleanup_is_left_alone(make, store, caplog):
