@@ -107,6 +107,7 @@ class Survivors:
         self._tasks: list[asyncio.Task[Any]] = []
         self._cancelling_task: asyncio.Task[Any] | None = None
         self._alone_since: float | None = None
+        self._earlier_requests: Final[weakref.WeakKeyDictionary[asyncio.Task[Any], int]] = weakref.WeakKeyDictionary()
         self._future: _ObservedFuture | None = None
         self.are_overdue = False
 
@@ -114,6 +115,12 @@ class Survivors:
     def are_alone(self) -> bool:
         """Whether there are survivors, and all other tasks from before the shutdown have ended."""
         return self._alone_since is not None
+
+    def note_caller(self) -> None:
+        """Note the cancellations that the current task has had before any shutdown. A failed TaskGroup leaves one."""
+        task = None if self._future is None else asyncio.current_task(self._future.get_loop())
+        if task is not None and (task.cancelling() or task in self._earlier_requests):
+            self._earlier_requests[task] = task.cancelling()
 
     def new_future(self) -> asyncio.Future[None]:
         """Return a future for a task to await. The shutdown begins at the moment when that task is cancelled.
@@ -139,9 +146,14 @@ class Survivors:
         """Log an error and call `on_overdue` if the survivors have just become overdue."""
         if self.are_overdue:
             return
+        had_spared_tasks = not all(map(self._is_cancelled, self._tasks))
         self._tasks = [task for task in self._tasks if not task.done()]
-        # The cancelling task may have handled a cancellation of its own earlier, so its count proves nothing.
-        if not self._tasks or any(task is self._cancelling_task or not task.cancelling() for task in self._tasks):
+        has_spared_tasks = not all(map(self._is_cancelled, self._tasks))
+        if had_spared_tasks and not has_spared_tasks:
+            # If `main` has just ended, `asyncio.run` has cancelled the newer tasks. An idle client has no task that
+            # would notice this second shutdown.
+            self._tasks = list(filter(self._is_cancelled, asyncio.all_tasks()))
+        if has_spared_tasks or not self._tasks:
             self._alone_since = None
         elif self._alone_since is None:
             self._alone_since = now
@@ -150,6 +162,9 @@ class Survivors:
             text = "raftkv client: closing, because %s: %r. It may have caught CancelledError, or be cleaning up.%s"
             LOG.error(text, SURVIVAL_REASON, self._tasks[0], ADVICE)
             self._on_overdue()
+
+    def _is_cancelled(self, task: asyncio.Task[Any]) -> bool:
+        return task is not self._cancelling_task and task.cancelling() > self._earlier_requests.get(task, 0)
 
     def forget(self) -> None:
         """Let go of the tasks, because the shutdown is over."""

@@ -174,6 +174,8 @@ class Shutdown:
             except BaseException:
                 self._call_count -= 1
                 raise
+        else:
+            self._survivors.note_caller()
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         self._call_count -= 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from raftkv.client import python311
@@ -10,8 +11,8 @@ from raftkv.client.callbacks import LOG
 from raftkv.client.coordination.interruption import Interruption
 
 CAUSES_IN_LIVE_TASK: Final = (
-    "The code may have caught CancelledError, may still be cleaning up, or may run in a thread or another task."
-    + python311.ADVICE
+    "The code may have caught CancelledError, may still be cleaning up, may run in a thread or another task, or may "
+    "be a suspended generator." + python311.ADVICE
 )
 CAUSE_IN_ENDED_TASK: Final = (
     "The task that entered the block has ended, so nothing can be cancelled. Enter the block in the task that does "
@@ -36,8 +37,8 @@ class LockBody(Interruption):
         """Cancel the body, and log an error unless the block ends within `ttl_s`."""
         if not self._is_stopped:
             self.request("the lock was lost")
-            self._report_timer = self.task.get_loop().call_later(ttl_s, self._report, reason, ttl_s)
-            self._repeats = python311.RepeatedCancellation(self.request)
+            self._report_timer = self.task.get_loop().call_later(ttl_s, self._report, reason)
+            self._repeats = python311.RepeatedCancellation(partial(self._repeat, reason))
 
     def stop(self) -> None:
         """Neither cancel nor report the body from now on, because it no longer relies on the lock."""
@@ -47,7 +48,17 @@ class LockBody(Interruption):
         if self._repeats is not None:
             self._repeats.stop()
 
-    def _report(self, reason: str, ttl_s: float) -> None:
-        causes = CAUSE_IN_ENDED_TASK if self.task.done() else CAUSES_IN_LIVE_TASK
-        text = "%s goes on without its lock, which was lost %g s ago (%s). %s"
-        LOG.error(text, self.description, ttl_s, reason, causes)
+    def _repeat(self, reason: str, message: str) -> bool:
+        if self.task.done():
+            return False
+        # This cancellation may end the block before its TTL is up, and yet leave a task of the body running.
+        self._report(reason)
+        return self.request(message)
+
+    def _report(self, reason: str) -> None:
+        """Log the error, unless it has been logged."""
+        timer, self._report_timer = self._report_timer, None
+        if timer is not None:
+            timer.cancel()
+            causes = CAUSE_IN_ENDED_TASK if self.task.done() else CAUSES_IN_LIVE_TASK
+            LOG.error("%s goes on without its lock, which is lost (%s). %s", self.description, reason, causes)

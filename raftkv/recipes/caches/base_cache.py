@@ -557,6 +557,10 @@ class BaseCache(abc.ABC, Generic[V]):
         try:
             with no_deadline():  # flush even if the caller's `deadline` block has run out of time
                 await self.flush()
+        except asyncio.CancelledError:
+            if count := len(self._pending_writes.by_key):
+                LOG.error("raftkv cache: %d buffered writes may be lost, because `close` was cancelled", count)
+            raise
         finally:
             await self._tasks.stop()
 

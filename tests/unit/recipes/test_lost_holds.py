@@ -236,3 +236,19 @@ async def test_a_lost_block_lets_the_cleanups_of_recipes_finish(make, store, kin
             asyncio.get_running_loop().call_later(3, lease.let_run_out)
             await body(stack)
     assert finished == [kind]
+
+
+async def test_a_lost_block_is_reported_when_it_is_cancelled_again_before_its_ttl(make, store, caplog):
+    with contextlib.suppress(LockLost):
+        async with make().lock("held", 60):
+            lose_soon(store)
+            await ignore_cancellations(12)
+    assert len(errors(caplog)) == REPEATS
+
+
+async def test_a_cache_reports_the_writes_of_a_cancelled_close(make, caplog):
+    cache = Cache(make(), "cache", print, store=lambda *_: asyncio.sleep(5), write_behind=60)
+    await cache.put("key", "value")
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(cache.close(), 1)
+    assert errors(caplog) == ["raftkv cache: 1 buffered writes may be lost, because `close` was cancelled"]

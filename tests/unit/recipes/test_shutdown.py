@@ -257,3 +257,31 @@ def test_a_shutdown_without_survivors_spares_the_client_for_later_tasks(make, vi
     virtual.run(cancel_all())
     virtual.run(asyncio.sleep(25))
     assert virtual.run(client.put("key", ""))
+
+
+async def test_a_shutdown_spares_the_client_of_a_task_that_was_only_cancelled_earlier(make):
+    client = make()
+    asyncio.current_task().cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.sleep(1)
+    await client.put("key", "")
+    for task in other_tasks():
+        asyncio.get_running_loop().call_soon(task.cancel)
+    await asyncio.sleep(25)
+    assert await client.put("key", "")
+
+
+def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(make, virtual):
+    client = make()
+
+    async def main():
+        await client.connect()
+        await cancel_all()
+        survivor = asyncio.create_task(survive(client))
+        await asyncio.sleep(3)
+        return survivor
+
+    survivor = virtual.run(main())
+    survivor.cancel()
+    virtual.run(asyncio.sleep(22))
+    assert survivor.cancel() if sys.version_info >= (3, 12) else isinstance(survivor.exception(), Closed)
