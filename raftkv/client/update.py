@@ -68,19 +68,17 @@ class Update:
         self._give_up_at = math.inf
         self._turns: Turns | None = None  # during this update's turn
 
-    def is_in_way_of(self, other: Update) -> bool:
-        """Return whether this update is under way, and is for the same key of the same cluster as `other`."""
-        return (
-            self._turns is not None
-            and self._full_key == other._full_key
-            and not set(self._context.pool.addresses).isdisjoint(other._context.pool.addresses)
-        )
+    def has_key_of(self, other: Update) -> bool:
+        """Return whether `other` is for the same key of the same cluster, even if it belongs to another client."""
+        addresses = set(self._context.pool.addresses)
+        return self._full_key == other._full_key and not addresses.isdisjoint(other._context.pool.addresses)
 
-    async def begin(self) -> None:
-        """Wait for the client's earlier updates of the key, and read `current`."""
-        turns = self._context.key_turns.setdefault(self._full_key, Turns())
-        await turns.begin(self._timeout_s, f"an update of {self.key!r}")
-        self._turns = turns
+    async def begin(self, *, takes_turn: bool = True) -> None:
+        """Wait for the client's earlier updates of the key unless `takes_turn` is False, and read `current`."""
+        if takes_turn:
+            turns = self._context.key_turns.setdefault(self._full_key, Turns())
+            await turns.begin(self._timeout_s, f"an update of {self.key!r}")
+            self._turns = turns
         if self._timeout_s is not None and self._max_retries is None:
             self._give_up_at = asyncio.get_running_loop().time() + self._timeout_s
         await self._read()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Final
 
 from raftkv.client.blocking.loop_thread import LoopThread
@@ -13,23 +15,43 @@ from raftkv.client.results import KeyValue
 from raftkv.client.update import Update
 from raftkv.common.context_variables import own_variable
 
-# The updates whose functions enclose the running code.
-_enclosing_updates: Final[ContextVar[tuple[Update, ...]]] = own_variable("raftkv updates", default=())
+
+class _Stage(enum.Enum):
+    WAITING = enum.auto()
+    IN_FUNCTION = enum.auto()
+    ENDED = enum.auto()
+
+
+@dataclass(slots=True)
+class _Call:
+    update: Update
+    stage: _Stage = _Stage.WAITING
+
+
+# These calls enclose the running code. A copy of the context may still list a call that has ended.
+_enclosing_calls: Final[ContextVar[tuple[_Call, ...]]] = own_variable("raftkv updates", default=())
 
 
 def run_update(loop_thread: LoopThread, update: Update, change: Callable[[KeyValue | None], Text]) -> KeyValue:
     """Run the steps of `update` in the loop thread, call `change` between them, and return the key as written."""
-    enclosing = _enclosing_updates.get()
-    if any(outer.is_in_way_of(update) for outer in enclosing):
+    enclosing = _enclosing_calls.get()
+    outer_stages = [outer.stage for outer in enclosing if outer.update.has_key_of(update)]
+    if _Stage.IN_FUNCTION in outer_stages:
         raise ConfigError("key", f"{update.key!r} cannot be updated from within the function that is updating it")
+    call = _Call(update)
     try:
-        _enclosing_updates.set((*enclosing, update))
-        loop_thread.run(update.begin())
-        while (written := loop_thread.run(update.try_write(change(update.current)))) is None:
-            pass
+        _enclosing_calls.set((*enclosing, call))
+        # A signal handler cannot wait for the update that it has interrupted. That one meets a conflict instead.
+        loop_thread.run(update.begin(takes_turn=_Stage.WAITING not in outer_stages))
+        while True:
+            call.stage = _Stage.IN_FUNCTION
+            value = change(update.current)
+            call.stage = _Stage.WAITING
+            if (written := loop_thread.run(update.try_write(value))) is not None:
+                return written
     except BaseException:
         loop_thread.schedule_release(update.end)
         raise
     finally:
-        _enclosing_updates.set(enclosing)
-    return written
+        call.stage = _Stage.ENDED
+        _enclosing_calls.set(enclosing)

@@ -22,7 +22,8 @@ _this_thread: Final = threading.local()
 def _call_without_exit(recipe: str, function: Callable[..., T], *args: object) -> T:
     try:
         return call_synchronous(function, *args)
-    except (SystemExit, KeyboardInterrupt) as error:  # asyncio would let these stop the event loop
+    except (SystemExit, KeyboardInterrupt, StopIteration) as error:
+        # asyncio would let the first two stop the event loop, and a future cannot hold the third.
         raise RuntimeError(f"{function!r} raised {error!r} in a thread of the {recipe}") from error
 
 

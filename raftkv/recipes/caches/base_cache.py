@@ -329,7 +329,7 @@ class BaseCache(abc.ABC, Generic[V]):
         """Write `value` to the source and invalidate the key. A value of None deletes the key."""
 
     @abc.abstractmethod
-    async def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         """Handle a watch event."""
 
     # --- reading ----------------------------------------------------------------------------------------------------
@@ -498,7 +498,7 @@ class BaseCache(abc.ABC, Generic[V]):
                         self._invalidate_all_locally()
                         self._watch_started_or_failed.set()
                         async for event in watch:
-                            await self._on_event(event)
+                            self._on_event(event)
                     return Closed("the client of this cache was closed")
                 except Compacted:
                     self._invalidate_all_locally()

@@ -142,7 +142,7 @@ class Cache(BaseCache[V]):
         async with self._changing(key):
             await _await_if_needed(self._store(key, value))
 
-    async def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         """Handle a watch event. An announcement invalidates a value only if it was loaded at an earlier revision."""
         if event.kind == "delete":
             if event.key.startswith(self._marker_prefix):

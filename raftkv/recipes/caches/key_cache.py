@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import sys
+from dataclasses import replace
 from typing import Unpack
 
 from raftkv.client import AsyncClient, Branches, ConfigError, Delete, Event, Key, Put, Text
@@ -25,6 +27,9 @@ class KeyCache(BaseCache[bytes]):
         options: expiry times such as `ttl`, size limits such as `max_items`, and write buffering. See
             `CacheOptions`.
     """
+
+    _measuring: asyncio.Task[None] | None = None
+    _unmeasured_keys: dict[str, None]  # the queue of `_measuring`
 
     def __init__(self, client: AsyncClient, prefix: Text, **options: Unpack[CacheOptions]) -> None:
         super().__init__(client, to_bytes(prefix, "prefix"), **options)
@@ -86,13 +91,34 @@ class KeyCache(BaseCache[bytes]):
                 return
             await pause_after_conflict(conflicts)
 
-    async def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: Event) -> None:
         key = key_text(event.key)
-        value = event.value if event.kind == "put" else None
-        # The size comes first, so that no other task can run between the removal of the entry and its replacement.
-        size = 0 if self._lookup(key) is None else await self._entry_size(key, value)
         old_entry = self._invalidate_locally(key, older_than_revision=event.revision)
         if old_entry is not None:  # the key was cached, and its entry was older than the event
             # If the watch lags, the cluster may already have an even newer value. So the event does not prove that the
             # value is fresh, and the new entry keeps the old entry's expiry time.
-            self._cache_value(key, value, size, event.revision, old_entry.fresh_until)
+            value = event.value if event.kind == "put" else None
+            self._cache_value(key, value, old_entry.size, event.revision, old_entry.fresh_until)
+            self._measure_soon(key)
+
+    def _measure_soon(self, key: str) -> None:
+        """Correct an entry's size in the background, so that the watch never waits for a `size_of` in a thread."""
+        if self._measuring is None or self._measuring.done():
+            self._unmeasured_keys = {key: None}
+            self._measuring = self._tasks.start(self._measure_entries())
+        else:
+            self._unmeasured_keys[key] = None
+
+    async def _measure_entries(self) -> None:
+        while self._unmeasured_keys:
+            keys, self._unmeasured_keys = self._unmeasured_keys, {}
+            for key in keys:
+                if (entry := self._lookup(key)) is None:
+                    continue
+                try:
+                    size = await self._entry_size(key, entry.value)
+                except Exception:  # noqa: BLE001 - the next load raises it
+                    self._entries.remove(key)
+                else:
+                    if self._lookup(key) is entry:
+                        self._entries.add(key, replace(entry, size=size))

@@ -123,8 +123,51 @@ def test_caches_measure_values_outside_the_loop_thread(client):
     with blocking.KeyCache(client, "key", size_of=size_of, write_behind=60) as cache:
         assert cache.get("key") == b"read"
         client.put("key", "watched")
-        until(lambda: cache.get("key") == b"watched", "the new value")
+        until(lambda: b"watched" in measured, "the new value")
         cache.put("key", "buffered")
     with blocking.Cache(client, "cache", lambda _: b"loaded", size_of=size_of) as cache:
         assert cache.get("key") == b"loaded"
     assert measured == dict.fromkeys([b"read", b"watched", b"buffered", b"loaded"], False)
+
+
+def test_key_cache_shows_changes_while_size_of_is_busy(client):
+    may_return = threading.Event()
+
+    def size_of(value):
+        assert value == b"" or may_return.wait(100)
+        return len(value)
+
+    client.put("key", "")
+    with blocking.KeyCache(client, "key", size_of=size_of, ttl=600) as cache:
+        cache.get("key")
+        size = cache.stats().bytes
+        for value in (b"a", b"abc"):
+            client.put("key", value)
+            until(lambda value=value: cache.get("key") == value, "the new value")
+        may_return.set()
+        until(lambda: cache.stats().bytes == size + 3, "the new size")
+
+
+@pytest.mark.parametrize(
+    ("validate", "text"), [(lambda _: next(iter(())), "StopIteration"), (lambda own: own.get(), "cannot wait for")]
+)
+def test_live_settings_report_a_validator_that_could_make_them_hang(client, validate, text):
+    @dataclass
+    class Settings:
+        def __post_init__(self):
+            validate(settings)
+
+    with closing(blocking.LiveSettings(client, "key", Settings)) as settings, pytest.raises(ValueError, match=text):
+        settings.get()
+
+
+def test_update_in_a_signal_handler_overtakes_the_update_that_it_has_interrupted(client, monkeypatch):
+    run = client.loop_thread.run
+
+    def run_and_handle_signal(coroutine):
+        monkeypatch.setattr(client.loop_thread, "run", run)
+        run(coroutine)
+        client.update("key", lambda _: "handler")
+
+    monkeypatch.setattr(client.loop_thread, "run", run_and_handle_signal)
+    assert client.update("key", lambda old: f"after {old and old.text}").text == "after handler"

@@ -266,7 +266,7 @@ async def test_a_wait_that_cannot_succeed(virtual, make, store):
 
 
 async def test_a_key_cache_reflects_a_revision_before_its_watch_does(virtual, make, monkeypatch):
-    monkeypatch.setattr(KeyCache, "_on_event", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr(KeyCache, "_on_event", lambda *_: None)
     client = make()
     async with KeyCache(make(), "s") as cache:
         await cache.get("s")
