@@ -91,6 +91,9 @@ class Endpoint(Node):
         self.pinned_reads: dict[Cancellable, bool] = {}  # these move only if the connection is replaced
         self.moved_reads: dict[Cancellable, None] = {}  # those of them that also leave a node that does not serve
         self.probe_at = 0.0  # when such a probe is due, unless something arrives first
+        # These say when `SilenceTimer` sent its last echo, and when it sent the last one that was answered.
+        self.echo_sent_at = -math.inf
+        self.echoed_at = -math.inf
         self.bypass: Endpoint | None = None  # a second connection, on which session streams avoid large messages
         self.bypass_dialed_at = -math.inf  # unless that bypass has worked
         self.connect_error = ""  # why the channel could not connect; set by `fetch_connect_error`

@@ -21,6 +21,7 @@ from raftkv._pb import common_pb2, kv_pb2, lease_pb2
 from raftkv.client.callbacks import LOG
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
+from raftkv.client.coordination.silence import hedged
 from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.errors import Closed, Compacted, RaftkvError
 from raftkv.client.keys import Text, prefix_end, to_bytes
@@ -211,4 +212,4 @@ async def observe_holder(
             last = holder
             yield response
         await wait_for_change(context, prefix, holder, response.header.revision)
-        response = await _read_first(context, prefix, timeout)
+        response = await hedged(context.pool, lambda: _read_first(context, prefix, timeout))

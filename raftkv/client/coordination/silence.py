@@ -1,21 +1,29 @@
-"""`SilenceTimer` ends a long call that may be stuck at a frozen node behind a proxy.
+"""Repeats calls that may be stuck at a frozen node behind a proxy.
 
 The `Watchdog` judges a whole connection. But a proxy that balances each call, such as nginx, spreads the calls of one
 connection over the nodes. The proxy or a healthy node then answers the watchdog's probes, so each call must be judged
 by itself.
+
+On a slow link, a response may merely be stuck behind other data. So a call is given up only after a later health check
+on the same connection, an *echo*, has been answered.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
 
 from raftkv.client.connections.endpoint import Cancellable, Endpoint
-from raftkv.client.connections.members import MemberTracker
+from raftkv.client.connections.health import LIVENESS
+from raftkv.client.connections.pool import Pool
+from raftkv.client.connections.timing import QUESTION_TIMEOUT_S
 from raftkv.common.backoff import Backoff
 from raftkv.rpc.channel import StreamCall
+from raftkv.rpc.grpc_library import rpc_errors
 
+T = TypeVar("T")
+READ_COPIES_MAX: Final = 5
 CHECK_INTERVAL_S: Final = 1.0
 CHECKS_PER_S_MAX: Final = 100  # for one endpoint
 # A healthy node leaves some calls unanswered too, so the patience grows each time that a call is opened again.
@@ -34,7 +42,7 @@ class SilenceTimer:
 
     def __init__(
         self,
-        members: MemberTracker,
+        pool: Pool,
         endpoint: Endpoint,
         call: Cancellable,
         patience_s: float,
@@ -42,15 +50,16 @@ class SilenceTimer:
     ) -> None:
         self.has_expired = False
         self._patience_s = patience_s
-        self._members = members
+        self._pool = pool
         self._endpoint = endpoint
         self._call = call
         self._probe = probe
         self._response_count = 0
         # The intervals are added up instead of reading a clock, so that a pause of this process counts only once.
         self._owed_s = 0.0
+        self._owed_since = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        if not members.is_own_address(endpoint):
+        if not pool.members.is_own_address(endpoint):
             self._schedule()
 
     def on_response(self, patience_s: float) -> None:
@@ -76,14 +85,51 @@ class SilenceTimer:
 
     def _check(self, earlier_arrivals: tuple[int, int]) -> None:
         # The first member list may have arrived since the call began.
-        if self._members.is_own_address(self._endpoint):
+        if self._pool.members.is_own_address(self._endpoint):
             return
         if self._arrivals() != earlier_arrivals or not self._probe():
             self._owed_s = 0.0
-        elif self._owed_s < self._patience_s:
-            self._owed_s += self._interval_s()
-        else:
+        elif self._owed_s >= self._patience_s and self._endpoint.echoed_at > self._owed_since:
             self.has_expired = True
             self._call.cancel()
             return
+        else:
+            self._count_silent_interval()
         self._schedule()
+
+    def _count_silent_interval(self) -> None:
+        now = self._endpoint.clock()
+        if not self._owed_s:
+            self._owed_since = now
+        self._owed_s += self._interval_s()
+        # The calls of an endpoint share the echoes, which are repeated because they may reach the frozen node too.
+        if self._owed_s >= self._patience_s and now >= self._endpoint.echo_sent_at + CHECK_INTERVAL_S:
+            self._endpoint.echo_sent_at = now
+            self._pool.tasks.spawn(self._send_echo, "echo")
+
+    async def _send_echo(self) -> None:
+        sent_at = self._endpoint.clock()
+        try:
+            await self._endpoint.health_check(LIVENESS, timeout=QUESTION_TIMEOUT_S)
+        except rpc_errors() as error:
+            if error.code().name == "DEADLINE_EXCEEDED":
+                return
+        self._endpoint.echoed_at = max(self._endpoint.echoed_at, sent_at)
+
+
+async def hedged(pool: Pool, read: Callable[[], Awaitable[T]]) -> T:
+    """Await a small read. Behind a proxy, start further copies while none has ended, and use the first outcome."""
+    if all(map(pool.members.is_own_address, pool.endpoints)):
+        return await read()
+    copies: list[asyncio.Future[T]] = []
+    try:
+        while not (ended := [each for each in copies if each.done()]):
+            copies.append(asyncio.ensure_future(read()))
+            timeout_s = PATIENCE.first_s if len(copies) < READ_COPIES_MAX else None
+            await asyncio.wait(copies, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        return ended[0].result()
+    finally:
+        for each in copies:
+            each.cancel()
+            # asyncio would log an error that nobody has retrieved.
+            each.add_done_callback(lambda copy: copy.cancelled() or copy.exception())

@@ -393,8 +393,9 @@ class WatchStream:
         call: _Stream = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata)
         self._connection = (call, endpoint)
         self._fragments.clear()
+        # `hidden_revision + 1` may lie in the future, and etcd would then answer no more progress requests.
         self._request.start_revision = max(self.next_revision, self._probes.hidden_revision)
-        silence = SilenceTimer(self._pool.members, endpoint, call, self._probes.patience_s(may_lag=False), self._probe)
+        silence = SilenceTimer(self._pool, endpoint, call, self._probes.patience_s(may_lag=False), self._probe)
         progress_task: asyncio.Task[None] | None = None
         try:
             await self._send_request(call)

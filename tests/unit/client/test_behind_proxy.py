@@ -29,6 +29,7 @@ class Proxy:
 
     def __init__(self, virtual):
         self.virtual = virtual
+        self.balanced_paths = [methods.WATCH.path, methods.LOCK.path]
         self.watch_requests = []
         self.failed_attempts = []
 
@@ -51,7 +52,7 @@ class Proxy:
         asyncio.get_running_loop().call_later(noticed_after_s, setattr, self, "backend", self.leader)
 
     async def forward(self, path, call):
-        member = self.backend if path in (methods.WATCH.path, methods.LOCK.path) else self.leader
+        member = self.backend if path in self.balanced_paths else self.leader
         upstream = self.channels[member].stream_stream(path, bytes, bytes)()
 
         async def forward_requests():
@@ -127,6 +128,16 @@ async def test_follow_and_observe_leave_a_frozen_node(proxy):
     assert [each.changed[0].text for each in states] == [each.text for each in leaders] == ["before", "after"]
 
 
+async def test_observe_repeats_a_read_that_has_reached_a_frozen_node(proxy):
+    proxy.balanced_paths = [methods.RANGE.path]
+    async with proxy.direct.election("chair").campaign("before") as leadership:
+        reading = asyncio.create_task(read_for(8, proxy.client.election("chair").observe()))
+        await asyncio.sleep(1)
+        proxy.freeze(noticed_after_s=3)
+        await leadership.proclaim("after")
+        assert [each.text for each in await reading] == ["before", "after"]
+
+
 async def test_a_lock_notices_the_deletion_of_its_key_despite_a_frozen_node(proxy):
     with pytest.raises(LockLost, match="its key was deleted"):  # noqa: PT012
         async with proxy.client.lock("held", 600) as lock:
@@ -178,14 +189,14 @@ async def test_a_watch_with_a_full_queue_is_healthy(proxy):
         assert len(await read_for(1, watch)) == 2 * QUEUE_BATCHES_MAX
 
 
-async def test_a_watch_that_receives_a_large_event_slowly_is_healthy(proxy, virtual):
-    async with proxy.client.watch("key") as watch:
+async def test_watches_on_a_congested_link_are_healthy(proxy, virtual):
+    async with proxy.client.watch("key") as watch, proxy.client.watch("quiet"):
         await asyncio.sleep(0.5)
         # The proxy runs in the process of the clients.
         virtual.network.bytes_per_s["clients", "clients"] = 100_000
         await proxy.direct.put("key", bytes(1_000_000))
         assert (len(await read_for(8, watch)), len(await read_for(4, watch))) == (0, 1)
-    assert proxy.watch_requests.count("create_request") == 1
+    assert proxy.watch_requests.count("create_request") == 2
 
 
 @pytest.mark.parametrize("discover", ["replacements", "none"])
