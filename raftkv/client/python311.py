@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import math
 import sys
 import weakref
 from collections.abc import Callable, Coroutine
@@ -33,6 +34,7 @@ ADVICE: Final = (
 )
 REPEAT_AFTER_S: Final = 10.0
 REPEAT_MESSAGE: Final = "the lock was lost, and its block is still open"
+REVIEW_INTERVAL_S: Final = 0.25
 SURVIVAL_MAX_S: Final = 20.0
 SURVIVAL_REASON: Final = f"the program has cancelled all tasks, and one was still running {SURVIVAL_MAX_S:g} s later"
 
@@ -99,28 +101,33 @@ async def _wait_despite_repeats(task: asyncio.Task[None]) -> None:
 class Survivors:
     """Follows the tasks from before a shutdown, to find those that run on although they were cancelled.
 
-    The survivors are overdue once they have been alone for `SURVIVAL_MAX_S` seconds.
+    A task is *spared* if it has done the cancelling, or was once seen without a cancellation. It stays spared, because
+    a failed TaskGroup may later make it look cancelled. The other tasks are the *survivors*. They are overdue once no
+    spared task has been left for `SURVIVAL_MAX_S` seconds.
     """
 
     def __init__(self, on_overdue: Callable[[], None]) -> None:
         self._on_overdue = on_overdue
-        self._tasks: list[asyncio.Task[Any]] = []
-        self._cancelling_task: asyncio.Task[Any] | None = None
-        self._alone_since: float | None = None
-        self._earlier_requests: Final[weakref.WeakKeyDictionary[asyncio.Task[Any], int]] = weakref.WeakKeyDictionary()
         self._future: _ObservedFuture | None = None
+        self._survivors: set[asyncio.Task[Any]] = set()
+        self._spared: set[asyncio.Task[Any]] = set()
+        # These two map a task to an earlier result of its `cancelling`.
+        self._counts_at_call: Final[weakref.WeakKeyDictionary[asyncio.Task[Any], int]] = weakref.WeakKeyDictionary()
+        self._counts_at_review: dict[asyncio.Task[Any], int] = {}
+        self._reviewed_at = -math.inf
+        self._alone_since: float | None = None
         self.are_overdue = False
 
     @property
     def are_alone(self) -> bool:
-        """Whether there are survivors, and all other tasks from before the shutdown have ended."""
+        """Whether there are survivors, and no spared task is left."""
         return self._alone_since is not None
 
     def note_caller(self) -> None:
-        """Note the cancellations that the current task has had before any shutdown. A failed TaskGroup leaves one."""
+        """Note the cancellations that the current task has had before any shutdown."""
         task = None if self._future is None else asyncio.current_task(self._future.get_loop())
-        if task is not None and (task.cancelling() or task in self._earlier_requests):
-            self._earlier_requests[task] = task.cancelling()
+        if task is not None and (task.cancelling() or task in self._counts_at_call):
+            self._counts_at_call[task] = task.cancelling()
 
     def new_future(self) -> asyncio.Future[None]:
         """Return a future for a task to await. The shutdown begins at the moment when that task is cancelled.
@@ -129,48 +136,62 @@ class Survivors:
         """
         if not DROPS_CANCELLATIONS:
             return asyncio.Future()
-        self._future = _ObservedFuture(lambda loop: self._note_tasks(loop, asyncio.current_task(loop)))
+        self._future = _ObservedFuture(self._on_cancel)
         return self._future
 
     def begin(self) -> None:
         """Note the present tasks if the future has missed the shutdown, for example because nothing awaited it yet."""
         if self._future is not None and not self._future.done():
-            self._note_tasks(self._future.get_loop(), None)
-
-    def _note_tasks(self, loop: asyncio.AbstractEventLoop, cancelling_task: asyncio.Task[Any] | None) -> None:
-        self._tasks = list(asyncio.all_tasks(loop))
-        self._cancelling_task = cancelling_task
-        self._alone_since = None
+            self._follow(asyncio.all_tasks(self._future.get_loop()))
 
     def review(self, now: float) -> None:
         """Log an error and call `on_overdue` if the survivors have just become overdue."""
-        if self.are_overdue:
+        if self.are_overdue or now < self._reviewed_at + REVIEW_INTERVAL_S:
             return
-        had_spared_tasks = not all(map(self._is_cancelled, self._tasks))
-        self._tasks = [task for task in self._tasks if not task.done()]
-        has_spared_tasks = not all(map(self._is_cancelled, self._tasks))
-        if had_spared_tasks and not has_spared_tasks:
-            # If `main` has just ended, `asyncio.run` has cancelled the newer tasks. An idle client has no task that
-            # would notice this second shutdown.
-            self._tasks = list(filter(self._is_cancelled, asyncio.all_tasks()))
-        if has_spared_tasks or not self._tasks:
+        self._reviewed_at = now
+        if self._has_main_just_ended():
+            self._counts_at_call.clear()
+            self._follow(set(self._counts_at_review))
+        self._spared |= {task for task in self._survivors if task.cancelling() <= self._counts_at_call.get(task, 0)}
+        self._spared = {task for task in self._spared if not task.done()}
+        self._survivors = {task for task in self._survivors - self._spared if not task.done()}
+        self._counts_at_review = {task: task.cancelling() for task in asyncio.all_tasks()} if self._spared else {}
+        if self._spared or not self._survivors:
             self._alone_since = None
         elif self._alone_since is None:
             self._alone_since = now
         elif now >= self._alone_since + SURVIVAL_MAX_S:
             self.are_overdue = True
             text = "raftkv client: closing, because %s: %r. It may have caught CancelledError, or be cleaning up.%s"
-            LOG.error(text, SURVIVAL_REASON, self._tasks[0], ADVICE)
+            LOG.error(text, SURVIVAL_REASON, next(iter(self._survivors)), ADVICE)
             self._on_overdue()
-
-    def _is_cancelled(self, task: asyncio.Task[Any]) -> bool:
-        return task is not self._cancelling_task and task.cancelling() > self._earlier_requests.get(task, 0)
 
     def forget(self) -> None:
         """Let go of the tasks, because the shutdown is over."""
-        self._tasks = []
-        self._cancelling_task = None
+        self._follow(set())
+
+    def _follow(self, tasks: set[asyncio.Task[Any]]) -> None:
+        self._survivors = tasks
+        self._spared = set()
+        self._counts_at_review = {}
         self._alone_since = None
+
+    def _on_cancel(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._follow(asyncio.all_tasks(loop))
+        if not loop.is_running():
+            # This is the end of `asyncio.run`, which spares no task.
+            self._counts_at_call.clear()
+        elif (cancelling_task := asyncio.current_task(loop)) is not None:
+            self._spared.add(cancelling_task)
+
+    def _has_main_just_ended(self) -> bool:
+        """Return whether a spared task has ended, and all others were cancelled, since the last review.
+
+        During a shutdown, an idle client has no task that would notice such a second shutdown.
+        """
+        counts = self._counts_at_review
+        has_ended = any(task.done() and task in counts for task in self._spared)
+        return has_ended and all(task.done() or task.cancelling() > count for task, count in counts.items())
 
 
 class _ObservedFuture(asyncio.Future[None]):

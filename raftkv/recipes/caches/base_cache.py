@@ -210,7 +210,8 @@ class CacheOptions(TypedDict, total=False):
         max_bytes: the capacity in bytes, 64 MiB by default. Both limits apply separately to the write-behind buffer,
             and `put` blocks while that is full.
         size_of: returns the size of a value in bytes. The default estimate follows only containers and dataclasses.
-            A blocking cache calls your function in a worker thread.
+            A blocking cache calls your function in a worker thread. A `KeyCache` shows a changed value before it is
+            measured, and can exceed `max_bytes` until then.
         load_timeout: seconds allowed for each load, 30 by default. Its callers then get `TimeIsUp`, and the next one
             starts a new load.
         write_behind: if set, writes are buffered and reach the source after this many seconds. They are retried unless

@@ -120,5 +120,7 @@ class KeyCache(BaseCache[bytes]):
                 except Exception:  # noqa: BLE001 - the next load raises it
                     self._entries.remove(key)
                 else:
-                    if self._lookup(key) is entry:
-                        self._entries.add(key, replace(entry, size=size))
+                    # For a key that has changed again, this size is the best estimate until it is measured.
+                    latest = self._lookup(key)
+                    if latest is not None and (latest is entry or key in self._unmeasured_keys):
+                        self._entries.add(key, replace(latest, size=size))

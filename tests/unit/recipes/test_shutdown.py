@@ -285,3 +285,28 @@ def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(
     survivor.cancel()
     virtual.run(asyncio.sleep(22))
     assert survivor.cancel() if sys.version_info >= (3, 12) else isinstance(survivor.exception(), Closed)
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_shutdown_spares_the_client_of_a_task_that_later_looks_cancelled(make, virtual, is_new):
+    client = make()
+
+    async def carry_on():
+        await asyncio.sleep(1)
+        # A failed TaskGroup has the same effect.
+        asyncio.current_task().cancel()
+        await survive(client)
+
+    async def reload():
+        await client.connect()
+        cancelled = other_tasks()
+        worker = None if is_new else asyncio.create_task(carry_on())
+        for task in cancelled:
+            task.cancel()
+        worker = worker or asyncio.create_task(carry_on())
+        await asyncio.sleep(2)
+        return worker
+
+    worker = virtual.run(reload())
+    virtual.run(asyncio.sleep(25))
+    assert worker.cancel()
