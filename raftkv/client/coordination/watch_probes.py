@@ -16,7 +16,8 @@ from raftkv._pb.watch_pb2 import WatchResponse
 from raftkv.client.coordination.silence import PATIENCE
 from raftkv.common.backoff import Backoff
 
-ANSWER_WATCH_ID: Final = -1  # periodic reports have the watch's id
+# This id tells an answer from a periodic report, which has the watch's own id.
+ANSWER_WATCH_ID: Final = -1
 # A node answers no probe while it searches a watch's history, and each new stream begins that search again.
 LAGGING_PATIENCE: Final = Backoff(PATIENCE.first_s, 600.0)
 # A busy stream is never probed, so its backoff ends when it still gets events this long after it was reopened.

@@ -55,7 +55,8 @@ class WorkerPool:
         )
         future.add_done_callback(self._release)
         try:
-            return await shield(future)  # a cancelled function goes on running, so it keeps its slot
+            # A cancelled function goes on running, so it keeps its slot.
+            return await shield(future)
         except asyncio.CancelledError:
             future.add_done_callback(partial(self._log_late_error, function))
             raise
@@ -92,7 +93,8 @@ class WorkerPool:
     def _release(self, future: asyncio.Future[Any]) -> None:
         self._slots.release()
         if not future.cancelled():
-            future.exception()  # otherwise, asyncio logs it if the caller has gone
+            # asyncio would log an error that a departed caller has not retrieved.
+            future.exception()
 
     async def without_slot(self, waiting: Coroutine[Any, Any, T]) -> T:
         """Await `waiting` for one of the functions. Its slot is free meanwhile, because `waiting` may need one."""
