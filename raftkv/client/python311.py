@@ -42,10 +42,16 @@ _repeating: Final[weakref.WeakSet[RepeatedCancellation]] = weakref.WeakSet()
 
 
 class RepeatedCancellation:
-    """Calls `cancel` with a message every `REPEAT_AFTER_S` seconds, until it returns False or `stop` is called."""
+    """Calls `cancel` with a message every `REPEAT_AFTER_S` seconds, until it returns False or `stop` is called.
 
-    def __init__(self, cancel: Callable[[str], bool]) -> None:
+    Nested blocks are often lost together, and the call for one of them would interrupt the cleanup that the call for
+    another has begun. So while several blocks are lost, a call is left out if `other_requests`, which counts the task's
+    cancellations by anybody else, has risen during the interval.
+    """
+
+    def __init__(self, cancel: Callable[[str], bool], other_requests: Callable[[], int]) -> None:
         self._cancel = cancel
+        self._other_requests = other_requests
         self._timer: asyncio.TimerHandle | None = None
         if DROPS_CANCELLATIONS:
             _repeating.add(self)
@@ -58,10 +64,11 @@ class RepeatedCancellation:
             self._timer.cancel()
 
     def _schedule(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(REPEAT_AFTER_S, self._repeat)
+        self._timer = asyncio.get_running_loop().call_later(REPEAT_AFTER_S, self._repeat, self._other_requests())
 
-    def _repeat(self) -> None:
-        if self._cancel(REPEAT_MESSAGE):
+    def _repeat(self, earlier_requests: int) -> None:
+        is_left_out = len(_repeating) > 1 and self._other_requests() > earlier_requests
+        if is_left_out or self._cancel(REPEAT_MESSAGE):
             self._schedule()
         else:
             self.stop()

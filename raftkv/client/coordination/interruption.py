@@ -34,6 +34,10 @@ class Interruption:
             self.task.cancel(message)
         return True
 
+    def other_requests(self) -> int:
+        """Return how many of the task's pending cancellations anybody else has requested."""
+        return self.task.cancelling() - self._own_requests
+
     def stop(self) -> None:
         """Ignore all further requests."""
         self._is_stopped = True
@@ -41,6 +45,7 @@ class Interruption:
     def end(self) -> bool:
         """Stop, and withdraw the requests. Return whether this object alone has cancelled the task during the block."""
         self.stop()
+        is_alone = self._own_requests > 0 and self.other_requests() <= self._earlier_requests
         for _ in range(self._own_requests):
             self.task.uncancel()
-        return self._own_requests > 0 and self.task.cancelling() <= self._earlier_requests
+        return is_alone

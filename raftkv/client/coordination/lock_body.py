@@ -38,7 +38,7 @@ class LockBody(Interruption):
         if not self._is_stopped:
             self.request("the lock was lost")
             self._report_timer = self.task.get_loop().call_later(ttl_s, self._report, reason)
-            self._repeats = python311.RepeatedCancellation(partial(self._repeat, reason))
+            self._repeats = python311.RepeatedCancellation(partial(self._repeat, reason), self.other_requests)
 
     def stop(self) -> None:
         """Neither cancel nor report the body from now on, because it no longer relies on the lock."""

@@ -126,6 +126,37 @@ async def test_a_lost_block_with_a_short_cleanup_is_left_alone(make, store, capl
     assert (times, await ignore_cancellations(15), errors(caplog)) == ([1], [], [])
 
 
+@pytest.mark.parametrize("has_own_task", [False, True])
+@pytest.mark.parametrize("order", [("outer", "inner"), ("inner", "outer")])
+async def test_nested_lost_blocks_are_cancelled_again_only_once_in_ten_seconds(make, store, order, has_own_task):
+    client = make()
+    times = []
+
+    async def inner():
+        async with client.lock("inner", TTL) as lock:
+            leases = {"outer": store.items[outer.key].lease, "inner": store.items[lock.key].lease}
+            for delay_s, name in enumerate(order, 1):
+                asyncio.get_running_loop().call_later(delay_s, store.leases[leases[name]].let_run_out)
+            times.extend(await ignore_cancellations(35))
+
+    with pytest.raises(LockLost):
+        async with client.lock("outer", TTL) as outer:
+            await (asyncio.create_task(inner()) if has_own_task else inner())
+    # The loss of an inner task's lock does not reach the outer task, whose block therefore keeps its own times.
+    first = 11 if has_own_task and order[0] == "outer" else 12
+    assert times == [1, 2, *(range(first, 35, 10) if REPEATS else ())]
+
+
+async def test_a_single_lost_block_is_cancelled_again_despite_other_cancellations(make, store):
+    with pytest.raises(LockLost):  # noqa: PT012
+        async with make().lock("held", TTL):
+            lose_soon(store)
+            # A failed TaskGroup leaves such a request behind.
+            asyncio.get_running_loop().call_later(5, asyncio.current_task().cancel)
+            times = await ignore_cancellations(15)
+    assert times == ([1, 5, 11] if REPEATS else [1, 5])
+
+
 async def test_a_lost_block_from_a_helper_task_is_reported(make, store, caplog):
     stack = contextlib.AsyncExitStack()
     await asyncio.gather(stack.enter_async_context(make().lock("held", TTL)))
