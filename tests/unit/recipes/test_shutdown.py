@@ -271,12 +271,18 @@ async def test_a_shutdown_spares_the_client_of_a_task_that_was_only_cancelled_ea
     assert await client.put("key", "")
 
 
-def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(make, virtual):
+@pytest.mark.parametrize("is_main_cancelled", [False, True])
+def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(make, virtual, is_main_cancelled):
     client = make()
 
     async def main():
         await client.connect()
-        await cancel_all()
+        if is_main_cancelled:
+            asyncio.get_running_loop().call_soon(lambda: [task.cancel() for task in other_tasks()])
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(1)
+        else:
+            await cancel_all()
         survivor = asyncio.create_task(survive(client))
         await asyncio.sleep(3)
         return survivor
