@@ -17,7 +17,7 @@ from raftkv.client.client import is_closing, is_shutting_down
 from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
 from raftkv.client.coordination import expiry
-from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock, describe_body
+from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock, body_of
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lock import lock_queue
@@ -54,9 +54,9 @@ __all__ = [  # noqa: RUF022 - by subject
     "BaseLock",
     "Place",
     "SharedLease",
+    "body_of",
     "clock",
     "defers_repeats",
-    "describe_body",
     "expiry",
     "is_closing",
     "is_shutting_down",

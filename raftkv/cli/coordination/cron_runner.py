@@ -33,6 +33,7 @@ from raftkv.client import (
     Put,
     RaftkvError,
 )
+from raftkv.client.coordination.base_lock import body_of
 from raftkv.common import time_limits
 from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed, JobKeys
 from raftkv.recipes.coordination.leader_task import BACKOFF
@@ -216,7 +217,7 @@ class _Runner:
         except asyncio.CancelledError:
             # The grace period may be longer than the time that the SDK allows for a cleanup after a loss.
             if isinstance(run._leadership, Leadership) and not run._leadership.held:
-                run._leadership._leave_body_alone()
+                body_of(run._leadership).stop()
             say("Warning: leadership was lost; sending SIGTERM to the command")
             await child.terminate(self._limits.grace_s)
             raise

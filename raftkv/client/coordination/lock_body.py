@@ -45,6 +45,10 @@ class LockBody(Interruption):
         super().stop()
         if self._report_timer is not None:
             self._report_timer.cancel()
+        self.stop_repeats()
+
+    def stop_repeats(self) -> None:
+        """Do not cancel the lost body again. It is still reported after one TTL."""
         if self._repeats is not None:
             self._repeats.stop()
 

@@ -11,7 +11,7 @@ from contextvars import copy_context
 from typing import Any, Self
 
 from raftkv.client import BlockingLock, Client, ConfigError, Duration, Lock, LockLost, RaftkvError, Text
-from raftkv.client.for_recipes import Wrapper
+from raftkv.client.for_recipes import Wrapper, body_of
 from raftkv.common.context_variables import copy_user_context
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.blocking.task_lock import TaskLock
@@ -173,8 +173,10 @@ class ShardedTask(Wrapper):
         while not ended.done():
             try:
                 await asyncio.wait([ended])
-            except asyncio.CancelledError:  # a thread can only be asked, and keeps the lock until it has ended
+            except asyncio.CancelledError:
+                # A thread can only be asked to end, and keeps the lock until it has. Asking it again would not help.
                 hold.end()
+                body_of(lock).stop_repeats()
         error = ended.result()
         if error is None or (hold.has_aborted and isinstance(error, LockLost)):
             return

@@ -25,7 +25,7 @@ from typing import Any, Final, Self
 from urllib.parse import quote, unquote
 
 from raftkv.client import AsyncClient, Closed, ConfigError, Duration, KeyValue, Lock, LockState, RaftkvError, Text
-from raftkv.client.for_recipes import check_ttl, defers_repeats, describe_body, to_bytes
+from raftkv.client.for_recipes import body_of, check_ttl, defers_repeats, to_bytes
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.context_variables import copy_user_context
 from raftkv.common.randomness import RANDOM
@@ -308,7 +308,7 @@ class _Worker:
     async def _hold(self, shard: str, claim: _Claim) -> None:
         try:
             async with claim.lock as lock:
-                describe_body(lock, f"{self._title}: the work on shard {shard!r}")
+                body_of(lock).description = f"{self._title}: the work on shard {shard!r}"
                 lock.when_lost(lambda: self._on_lost(shard, claim))
                 await (lock.lost.wait() if shard == _MEMBERSHIP else self._own(shard, lock))
         except RaftkvError as error:

@@ -3,12 +3,14 @@
 import signal
 import subprocess
 import sys
+import threading
 from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from raftkv import Client, PermissionDenied
+from raftkv.client import python311
 from raftkv.local import LocalCluster
 from raftkv.recipes.blocking import ShardedTask
 from tests.support.etcd_user import url
@@ -92,3 +94,21 @@ def test_a_user_needs_only_the_prefix_of_the_task():
                 until(lambda: len(one.owned) == len(two.owned) == 2)
             with pytest.raises(PermissionDenied):
                 ShardedTask(client, "other", 4, wait).run()
+
+
+def test_a_thread_that_cleans_up_within_the_ttl_of_its_lost_shard_is_not_reported(raftkv_client, monkeypatch, caplog):
+    monkeypatch.setattr(python311, "REPEAT_AFTER_S", 0.2)
+    has_cleaned_up = threading.Event()
+
+    def work(_, hold):
+        if has_cleaned_up.is_set():
+            hold.lost.wait()
+            return
+        raftkv_client.delete("feeds/", prefix=True)
+        hold.lost.wait()
+        has_cleaned_up.wait(1)
+        has_cleaned_up.set()
+
+    with ShardedTask(raftkv_client, "feeds", 1, work, ttl=60):
+        until(has_cleaned_up.is_set, "the cleanup")
+    assert "without its lock" not in caplog.text
