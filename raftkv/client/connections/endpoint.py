@@ -91,6 +91,8 @@ class Endpoint(Node):
         self.pinned_reads: dict[Cancellable, bool] = {}  # these move only if the connection is replaced
         self.moved_reads: dict[Cancellable, None] = {}  # those of them that also leave a node that does not serve
         self.probe_at = 0.0  # when such a probe is due, unless something arrives first
+        # This says when the watchdog was last told of a late response.
+        self.late_at = -math.inf
         # These say when `SilenceTimer` sent its last echo, and when it sent the last one that was answered.
         self.echo_sent_at = -math.inf
         self.echoed_at = -math.inf

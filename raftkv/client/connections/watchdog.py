@@ -81,6 +81,7 @@ class Watchdog:
     def probe(self, patience_s: float | None = None) -> None:
         """Request a probe. If a late response is the reason, the probe gets as much time as that had."""
         if patience_s is not None:
+            self._endpoint.late_at = self._endpoint.clock()
             self._probe_timeout_s = max(timing.PROBE_MIN_S, patience_s)
         self._probe_requested.set()
 

@@ -6,18 +6,22 @@ by itself.
 
 On a slow link, a response may merely be stuck behind other data. So a call is given up only after a later health check
 on the same connection, an *echo*, has been answered.
+
+Other calls, such as writes, leave a frozen node only if the watchdog finds their connection silent and replaces it.
+The answers to our probes would break that silence, so probes are rare while the connection has a late call.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from raftkv.client.connections.endpoint import Cancellable, Endpoint
 from raftkv.client.connections.health import LIVENESS
 from raftkv.client.connections.pool import Pool
-from raftkv.client.connections.timing import QUESTION_TIMEOUT_S
+from raftkv.client.connections.timing import PATIENCE_MAX_S, QUESTION_TIMEOUT_S, SILENCE_S
 from raftkv.common.backoff import Backoff
 from raftkv.rpc.channel import StreamCall
 from raftkv.rpc.grpc_library import rpc_errors
@@ -26,6 +30,9 @@ T = TypeVar("T")
 READ_COPIES_MAX: Final = 5
 CHECK_INTERVAL_S: Final = 1.0
 CHECKS_PER_S_MAX: Final = 100  # for one endpoint
+RARE_PROBE_INTERVAL_S: Final = 10.0
+# A call that stays late is reported to the watchdog again within this time.
+LATE_REPORT_S: Final = PATIENCE_MAX_S + SILENCE_S
 # A healthy node leaves some calls unanswered too, so the patience grows each time that a call is opened again.
 PATIENCE: Final = Backoff(2.0, 15.0)
 
@@ -57,7 +64,7 @@ class SilenceTimer:
         self._response_count = 0
         # The intervals are added up instead of reading a clock, so that a pause of this process counts only once.
         self._owed_s = 0.0
-        self._owed_since = 0.0
+        self._owed_since = -math.inf
         self._timer: asyncio.TimerHandle | None = None
         if not pool.members.is_own_address(endpoint):
             self._schedule()
@@ -87,7 +94,7 @@ class SilenceTimer:
         # The first member list may have arrived since the call began.
         if self._pool.members.is_own_address(self._endpoint):
             return
-        if self._arrivals() != earlier_arrivals or not self._probe():
+        if self._arrivals() != earlier_arrivals or self._must_keep_quiet() or not self._probe():
             self._owed_s = 0.0
         elif self._owed_s >= self._patience_s and self._endpoint.echoed_at > self._owed_since:
             self.has_expired = True
@@ -96,6 +103,12 @@ class SilenceTimer:
         else:
             self._count_silent_interval()
         self._schedule()
+
+    def _must_keep_quiet(self) -> bool:
+        """Return whether the next probe has to wait, so that the watchdog can judge the connection of a late call."""
+        now = self._endpoint.clock()
+        has_late_call = now < self._endpoint.late_at + LATE_REPORT_S
+        return has_late_call and not self._owed_s and now < self._owed_since + RARE_PROBE_INTERVAL_S
 
     def _count_silent_interval(self) -> None:
         now = self._endpoint.clock()

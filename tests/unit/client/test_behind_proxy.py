@@ -207,3 +207,29 @@ async def test_a_watch_at_a_members_own_address_is_not_probed(virtual, monkeypat
     async with virtual.client(discover=discover) as client, client.watch("key"):
         await asyncio.sleep(10)
     assert not requests
+
+
+async def open_quiet_watches(client, stack):
+    for number in range(4):
+        await stack.enter_async_context(client.watch(f"quiet{number}"))
+        await asyncio.sleep(0.5)
+
+
+async def test_probes_of_watches_do_not_keep_a_write_at_a_frozen_node(proxy):
+    proxy.balanced_paths = [methods.SESSION_STREAM.path, health.CHECK_PATH]
+    async with contextlib.AsyncExitStack() as stack:
+        await open_quiet_watches(proxy.client, stack)
+        await proxy.client.put("key", "before")
+        proxy.freeze(noticed_after_s=2.5)
+        assert await proxy.client.put("key", "after", timeout=8)
+
+
+async def test_a_watch_leaves_a_frozen_node_although_a_write_stays_late(proxy):
+    proxy.balanced_paths = [methods.SESSION_STREAM.path, methods.WATCH.path]
+    async with proxy.client.watch("key") as watch:
+        await proxy.client.put("other", "before")
+        proxy.freeze()
+        late = asyncio.create_task(proxy.client.put("other", "after", timeout=None))
+        await proxy.direct.put("key", "after")
+        assert [event.value for event in await read_for(16, watch)] == [b"after"]
+        assert late.cancel()
