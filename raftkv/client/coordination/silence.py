@@ -28,6 +28,8 @@ from raftkv.rpc.grpc_library import rpc_errors
 
 T = TypeVar("T")
 READ_COPIES_MAX: Final = 5
+# All copies of a read start within the default timeout of the first one.
+READ_COPY_INTERVAL_S: Final = 1.0
 CHECK_INTERVAL_S: Final = 1.0
 CHECKS_PER_S_MAX: Final = 100  # for one endpoint
 RARE_PROBE_INTERVAL_S: Final = 10.0
@@ -138,7 +140,7 @@ async def hedged(pool: Pool, read: Callable[[], Awaitable[T]]) -> T:
     try:
         while not (ended := [each for each in copies if each.done()]):
             copies.append(asyncio.ensure_future(read()))
-            timeout_s = PATIENCE.first_s if len(copies) < READ_COPIES_MAX else None
+            timeout_s = READ_COPY_INTERVAL_S if len(copies) < READ_COPIES_MAX else None
             await asyncio.wait(copies, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         return ended[0].result()
     finally:

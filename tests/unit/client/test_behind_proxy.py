@@ -128,12 +128,15 @@ async def test_follow_and_observe_leave_a_frozen_node(proxy):
     assert [each.changed[0].text for each in states] == [each.text for each in leaders] == ["before", "after"]
 
 
-async def test_observe_repeats_a_read_that_has_reached_a_frozen_node(proxy):
+@pytest.mark.parametrize("healthy_after_s", [0.5, 2.5, 3.5])
+async def test_observe_repeats_a_read_that_has_reached_a_frozen_node(proxy, healthy_after_s):
     proxy.balanced_paths = [methods.RANGE.path]
     async with proxy.direct.election("chair").campaign("before") as leadership:
         reading = asyncio.create_task(read_for(8, proxy.client.election("chair").observe()))
         await asyncio.sleep(1)
-        proxy.freeze(noticed_after_s=3)
+        # The proxy avoids the frozen node for only one second.
+        asyncio.get_running_loop().call_later(healthy_after_s + 1, setattr, proxy, "backend", proxy.backend)
+        proxy.freeze(noticed_after_s=healthy_after_s)
         await leadership.proclaim("after")
         assert [each.text for each in await reading] == ["before", "after"]
 
