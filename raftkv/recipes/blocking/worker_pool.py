@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
+import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -34,13 +35,16 @@ class WorkerPool:
         self._recipe = recipe
         self._slots = asyncio.Semaphore(slots)
         self._failures = FailureLog()
+        # The threads of a dropped pool end only if they do not keep it alive.
+        note_pool = partial(setattr, _this_thread, "pool", weakref.ref(self))
         # There may be more threads than slots, because of `without_slot`.
-        self._executor = ThreadPoolExecutor(slots**2, f"raftkv-{recipe}", lambda: setattr(_this_thread, "pool", self))
+        self._executor = ThreadPoolExecutor(slots**2, f"raftkv-{recipe}", note_pool)
 
     @staticmethod
     def current() -> WorkerPool | None:
         """Return the pool to which the calling thread belongs, if any."""
-        return getattr(_this_thread, "pool", None)
+        reference: weakref.ref[WorkerPool] | None = getattr(_this_thread, "pool", None)
+        return None if reference is None else reference()
 
     def close(self) -> None:
         """Let the threads end once their functions have returned."""

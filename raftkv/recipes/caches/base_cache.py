@@ -210,8 +210,8 @@ class CacheOptions(TypedDict, total=False):
         max_bytes: the capacity in bytes, 64 MiB by default. Both limits apply separately to the write-behind buffer,
             and `put` blocks while that is full.
         size_of: returns the size of a value in bytes. The default estimate follows only containers and dataclasses.
-            A blocking cache calls your function in a worker thread. A `KeyCache` shows a changed value before it is
-            measured, and can exceed `max_bytes` until then.
+            A blocking cache calls your function in the thread that calls `put`, or else in a worker thread. A
+            `KeyCache` shows a changed value before it is measured, and can exceed `max_bytes` until then.
         load_timeout: seconds allowed for each load, 30 by default. Its callers then get `TimeIsUp`, and the next one
             starts a new load.
         write_behind: if set, writes are buffered and reach the source after this many seconds. They are retried unless
@@ -436,9 +436,14 @@ class BaseCache(abc.ABC, Generic[V]):
         else:
             self._entries.add(key, CacheEntry(value, size, revision, fresh_until, fresh_until + self._stale_ttl_s))
 
-    async def _entry_size(self, key: str, value: V | None) -> int:
-        """Return the bytes that an entry would take. In a blocking cache, other tasks may run meanwhile."""
-        value_size = 0 if value is None else await self._call_user_code(self._size_of, value)
+    async def _entry_size(self, key: str, value: V | None, value_size: int | None = None) -> int:
+        """Return the bytes that an entry would take. In a blocking cache, other tasks may run meanwhile.
+
+        Args:
+            value_size: the result of `size_of`, if the caller has it already.
+        """
+        if value_size is None:
+            value_size = 0 if value is None else await self._call_user_code(self._size_of, value)
         return ENTRY_OVERHEAD_BYTES + sys.getsizeof(key) + value_size
 
     def _validate_key(self, key: Text) -> str:
@@ -459,12 +464,12 @@ class BaseCache(abc.ABC, Generic[V]):
         """Delete a key from the source. The change becomes visible as described for `put`."""
         await self._set(key, None)
 
-    async def _set(self, raw_key: Text, value: V | None) -> None:
+    async def _set(self, raw_key: Text, value: V | None, value_size: int | None = None) -> None:
         key = self._validate_key(raw_key)
         if self._write_behind is None:
             await self._write(key, value)
         else:
-            size = await self._entry_size(key, value)
+            size = await self._entry_size(key, value, value_size)
             entry = CacheEntry(value, size, revision=0, fresh_until=math.inf, stale_until=math.inf)
             await self._write_behind.add(key, entry)
             self._invalidate_locally(key)

@@ -132,10 +132,10 @@ class Cache(BaseCache[V]):
         revision = self._client.revision  # the highest revision that the client has seen
         return await _await_if_needed(self._load_value(key)), revision
 
-    async def _set(self, raw_key: Text, value: V | None) -> None:
+    async def _set(self, raw_key: Text, value: V | None, value_size: int | None = None) -> None:
         if self._store is None:
             raise ConfigError("store", "required by put() and delete(); without it, use changing() or invalidate()")
-        await super()._set(raw_key, value)
+        await super()._set(raw_key, value, value_size)
 
     async def _write(self, key: str, value: V | None) -> None:
         assert self._store is not None, "`_set` must reject writes if there is no store function"

@@ -1,5 +1,6 @@
 """The blocking API never calls a user's function, codec or validator in the thread that all clients share."""
 
+import gc
 import json
 import signal
 import sqlite3
@@ -95,6 +96,26 @@ def test_event_log_calls_its_codec_in_the_callers_thread(client):
     assert threads == {threading.current_thread()}
 
 
+def test_event_logs_do_not_call_codecs_of_one_class_at_once(client):
+    compressor = threading.Lock()
+
+    class Codec:
+        def dumps(self, value):
+            assert compressor.acquire(blocking=False)
+            # Other threads run during this call.
+            client.get("other")
+            compressor.release()
+            return json.dumps(value)
+
+        loads = staticmethod(json.loads)
+
+    def append(number):
+        return blocking.EventLog(client, f"log{number}", codec=Codec()).append(number)
+
+    with ThreadPoolExecutor(8) as threads:
+        assert list(threads.map(append, range(16))) == [1] * 16
+
+
 def test_live_settings_validate_outside_the_loop_thread(client):
     @dataclass
     class Settings:
@@ -128,6 +149,43 @@ def test_caches_measure_values_outside_the_loop_thread(client):
     with blocking.Cache(client, "cache", lambda _: b"loaded", size_of=size_of) as cache:
         assert cache.get("key") == b"loaded"
     assert measured == dict.fromkeys([b"read", b"watched", b"buffered", b"loaded"], False)
+
+
+def test_caches_measure_a_buffered_write_in_the_callers_thread(client):
+    threads = []
+
+    def size_of(value):
+        threads.append(threading.current_thread())
+        return len(value)
+
+    options = {"size_of": size_of, "write_behind": 60}
+    for cache in (
+        blocking.KeyCache(client, "key", **options),
+        blocking.Cache(client, "cache", str, store=lambda *_: None, **options),
+    ):
+        with cache:
+            cache.put("key", "value")
+    assert threads == [threading.current_thread()] * 2
+
+
+def test_caches_that_are_dropped_with_their_client_leave_no_thread(client):
+    threads = []
+
+    def size_of(value):
+        threads.append(threading.current_thread())
+        return len(value)
+
+    client.put("key", "value")
+    with copy(client) as own:
+        blocking.KeyCache(own, "key", size_of=size_of).get("key")
+    del own
+    [thread] = threads
+
+    def has_ended():
+        gc.collect()
+        return not thread.is_alive()
+
+    until(has_ended, "the end of the cache's thread")
 
 
 def test_key_cache_shows_changes_while_size_of_is_busy(client):
