@@ -162,8 +162,7 @@ class Survivors:
         self._spared |= {task for task in self._survivors if task.cancelling() <= self._counts_at_call.get(task, 0)}
         self._spared = {task for task in self._spared if not task.done()}
         self._survivors = {task for task in self._survivors - self._spared if not task.done()}
-        is_following = bool(self._spared or self._survivors)
-        self._counts_at_review = {task: task.cancelling() for task in asyncio.all_tasks()} if is_following else {}
+        self._counts_at_review = {task: task.cancelling() for task in asyncio.all_tasks()} if self._spared else {}
         if self._spared or not self._survivors:
             self._alone_since = None
         elif self._alone_since is None:
@@ -193,12 +192,12 @@ class Survivors:
             self._spared.add(cancelling_task)
 
     def _has_main_just_ended(self) -> bool:
-        """Return whether a followed task has ended, and all others were cancelled, since the last review.
+        """Return whether a spared task has ended, and all others were cancelled, since the last review.
 
         During a shutdown, an idle client has no task that would notice such a second shutdown.
         """
         counts = self._counts_at_review
-        has_ended = any(task.done() and task in counts for task in self._spared | self._survivors)
+        has_ended = any(task.done() and task in counts for task in self._spared)
         return has_ended and all(task.done() or task.cancelling() > count for task, count in counts.items())
 
 

@@ -271,18 +271,12 @@ async def test_a_shutdown_spares_the_client_of_a_task_that_was_only_cancelled_ea
     assert await client.put("key", "")
 
 
-@pytest.mark.parametrize("is_main_cancelled", [False, True])
-def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(make, virtual, is_main_cancelled):
+def test_a_shutdown_finds_a_survivor_that_was_started_after_an_earlier_shutdown(make, virtual):
     client = make()
 
     async def main():
         await client.connect()
-        if is_main_cancelled:
-            asyncio.get_running_loop().call_soon(lambda: [task.cancel() for task in other_tasks()])
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.sleep(1)
-        else:
-            await cancel_all()
+        await cancel_all()
         survivor = asyncio.create_task(survive(client))
         await asyncio.sleep(3)
         return survivor
@@ -316,3 +310,25 @@ def test_a_shutdown_spares_the_client_of_a_task_that_later_looks_cancelled(make,
     worker = virtual.run(reload())
     virtual.run(asyncio.sleep(25))
     assert worker.cancel()
+
+
+async def test_a_shutdown_spares_a_cancelling_task_that_looks_cancelled_as_the_last_survivor_ends(make):
+    client = make()
+
+    async def work():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(1)
+
+    await client.connect()
+    worker = asyncio.create_task(work())
+    await asyncio.sleep(1)
+    await cancel_all()
+    # A failed TaskGroup has the same effect.
+    asyncio.current_task().cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.sleep(1)
+    await asyncio.sleep(25)
+    assert worker.cancelled()
+    assert await client.put("key", "")
