@@ -16,6 +16,7 @@ from raftkv.client.calls.retry import retry_delay_s
 from raftkv.client.client import is_closing, is_shutting_down
 from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
+from raftkv.client.connections.host_checks import has_green_threads
 from raftkv.client.coordination import expiry
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock, body_of
 from raftkv.client.coordination.expiry import SharedLease
@@ -84,5 +85,6 @@ __all__ = [  # noqa: RUF022 - by subject
     "LostEvent",
     "Wrapper",
     "as_coroutine",
+    "has_green_threads",
     "keep_open_during",
 ]

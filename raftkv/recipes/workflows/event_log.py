@@ -104,7 +104,7 @@ class _Anchor:
     batch: KeyValue | None = None
 
 
-class _Page(NamedTuple):
+class Page(NamedTuple):
     """The encoded events after version `after`, up to and including `until`.
 
     The reader decodes them, so that the blocking class can call the user's codec in its caller's thread.
@@ -313,7 +313,7 @@ class EventLog(Named):
     def _missing_event_error(self, version: int) -> ConditionFailed:
         return ConditionFailed(f"event {version} of log {self._name!r} was deleted", code="EVENT_MISSING")
 
-    def _events_in(self, page: _Page) -> list[LogEvent]:
+    def _events_in(self, page: Page) -> list[LogEvent]:
         """Decode a page. Any thread may call this."""
         events: list[LogEvent] = []
         for batch in page.batches:
@@ -332,7 +332,7 @@ class EventLog(Named):
             LogEvent(version, time, data) for version, data in enumerate(events[after - preceding_version :], after + 1)
         ]
 
-    async def _read_pages(self, after: int, until: int | None, after_time: float | None) -> AsyncGenerator[_Page, None]:
+    async def _read_pages(self, after: int, until: int | None, after_time: float | None) -> AsyncGenerator[Page, None]:
         """Yield the events of `read` in pages, one per range request."""
         _check_version("after", after)
         until = VERSION_MAX if until is None else _check_version("until", until)
@@ -341,9 +341,7 @@ class EventLog(Named):
             async for page in pages:
                 yield page
 
-    async def _pages_between(
-        self, after: int, until: int, anchor: _Anchor | None = None
-    ) -> AsyncGenerator[_Page, None]:
+    async def _pages_between(self, after: int, until: int, anchor: _Anchor | None = None) -> AsyncGenerator[Page, None]:
         """Yield the pages up to version `until`, which must exist. All come from the log that has `anchor`."""
         anchor = anchor or _Anchor()
         # The next read fetches at most `limit` batches from a range of about `version_span` versions. Both numbers
@@ -364,11 +362,11 @@ class EventLog(Named):
             limit = max(1, min(batches_per_page, 8 * limit, BATCH_MAX))
             # A batch has `event_count / len(batches)` events on average. Reach just into the last of `limit` batches.
             version_span = (limit - 1) * event_count // len(batches) + 1 if event_count > len(batches) else 1
-            page = _Page(batches, after, min(until, after + event_count))
+            page = Page(batches, after, min(until, after + event_count))
             after = page.until
             yield page
 
-    async def _subscribe_to_pages(self, after: int, after_time: float | None) -> AsyncGenerator[_Page, None]:
+    async def _subscribe_to_pages(self, after: int, after_time: float | None) -> AsyncGenerator[Page, None]:
         _check_version("after", after)
         revision = 0
         anchor = _Anchor()
@@ -392,7 +390,7 @@ class EventLog(Named):
                                 raise self._replaced_error(after)
                             continue
                         anchor.batch = change.item
-                        page = _Page((change.item,), after, self._version_of(change.item))
+                        page = Page((change.item,), after, self._version_of(change.item))
                         if page.until > after:
                             after = page.until
                             yield page

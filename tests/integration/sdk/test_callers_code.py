@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from raftkv import ConfigError
+from raftkv import ConfigError, Json
 from raftkv.recipes import blocking
 from tests.support.waiting import until
 
@@ -96,10 +96,11 @@ def test_event_log_calls_its_codec_in_the_callers_thread(client):
     assert threads == {threading.current_thread()}
 
 
-def test_event_logs_do_not_call_codecs_of_one_class_at_once(client):
+@pytest.mark.parametrize("base", [object, Json])
+def test_event_logs_do_not_call_codecs_of_one_class_at_once(client, base):
     compressor = threading.Lock()
 
-    class Codec:
+    class Codec(base):
         def dumps(self, value):
             assert compressor.acquire(blocking=False)
             # Other threads run during this call.

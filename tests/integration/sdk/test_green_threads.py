@@ -116,3 +116,32 @@ def test_grpcio_is_refused_instead_of_hanging(raftkv_cluster, library):
     command = [sys.executable, "-c", program, ",".join(raftkv_cluster.endpoints)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert "ConfigError: transport: grpcio does not work under gevent or eventlet; use the default" in done.stderr
+
+
+CODEC_IN_GREENLETS_AND_THREADS = """
+import json, sys, time, gevent, raftkv
+from raftkv.recipes.blocking import EventLog
+
+class Codec:
+    loads = staticmethod(json.loads)
+
+    def dumps(self, value):
+        time.sleep(0.01)
+        return json.dumps(value)
+
+with raftkv.Client(sys.argv[1], timeout=30) as client:
+    log = EventLog(client, "green-codec", codec=Codec())
+    first = log.version()
+    for _ in range(8):
+        starts = [gevent.get_hub().threadpool.spawn] * 6 + [gevent.spawn] * 6
+        for job in [start(log.append, "event") for start in starts]:
+            job.get()
+    print(log.version() - first)
+"""
+
+
+def test_a_codec_serves_greenlets_and_the_threads_of_gevents_pool(raftkv_cluster):
+    program = PATCHES["gevent"] + CODEC_IN_GREENLETS_AND_THREADS
+    command = [sys.executable, "-c", program, ",".join(raftkv_cluster.endpoints)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stdout) == (0, "96\n"), done.stderr
