@@ -20,9 +20,12 @@ from tests.support.waiting import until
 
 # `./step NAME` notes each signal that it was not told to ignore in NAME.signals. Its cleanup lasts until the file
 # NAME.end exists. It then writes NAME.clean and dies of its first signal, as shells expect.
+# `./step NAME COMMAND...` first starts COMMAND in a process group of its own, and never stops it.
 _STEP = """
 import os, signal, sys
 name = sys.argv[1] if sys.argv[1:] else "step"
+if sys.argv[2:]:
+    os.posix_spawnp(sys.argv[2], sys.argv[2:], os.environ, setpgroup=0)
 wanted = {each for each in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM) if signal.getsignal(each) != signal.SIG_IGN}
 signal.pthread_sigmask(signal.SIG_BLOCK, wanted)
 def note(suffix, text):
@@ -62,13 +65,13 @@ class Shell:
         (self.folder / name).write_text(f'#!/bin/sh\nexec {shlex.join(words)} "$@"\n')
         (self.folder / name).chmod(0o755)
 
-    def command(self, script: str, *options: str, grace="10m", runner="lock", interpreter="sh") -> str:
+    def command(self, script: str, *options: str, grace="10m", ttl="60s", runner="lock", interpreter="sh") -> str:
         """Save the script, and return the command line that runs it."""
         (self.folder / "script").write_text(f"{_PROLOGUE}{script}\nexit $?\n")  # `exit` prevents an implicit `exec`
         if runner == "watch":
             options += (f"--rev={self.client.put(self.name, '').revision}",)
         else:
-            options += ("--ttl=60s", f"--grace={grace}", *["@every 1s"] * (runner == "cron"))
+            options += (f"--ttl={ttl}", f"--grace={grace}", *["@every 1s"] * (runner == "cron"))
         return shlex.join(["./raftkv", runner, self.name, *options, "--", interpreter, "script"])
 
     def start(self, script: str, in_terminal: bool, *options: str, **how: str) -> None:

@@ -26,6 +26,7 @@ from typing import Self
 
 import click
 
+from raftkv.cli.common.async_stopper import AsyncStopper, in_worker
 from raftkv.cli.common.descendants import Descendants, find_bystanders
 from raftkv.cli.common.orphans import Reaper
 from raftkv.cli.common.stopping import Stopper
@@ -96,7 +97,7 @@ class Child:
     def __init__(
         self,
         process: asyncio.subprocess.Process,
-        stopper: Stopper | None,
+        stopper: AsyncStopper | None,
         reaper: Reaper | None,
         *,
         shares_terminal: bool,
@@ -124,7 +125,7 @@ class Child:
             inherit_stdin: if false, stdin is empty.
             inherit_terminal: if false, the child gets its own session, which has no controlling terminal.
             stderr: a file descriptor to use instead of raftkv's stderr.
-            reaper: the result of `adopting_orphans`. A child with its own session needs none.
+            reaper: the result of `adopting_orphans`.
         """
         stdin, variables = None if inherit_stdin else asyncio.subprocess.DEVNULL, {**os.environ, **environment}
         if sys.platform == "win32":
@@ -132,7 +133,9 @@ class Child:
             start = asyncio.create_subprocess_exec(program, *command[1:], stdin=stdin, stderr=stderr, env=variables)
             return cls(await start, None, None, shares_terminal=True)
         shares_terminal = inherit_terminal and _is_in_foreground()
-        bystanders = find_bystanders() if reaper is not None and reaper.has_children() else frozenset()
+        # A child with its own session cannot be confused with raftkv's other children.
+        has_bystanders = inherit_terminal and reaper is not None and reaper.has_children()
+        bystanders = await in_worker(find_bystanders) if has_bystanders else frozenset()
         start = asyncio.create_subprocess_exec(
             sys.executable,
             *("-I", "-S", "-c", _LAUNCHER, str(os.getpid())),  # -I and -S: ignore PYTHON* variables and site-packages
@@ -153,7 +156,8 @@ class Child:
             adopts_orphans=reaper is not None,
             bystanders=bystanders,
         )
-        return cls(process, Stopper(process, descendants, own_group), reaper, shares_terminal=shares_terminal)
+        stopper = AsyncStopper(Stopper(process, descendants, own_group))
+        return cls(process, stopper, reaper, shares_terminal=shares_terminal)
 
     def forward_signal(self, signal_number: int) -> None:
         """Forward a signal to those of the command's processes that have not received it from the terminal."""
@@ -184,6 +188,9 @@ class Child:
         exit_code = await self.wait()
         if self._request is _Request.STOP or (self._request is _Request.INTERRUPT and exit_code != 0):
             await self.stop_remaining(grace_s)
+        elif self._request is _Request.INTERRUPT and self._stopper is not None:
+            # The child may leave daemons behind, but a group that was left out has not had any signal yet.
+            await self._stopper.stop_left_out(grace_s)
         return exit_code
 
     async def stop_remaining(self, grace_s: float) -> None:

@@ -58,6 +58,11 @@ class Descendant:
         return self.title in _LOCK_HOLDERS
 
     @property
+    def is_runner(self) -> bool:
+        """Whether this is a nested `raftkv lock`, `raftkv cron` or `raftkv watch`."""
+        return self.title in _RUNNERS
+
+    @property
     def has_nested_lock(self) -> bool:
         """Whether this process holds a nested lock or runs under one."""
         return self.is_lock_holder or (self.runner is not None and self.runner.has_nested_lock)
@@ -208,7 +213,7 @@ class Descendants:
             title = " ".join(process.cmdline()).strip() or title  # it is empty while the process exits
         if parent is None:
             runner = earlier.runner  # not every runner adopts its orphans
-        elif parent.title in _RUNNERS and _marks_of(process) != _marks_of(parent.process):
+        elif parent.is_runner and _marks_of(process) != _marks_of(parent.process):
             runner = parent  # a child with the runner's own marks is one of its bystanders
         else:
             runner = parent.runner

@@ -3,6 +3,11 @@
 There are two deadlines. The exit of a stopped command sets one for its remaining processes, except those under a nested
 lock, whose own raftkv stops them. The loss of the lock or a time limit sets one for all processes.
 
+Until such a loss or time limit, a process group that a program has made for its child is left to that program, as
+`owned_groups` explains. The group's grace period begins when it gets its SIGTERM.
+
+The calls of a `Stopper` block, so `AsyncStopper` makes them in a thread.
+
 Every signal is sent with `os.kill`. On some versions of Python, asyncio's `send_signal` reaps the command, and its exit
 code is then lost.
 """
@@ -16,12 +21,12 @@ import math
 import os
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from raftkv.cli.common.descendants import Descendant, Descendants, list_pids
+from raftkv.cli.common.owned_groups import OwnedGroups, find_owners
 from raftkv.cli.common.stderr_relay import say
 
-POLL_S = 0.05  # only a parent can wait for a process, so the others are polled
 KILL_WAIT_S = 1.0  # a process that outlasts SIGKILL belongs to another user, or is stuck in the kernel
 RELEASE_WAIT_S = 1.0  # for a nested raftkv to release its lock once its command has been killed
 HEAD_START_S = 0.04  # how much sooner than raftkv a script may react to a signal from the terminal
@@ -34,13 +39,16 @@ class Stopper:
         self._command, self._descendants, self._own_group = command, descendants, own_group
         self._asked: set[Descendant] = set()  # these have had SIGTERM
         self._killed: set[Descendant] = set()
+        self._nested: set[Descendant] = set()
+        """The processes that held a nested lock or ran under one at the last check."""
+        self._owned_groups = OwnedGroups(own_group)
         self._deadline_for_remaining = self._deadline_for_all = math.inf
 
     def forward(self, signal_number: int) -> None:
-        """Send a signal to each process that does not get it from a nested raftkv."""
+        """Send a signal to each process that is left neither to a nested raftkv nor to the owner of its group."""
         processes = self._descendants.find()
         known_pids = {each.pid for each in processes}
-        processes = [each for each in processes if each.runner is None]
+        processes = self._recipients(processes)
         groups = _groups_of_timeouts(processes, signal_number)
         # Finding takes a while, and a script may start a step meanwhile. What it starts after the signal is cleanup.
         other_pids = set(list_pids() or ()) - known_pids
@@ -50,60 +58,91 @@ class Stopper:
             targets = [each for each in targets if each.group != self._own_group]
         _send_and_continue(_pids_without_members(targets, groups), signal_number)
 
-        late = [each for each in self._descendants.find() if each.pid in other_pids and each.runner is None]
+        late = [each for each in self._recipients(self._descendants.find()) if each.pid in other_pids]
         _signal([each for each in late if each.group not in (*groups, self._own_group)], signal_number)
         if signal_number == signal.SIGTERM:
             self._asked.update(processes, late)
 
-    def forward_from_terminal(self, signal_number: int) -> None:
-        """Send a signal from the terminal to the processes that the terminal does not reach."""
-        sent_at = time.monotonic() - HEAD_START_S
-        processes, our_group = self._descendants.find(), os.getpgrp()
+    def forward_from_terminal(self, signal_number: int, received_at: float) -> None:
+        """Send a signal from the terminal to the processes that the terminal does not reach.
+
+        Args:
+            received_at: the monotonic time at which raftkv has received the signal.
+        """
+        our_group = os.getpgrp()
+        processes = self._descendants.find()
+        recipients = self._recipients(processes)
         if signal_number == signal.SIGHUP and os.getsid(0) == os.getpid():
             # A terminal that closes signals only the session's leader, which is raftkv itself under `ssh -t`.
-            _signal([each for each in processes if each.runner is None or each.group == our_group], signal_number)
+            nested = [each for each in processes if each.runner is not None and each.group == our_group]
+            _signal(recipients + nested, signal_number)
             return
         # A newer group is the script's cleanup, as in `trap 'timeout 30 ./clean-up' EXIT`.
+        sent_at = received_at - HEAD_START_S
         groups = {each.group for each in processes if time.monotonic() - each.age_s() < sent_at} - {our_group}
-        _signal([each for each in processes if each.runner is None and each.group in groups], signal_number)
+        _signal([each for each in recipients if each.group in groups], signal_number)
 
-    async def stop_remaining(self, grace_s: float) -> None:
-        """Stop the processes that have outlived the command. Wait without a limit for those under a nested lock."""
+    def begin_to_stop_remaining(self, grace_s: float) -> None:
+        """Set the deadline for the processes that have outlived the command. `check_processes` then stops them."""
         self._deadline_for_remaining = time.monotonic() + grace_s
-        await self._wait_and_kill(grace_s)
 
-    async def stop_all(self, grace_s: float) -> None:
-        """Stop all processes within `grace_s`. An earlier deadline remains in force."""
-        self._deadline_for_all = min(self._deadline_for_all, time.monotonic() + grace_s)
+    def begin_to_stop_all(self, deadline: float) -> None:
+        """Send SIGTERM even to owned groups, and set the deadline for all processes unless there is an earlier one."""
+        self._deadline_for_all = min(self._deadline_for_all, deadline)
+        left_out = self._owned_groups.release_all()
         if self._command.returncode is None:
             self.forward(signal.SIGTERM)
-        await self._wait_and_kill(grace_s)
+        else:
+            processes = self._descendants.find()
+            nested = [each for each in processes if each.runner is not None]
+            self._ask_groups(processes, {*left_out, *find_owners(nested)})
+
+    def check_owners(self) -> bool:
+        """Send SIGTERM to the groups whose owner has ended. Return whether any group is still left out."""
+        if groups := self._owned_groups.release(self._killed):
+            self._ask_groups([each for each in self._descendants.find() if each.runner is None], groups)
+        return self._owned_groups.is_any_left_out()
+
+    def check_processes(self, grace_s: float) -> bool:
+        """Send the signals that are due. Return whether any process is still worth waiting for."""
+        self.check_owners()
+        processes = self._descendants.find()
+        if not processes:
+            return False
+        now = time.monotonic()
+        if any(each in self._nested and not each.has_nested_lock for each in processes):
+            # A nested lock has left a daemon, which needs its time.
+            self._deadline_for_remaining = now + grace_s
+        self._nested = {each for each in processes if each.has_nested_lock}
+        if self._command.returncode is not None:
+            self._ask(processes)
+        overdue = [each for each in processes if now >= self._deadline(each, grace_s)]
+        self._kill(overdue, with_group=overdue == processes)
+        return any(now < self._deadline(each, grace_s) + KILL_WAIT_S for each in processes)
 
     def kill_all(self) -> None:
         """Send SIGKILL to all processes at once."""
         self._kill(self._descendants.find(), with_group=True)
 
-    async def _wait_and_kill(self, grace_s: float) -> None:
-        nested: set[Descendant] = set()
-        while processes := self._descendants.find():
-            now = time.monotonic()
-            if any(each in nested and not each.has_nested_lock for each in processes):
-                self._deadline_for_remaining = now + grace_s  # a nested lock has left a daemon, which needs its time
-            nested = {each for each in processes if each.has_nested_lock}
-            if self._command.returncode is not None:
-                self._ask(processes)
-            overdue = [each for each in processes if now >= self._deadline(each)]
-            self._kill(overdue, with_group=overdue == processes)
-            if all(now >= self._deadline(each) + KILL_WAIT_S for each in processes):
-                return
-            await asyncio.sleep(POLL_S)
+    @property
+    def _is_stopping_all(self) -> bool:
+        return self._deadline_for_all < math.inf
 
-    def _deadline(self, process: Descendant) -> float:
+    def _recipients(self, processes: Sequence[Descendant]) -> list[Descendant]:
+        """Return those of `processes` that get their signals from this raftkv, and leave out the owned groups."""
+        if not self._is_stopping_all:
+            return self._owned_groups.leave_out([each for each in processes if each.runner is None])
+        # A nested raftkv does not know why it gets SIGTERM, so it would leave out the owned groups of its command.
+        owners = find_owners(processes)
+        return [each for each in processes if each.runner is None or each.group in owners]
+
+    def _deadline(self, process: Descendant, grace_s: float) -> float:
         if process.is_lock_holder:
             return self._deadline_for_all + RELEASE_WAIT_S
-        if process.has_nested_lock:
+        if process.has_nested_lock or self._owned_groups.is_left_out(process.group):
             return self._deadline_for_all
-        return min(self._deadline_for_remaining, self._deadline_for_all)
+        deadline = max(self._deadline_for_remaining, self._owned_groups.released_at(process.group) + grace_s)
+        return min(deadline, self._deadline_for_all)
 
     def _ask(self, processes: Sequence[Descendant]) -> None:
         """Send SIGTERM to the processes that have not had it.
@@ -114,7 +153,13 @@ class Stopper:
         for each in processes:
             if each in self._asked or each.parent in cleaning_up:
                 cleaning_up.add(each)
-        unasked = [each for each in processes if each not in cleaning_up and each.runner is None]
+        unasked = [each for each in self._recipients(processes) if each not in cleaning_up and each.runner is None]
+        self._asked.update(unasked)
+        _signal(unasked, signal.SIGTERM)
+
+    def _ask_groups(self, processes: Sequence[Descendant], groups: Collection[int]) -> None:
+        """Send SIGTERM to those of `processes` that are in `groups` and have not had it."""
+        unasked = [each for each in processes if each.group in groups and each not in self._asked]
         self._asked.update(unasked)
         _signal(unasked, signal.SIGTERM)
 

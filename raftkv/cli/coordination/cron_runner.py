@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from raftkv.cli.common.calls import create_client, run_coroutine
 from raftkv.cli.common.child import Child, lock_variables
 from raftkv.cli.common.options import Settings
+from raftkv.cli.common.orphans import Reaper, adopting_orphans
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.several_clusters import is_about_another_cluster
 from raftkv.cli.common.stderr_relay import StderrRelay, say, write_in_background
@@ -68,10 +69,11 @@ def run_on_schedule(
 
     async def run() -> None:
         signals = Signals()
-        with signals.handlers_installed():
+        # As a container's first process, raftkv becomes the parent of all orphans, and must reap them.
+        with signals.handlers_installed(), adopting_orphans() as reaper:
             async with create_client(settings) as client:
                 environment = {**settings.child_environment(client.endpoints), "RAFTKV_JOB": name}
-                runner = _Runner(command, environment, limits, warning)
+                runner = _Runner(command, environment, limits, warning, reaper)
                 await runner.run_until_signal(client, argument_bytes(name), task_options, signals)
 
     log, handler = logging.getLogger("raftkv"), _Warnings(logging.WARNING)
@@ -97,12 +99,18 @@ class _Runner:
     """Runs the command for a `ScheduledTask`, and stops both on a signal."""
 
     def __init__(
-        self, command: Sequence[str], environment: Mapping[str, str], limits: Limits, warning: str = ""
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        limits: Limits,
+        warning: str = "",
+        reaper: Reaper | None = None,
     ) -> None:
         self._warning = warning
         self._command = command
         self._environment = environment
         self._limits = limits
+        self._reaper = reaper
         self._task: asyncio.Task[None]
         self._child: Child | None = None
         self._is_stopping = False
@@ -181,6 +189,7 @@ class _Runner:
                 inherit_stdin=False,
                 inherit_terminal=False,  # so that signals reach all of its processes
                 stderr=stderr.write_end,
+                reaper=self._reaper,
             )
         finally:
             os.close(stderr.write_end)

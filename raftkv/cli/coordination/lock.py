@@ -104,6 +104,9 @@ def lock(
     it, and SIGKILL after --grace. raftkv names each killed process on stderr, and then releases the lock. It waits for
     a nested `raftkv lock` to stop its own command, unless the outer lock is lost.
 
+    A forwarded signal leaves out a process group that a program other than a shell, such as supervisord, has made for
+    its child. That group gets SIGTERM when the program has exited, or at once if the lock is lost.
+
     Subprocesses can keep running without the lock if COMMAND exits by itself, or exits with 0 after Ctrl-C or SIGHUP.
     If raftkv itself is killed, only COMMAND gets SIGTERM, and only on Linux.
     """

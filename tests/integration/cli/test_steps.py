@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
 import subprocess
 import sys
+import time
 
 import psutil
 import pytest
 
-from raftkv import Client, LockLost
+from raftkv import LockLost
 from tests.support.commands import RAFTKV, environment, wait_gone
-from tests.support.shells import Shell
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
@@ -23,15 +24,6 @@ ANYWHERE = pytest.mark.parametrize(
 )
 INNER_LOCK = "./raftkv lock $INNER --ttl 10m --grace 10m --"
 WITHOUT_PROC = ("unshare", "--map-root-user", "--mount", "sh", "-c", 'mount -t tmpfs none /proc && exec "$@"', "sh")
-
-
-@pytest.fixture
-def shell(raftkv_cluster, raftkv_namespace, tmp_path):
-    with (
-        Client(raftkv_cluster.endpoints, timeout=30) as client,
-        contextlib.closing(Shell(tmp_path, client, raftkv_namespace + "deploy")) as shell,
-    ):
-        yield shell
 
 
 def run_raftkv_after(shell, statement):
@@ -91,6 +83,16 @@ def test_orphans_leave_no_zombies_and_do_not_change_the_exit_code(shell):
     until(lambda: [each.pid for each in shell.runner().children()] == [shell.pid("script")])
     shell.end()
     assert shell.read("code") == "7"
+
+
+@pytest.mark.system
+def test_cron_reaps_orphans_as_the_first_process_of_a_container(shell):
+    shell.write_program("raftkv", "unshare", "--map-root-user", "--pid", "--kill-child", "--mount-proc", *RAFTKV)
+    zombies = "cat /proc/[0-9]*/stat | grep -c ') Z '"
+    wait = f"until test $({zombies}) = 0; do sleep 0.02; done"
+    shell.start(f"for i in $(seq 50); do (false &); done; {wait}; ./step", in_terminal=False, runner="cron")
+    shell.pid()
+    assert shell.read("runner") == "1"
 
 
 @pytest.mark.full
@@ -199,6 +201,24 @@ def test_a_step_that_starts_while_raftkv_looks_for_processes_gets_the_signal(she
     shell.read("step.signals")
     shell.end()
     assert (shell.read("code"), shell.fate()) == ("143", "cleaned up")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("runner", ["lock", "cron"])
+def test_the_lease_is_renewed_while_raftkv_looks_for_processes(shell, runner):
+    run_raftkv_after(shell, SLOW_FIRST_SEARCH)
+    shell.start("./step other", in_terminal=False, runner=runner, ttl="6s")
+    shell.pid("other")
+    lease = shell.client.get(shell.read("key")).lease
+    shell.stop("SIGTERM")
+    until((shell.folder / "searched").exists)
+    # A renewal that was already on its way could explain the first one.
+    for _ in range(2):
+        previous_s = math.inf
+        while (remaining_s := shell.client.lease_info(lease).remaining_s) <= previous_s:
+            previous_s = remaining_s
+            time.sleep(0.05)
+    assert (shell.locks(), shell.signals("other")) == (["outer"], [])
 
 
 @pytest.mark.full

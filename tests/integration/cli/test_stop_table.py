@@ -18,7 +18,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 class Script(NamedTuple):
     text: str
-    ignores: str = ""  # the signals that the step ignores, so that its first one is the SIGTERM after the script's exit
+    # The step ignores these signals or is left out, so its first one is the SIGTERM after the script's exit.
+    ignores: str = ""
     fate: str = "cleaned up"
 
 
@@ -33,6 +34,7 @@ SCRIPTS = {
     "orphan": Script("(./step &); ./step other", ignores="SIGINT"),
     "bare-orphan": Script("(env -i timeout 1h ./step &); ./step other"),
     "other-guard": Script("RAFTKV_GUARD=other:1 ./step"),
+    "owned": Script("./step other ./step", ignores="SIGINT SIGHUP"),
     "stuck": Script("./step & wait", ignores="SIGINT", fate="killed"),
     "setsid": Script("setsid ./step & wait", fate="runs"),
     "nested": Script("./raftkv lock $INNER --ttl 10m --grace 10m -- timeout 1h ./step"),

@@ -1,0 +1,132 @@
+"""Tracks the process groups that a forwarded signal leaves out.
+
+A program such as supervisord or restic puts a child into a process group of its own, so that it alone decides when the
+child stops. That program is the group's *owner*. raftkv does not signal the group while the owner runs.
+
+    unknown --a signal finds it with an owner--> LEFT OUT --the owner exits or is killed--> RELEASED
+
+A group gets SIGTERM when it is released, and is never left out again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import re
+import time
+from collections.abc import Collection, Sequence
+from pathlib import PurePath
+
+import psutil
+
+from raftkv.cli.common.descendants import Descendant
+
+# A shell makes groups for job control, and does not stop them when it gets a signal.
+_SHELLS = r"(a|ba|c|da|fi|k|lk|mk|o|ok|pdk|rba|tc|y|ya|z)?sh|bsd-csh|elvish|nu|xonsh"
+# These programs make no groups, so their child has made its own. They would wait for that child after a signal.
+_WRAPPERS = r"g?(make|time|timeout)"
+_NEVER_OWNERS = re.compile(rf"-?({_SHELLS}|{_WRAPPERS})(-?[\d.]+)?(-static)?")
+_TIMEOUT = re.compile("g?timeout")
+
+
+def find_owners(processes: Sequence[Descendant]) -> dict[int, Descendant]:
+    """Return the owner of each process group that has one among `processes`."""
+    by_pid = {each.pid: each for each in processes}
+    owners: dict[int, Descendant] = {}
+    for each in processes:
+        parent = each.parent
+        if parent is None or parent.pid not in by_pid or parent.group == each.group or each.group == os.getpgrp():
+            continue
+        # If the leader has exited, any other member shows which program has started the group.
+        is_leader = by_pid.get(each.group, each) == each
+        if is_leader and not (each.is_runner or _is_named(each, _TIMEOUT)) and _can_own(parent):
+            owners[each.group] = parent
+    return owners
+
+
+class OwnedGroups:
+    """The groups of one command that are left out or have been released.
+
+    Args:
+        own_group: the process group that raftkv has created for the command, if any. It is never left out.
+    """
+
+    def __init__(self, own_group: int | None) -> None:
+        self._own_group = own_group
+        self._left_out: dict[int, Descendant] = {}
+        """The owner of each group that is left out."""
+        self._released_at: dict[int, float] = {}
+
+    def leave_out(self, processes: Sequence[Descendant]) -> list[Descendant]:
+        """Leave out the groups that have an owner, and return the other processes."""
+        for group, owner in find_owners(processes).items():
+            if group != self._own_group and group not in self._released_at:
+                self._left_out.setdefault(group, owner)
+        return [each for each in processes if not self.is_left_out(each.group)]
+
+    def release(self, killed: Collection[Descendant]) -> set[int]:
+        """Release and return the groups whose owner has exited or is in `killed`. This does not search the table."""
+        self._left_out = {group: owner for group, owner in self._left_out.items() if _exists(group)}
+        groups = {group for group, owner in self._left_out.items() if owner in killed or not _runs(owner)}
+        self._release(groups)
+        return groups
+
+    def release_all(self) -> set[int]:
+        """Release and return all groups that are left out."""
+        groups = set(self._left_out)
+        self._release(groups)
+        return groups
+
+    def is_left_out(self, group: int) -> bool:
+        """Return whether the group still waits for its owner."""
+        return group in self._left_out
+
+    def is_any_left_out(self) -> bool:
+        """Return whether any group still waits for its owner."""
+        return bool(self._left_out)
+
+    def released_at(self, group: int) -> float:
+        """Return the monotonic time at which the group was released, or minus infinity if it was not."""
+        return self._released_at.get(group, -math.inf)
+
+    def _release(self, groups: set[int]) -> None:
+        for group in groups:
+            del self._left_out[group]
+            self._released_at[group] = time.monotonic()
+
+
+def _can_own(process: Descendant) -> bool:
+    return not (process.is_runner or _is_named(process, _NEVER_OWNERS))
+
+
+def _is_named(process: Descendant, pattern: re.Pattern[str]) -> bool:
+    """Return whether the name of the process's program matches `pattern`.
+
+    Each source of the name can mislead. The kernel names a process after its script, the executable of BusyBox's shell
+    is `busybox`, and a program can overwrite its command line.
+    """
+    paths = [process.name, process.title.partition(" ")[0]]
+    if process.process is not None:
+        with contextlib.suppress(OSError, psutil.Error):
+            paths.append(process.process.exe())
+    return any(pattern.fullmatch(PurePath(path).name) for path in paths)
+
+
+def _runs(owner: Descendant) -> bool:
+    try:
+        process = owner.process
+        return process is not None and process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    except (OSError, psutil.Error):
+        return False
+
+
+def _exists(group: int) -> bool:
+    try:
+        os.killpg(group, 0)
+    except ProcessLookupError:
+        return False
+    except PermissionError:
+        # The group's processes run as another user.
+        pass
+    return True

@@ -1,0 +1,15 @@
+import contextlib
+
+import pytest
+
+from raftkv import Client
+from tests.support.shells import Shell
+
+
+@pytest.fixture
+def shell(raftkv_cluster, raftkv_namespace, tmp_path):
+    with (
+        Client(raftkv_cluster.endpoints, timeout=30) as client,
+        contextlib.closing(Shell(tmp_path, client, raftkv_namespace + "deploy")) as shell,
+    ):
+        yield shell

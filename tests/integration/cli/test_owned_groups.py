@@ -1,0 +1,166 @@
+"""A forwarded signal leaves out a process group that a program has made for its child, as long as that program runs."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from tests.support.commands import wait_gone
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+OWNER = "./step owner ./step"
+INNER_LOCK = "./raftkv lock $INNER --ttl 10m --grace 10m --"
+full = pytest.mark.full
+
+
+def stop_and_see_the_group_left_out(shell, stop="SIGTERM"):
+    shell.pid()
+    shell.pid("owner")
+    shell.stop(stop)
+    shell.read("owner.signals")
+    assert shell.keeps_waiting()
+    assert shell.signals() == []
+
+
+def end_the_owner_and_then_its_child(shell):
+    shell.end("owner")
+    assert shell.read("step.signals") == "SIGTERM"
+    assert shell.keeps_waiting()
+    assert "outer" in shell.locks()
+    shell.end()
+    shell.read("code")
+    assert (shell.signals(), shell.fate(), shell.locks()) == (["SIGTERM"], "cleaned up", [])
+
+
+@pytest.mark.parametrize(
+    ("runner", "script", "stop", "in_terminal"),
+    [
+        ("lock", OWNER, "SIGTERM", False),
+        ("lock", f"exec {OWNER}", "SIGINT", True),
+        pytest.param("lock", f"exec {OWNER}", "SIGHUP", True, marks=full),
+        pytest.param("lock", f"exec {OWNER}", "SIGINT", False, marks=full),
+        pytest.param("lock", f"timeout 1h {OWNER}", "SIGTERM", True, marks=full),
+        pytest.param("lock", f"{INNER_LOCK} {OWNER}", "SIGTERM", False, marks=full),
+        pytest.param("lock", "./step owner sh -c './step; exit'", "SIGTERM", False, marks=full),
+        pytest.param("lock", "./step owner sh -c '(./step &); sleep 600'", "SIGTERM", False, marks=full),
+        pytest.param("cron", OWNER, "SIGTERM", False, marks=full),
+        pytest.param("watch", OWNER, "SIGTERM", False, marks=full),
+    ],
+)
+def test_an_owned_group_gets_sigterm_only_after_its_owners_exit(shell, runner, script, stop, in_terminal):
+    shell.start(script, in_terminal, runner=runner)
+    stop_and_see_the_group_left_out(shell, stop)
+    if runner == "watch":
+        shell.end("owner")
+        assert shell.read("step.signals") == "SIGTERM"
+    else:
+        end_the_owner_and_then_its_child(shell)
+
+
+def test_an_owned_group_gets_sigterm_while_the_script_goes_on(shell):
+    shell.start(f"trap : TERM; {OWNER}; ./step cleanup", in_terminal=False)
+    stop_and_see_the_group_left_out(shell)
+    shell.end("owner")
+    assert shell.read("step.signals") == "SIGTERM"
+    assert shell.keeps_waiting()
+    assert (shell.fate("cleanup"), shell.signals("cleanup")) == ("runs", [])
+
+
+@full
+@pytest.mark.parametrize("script", [f"trap 'exit 0' HUP; {OWNER}", f"trap 'exit 0' HUP; {OWNER} & wait"])
+def test_an_owned_group_gets_sigterm_although_the_command_exits_with_0(shell, script):
+    shell.start(f"nohup ./step daemon & {script}", in_terminal=False)
+    shell.pid("daemon")
+    stop_and_see_the_group_left_out(shell, "SIGHUP")
+    shell.end("owner")
+    assert (shell.read("code"), shell.read("step.signals")) == ("0", "SIGTERM")
+    assert (shell.fate("daemon"), shell.signals("daemon")) == ("runs", [])
+
+
+@full
+def test_an_owned_group_stays_with_a_daemon_that_may_outlive_the_command(shell):
+    shell.start(f"trap 'exit 0' HUP; nohup {OWNER} & wait", in_terminal=False, grace="10ms")
+    shell.pid()
+    shell.stop("SIGHUP")
+    assert (shell.read("code"), shell.fate("owner"), shell.fate(), shell.signals()) == ("0", "runs", "runs", [])
+
+
+@full
+def test_an_owned_group_has_its_own_grace_period_after_its_owner_was_killed(shell):
+    shell.start(OWNER, in_terminal=False, grace="3s")
+    shell.pid()
+    shell.stop("SIGTERM")
+    wait_gone([shell.pid("owner")])
+    assert shell.read("step.signals") == "SIGTERM"
+    assert (shell.read("code"), shell.fate("owner"), shell.fate()) == ("143", "killed", "killed")
+
+
+@pytest.mark.parametrize(
+    ("script", "is_signalled_first"),
+    [
+        (f"exec {OWNER}", True),
+        pytest.param(f"exec {OWNER}", False, marks=full),
+        pytest.param(OWNER, True, marks=full),
+        pytest.param(f"exec {INNER_LOCK} {OWNER}", False, marks=full),
+        pytest.param(f"{INNER_LOCK} {OWNER}", True, marks=full),
+    ],
+)
+def test_an_owned_group_gets_sigterm_at_once_after_a_loss(shell, script, is_signalled_first):
+    shell.start(script, in_terminal=False)
+    shell.pid()
+    if is_signalled_first:
+        stop_and_see_the_group_left_out(shell)
+    shell.stop("loss")
+    assert (shell.read("step.signals"), shell.fate("owner")) == ("SIGTERM", "runs")
+
+
+@full
+def test_an_owned_group_gets_sigterm_at_once_after_max_runtime(shell):
+    shell.start(OWNER, False, "--max-runtime=5s", runner="cron")
+    assert (shell.read("step.signals"), shell.fate("owner")) == ("SIGTERM", "runs")
+
+
+@full
+def test_an_owned_group_is_left_out_when_the_terminal_of_a_session_leader_closes(shell):
+    shell.open("sh", "-c", "exec " + shell.command(f"exec {OWNER}"), in_terminal=True)
+    shell.pid()
+    shell.terminal.close()
+    assert shell.read("owner.signals") == "SIGHUP"
+    assert shell.keeps_waiting()
+    shell.end("owner")
+    assert shell.read("step.signals") == "SIGTERM"
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "./step owner timeout 1h ./step",
+        pytest.param(f"./step owner {INNER_LOCK} ./step", marks=full),
+        pytest.param("bash -c 'trap : TERM; set -m; ./step; exit'", marks=full),
+        pytest.param("bash -c 'trap : TERM; set -m; true | ./step; exit'", marks=full),
+        pytest.param(
+            "printf '#!/bin/bash\\ntrap : TERM; set -m; ./step; exit' > deploy; chmod +x deploy; ./deploy", marks=full
+        ),
+    ],
+    ids=["timeout", "nested", "job", "job-without-leader", "job-of-a-named-script"],
+)
+def test_a_group_of_timeout_raftkv_or_a_shell_gets_the_signal_at_once(shell, script):
+    shell.start(script, in_terminal=False)
+    shell.pid()
+    shell.stop("SIGTERM")
+    assert shell.read("step.signals").split()[0] == "SIGTERM"
+
+
+@full
+@pytest.mark.system
+def test_a_group_that_a_recipe_of_make_has_made_for_itself_gets_the_signal_at_once(shell):
+    """After SIGINT, make signals nothing, and waits for its recipes."""
+    shell.write_program("lead", "perl", "-e", "setpgrp; exec @ARGV")
+    shell.start("printf 'all:;./lead ./step\\n' > Makefile; exec make -s", in_terminal=False)
+    until(lambda: os.getpgid(shell.pid()) == shell.pid())
+    os.kill(shell.runner().pid, signal.SIGINT)
+    assert shell.read("step.signals") == "SIGINT"
