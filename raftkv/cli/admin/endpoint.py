@@ -16,6 +16,7 @@ from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import is_read_by_person, print_answer
 
 if TYPE_CHECKING:
+    from raftkv._pb.maintenance_pb2 import StatusResponse
     from raftkv.client.errors import RaftkvError
 
 _STATUS_COLUMNS = (
@@ -41,6 +42,7 @@ def status(settings: Settings, all_members: bool) -> int:
 
     For a local cluster, the command also lists the nodes that are down or paused, and says how to bring them back.
     """
+    from raftkv.cli.admin.targets import target_endpoints
     from raftkv.cli.common.calls import NodeClient, query_endpoints
 
     addresses = target_endpoints(settings, all_members)
@@ -71,12 +73,20 @@ def status(settings: Settings, all_members: bool) -> int:
     print_answer(
         settings.output,
         simple=lines,
-        json=[{"Endpoint": endpoint, "Status": response} for endpoint, response in responses],
+        json=[{"Endpoint": endpoint, "Status": _status_json(response)} for endpoint, response in responses],
         fields=(line for endpoint, response in responses for line in fields.format_status(endpoint, response)),
         table=(_STATUS_COLUMNS, rows),
     )
     _print_next_steps(settings, addresses, set(addresses) - dict(responses).keys())
     return exit_code
+
+
+def _status_json(response: StatusResponse) -> dict[str, Any]:
+    """Return etcdctl's fields of a status, and the version of raftkv if the server reports one."""
+    document = output.as_json(response)
+    if response.raftkv_version:
+        document["raftkv_version"] = response.raftkv_version
+    return document
 
 
 @click.command("health", cls=ClientCommand)
@@ -86,7 +96,8 @@ def health(settings: Settings, all_members: bool) -> int:
     """Check the health of each endpoint.
 
     The command makes a linearizable read at each endpoint, and lists the active alarms. The exit code is 1 if a read
-    fails or an alarm is active.
+    fails or an alarm is active. With --cluster, it is also 1 if a member has lost its vote, such as a node that has
+    come back with an empty disk. A learner is healthy.
 
     Two alarms are only reported on stderr, and do not make an endpoint unhealthy. One is LOST_WRITES. The other is a
     CORRUPT alarm about another member. If you lack permission to read the key `health`, however, every CORRUPT alarm
@@ -94,12 +105,18 @@ def health(settings: Settings, all_members: bool) -> int:
 
     For a local cluster, the command also lists the nodes that are down or paused, and says how to bring them back.
     """
-    from raftkv.cli.admin.node_health import Health, alarms_text, check_health
+    from raftkv.cli.admin.node_health import Health, alarms_text, check_health, check_votes
+    from raftkv.cli.admin.targets import target_endpoints
     from raftkv.cli.common.calls import query_endpoints
 
+    results = [
+        (endpoint, result if isinstance(result, Health) else Health(result.message))
+        for endpoint, result in query_endpoints(settings, target_endpoints(settings, all_members), check_health)
+    ]
+    if all_members:
+        results = check_votes(settings, results)
     entries = []
-    for endpoint, result in query_endpoints(settings, target_endpoints(settings, all_members), check_health):
-        checked = result if isinstance(result, Health) else Health(result.message)
+    for endpoint, checked in results:
         took = "" if checked.took_s is None else f"{checked.took_s * 1000:.6f}ms"
         entry: dict[str, Any] = {"endpoint": endpoint, "health": not checked.error, "took": took}
         entry |= {name: value for name, value in (("error", checked.error), ("alarms", checked.alarms)) if value}
@@ -144,6 +161,7 @@ def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
     etcd the command waits until the server stops answering. You can interrupt the command and repeat it.
     """
     from raftkv._pb import maintenance_pb2
+    from raftkv.cli.admin.targets import target_endpoints
     from raftkv.cli.long_calls import call_each_endpoint
     from raftkv.client.methods import HASH_KV
 
@@ -170,21 +188,6 @@ endpoint.add_command(health, "health")
 _as_in_etcdctl = copy.copy(hashkv)
 _as_in_etcdctl.name = "hashkv"  # the command reference goes by this name
 endpoint.add_command(_as_in_etcdctl)
-
-
-def target_endpoints(settings: Settings, all_members: bool) -> list[str]:
-    """Return one endpoint per cluster member if `all_members` is set, otherwise the configured endpoints."""
-    from raftkv._pb import cluster_pb2
-    from raftkv.cli.common.calls import call_cluster, endpoint_addresses
-    from raftkv.client.connections.addresses import parse_endpoint
-    from raftkv.client.methods import MEMBER_LIST
-
-    if not all_members:
-        return list(endpoint_addresses(settings))
-    members = call_cluster(settings, MEMBER_LIST, cluster_pb2.MemberListRequest()).members
-    # Drop http:// or https:// from each member's URL, so that this client's own TLS settings decide whether to use TLS.
-    # The scheme may differ from those settings during a migration to TLS, when a member accepts both schemes.
-    return [parse_endpoint(url.rpartition("://")[2]) for member in members for url in member.clientURLs[:1]]
 
 
 def _print_next_steps(settings: Settings, asked: list[str], silent: set[str]) -> None:

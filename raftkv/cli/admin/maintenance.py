@@ -69,7 +69,7 @@ def defrag(settings: Settings, all_members: bool) -> int:
     etcd the command waits until the server stops answering. You can interrupt the command and repeat it.
     """
     from raftkv._pb import maintenance_pb2
-    from raftkv.cli.admin.endpoint import target_endpoints
+    from raftkv.cli.admin.targets import target_endpoints
     from raftkv.cli.long_calls import call_each_endpoint
     from raftkv.client.errors import RaftkvError
     from raftkv.client.methods import DEFRAGMENT

@@ -1,19 +1,25 @@
-"""Checks the health of one node, for `health` and `doctor`: a linearizable read, and the active alarms."""
+"""Checks the health of nodes, for `health` and `doctor`: a linearizable read, the active alarms, and the vote."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
 import time
+from collections.abc import Sequence
 
-from raftkv._pb.cluster_pb2 import MemberListRequest
+from raftkv._pb.cluster_pb2 import Member, MemberListRequest
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import AlarmRequest, AlarmType
-from raftkv.cli.common.calls import NodeClient
+from raftkv.cli.admin.targets import endpoint_of
+from raftkv.cli.common.calls import NodeClient, query_endpoints
+from raftkv.cli.common.options import Settings
 from raftkv.client.errors import AuthError, RaftkvError
 from raftkv.client.methods import ALARM, MEMBER_LIST, RANGE
 from raftkv.client.status_errors import alarms_in
+from raftkv.common.conditions import CONDITIONS
 from raftkv.rpc.probes import HEALTH_KEY, PROBE_HEADERS
+
+_NOT_ON_RECORD = CONDITIONS["store_not_on_record"].reason
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -51,6 +57,36 @@ async def check_health(node: NodeClient) -> Health:
     if is_stopped or (errors and kinds):
         errors.append(alarms_text(kinds))
     return Health("; ".join(errors), took_s, kinds)
+
+
+def check_votes(settings: Settings, results: Sequence[tuple[str, Health]]) -> list[tuple[str, Health]]:
+    """Return the endpoints' results, with an error added for each member that has lost its vote.
+
+    A node learns of its own loss only a moment after it has caught up, whereas its peers notice when it connects. So
+    this function asks every node whose read has succeeded, and does so after all reads.
+    """
+    errors: dict[str, str] = {}
+    readable = [endpoint for endpoint, health in results if health.took_s is not None]
+    for endpoint, members in query_endpoints(settings, readable, _list_members):
+        if isinstance(members, RaftkvError):
+            errors.setdefault(endpoint, members.message)
+            continue
+        for member in members:
+            if member.standing == _NOT_ON_RECORD and member.clientURLs and not member.isLearner:
+                errors[endpoint_of(member)] = (
+                    f"it has no vote ({_NOT_ON_RECORD}), because its data directory is new, copied or rolled back; "
+                    f"run `raftkv member replace {member.name}`"
+                )
+    return [(endpoint, _with_error(health, errors.get(endpoint, ""))) for endpoint, health in results]
+
+
+async def _list_members(node: NodeClient) -> Sequence[Member]:
+    node.headers = PROBE_HEADERS
+    return (await node.call(MEMBER_LIST, MemberListRequest())).members
+
+
+def _with_error(health: Health, error: str) -> Health:
+    return dataclasses.replace(health, error="; ".join(filter(None, (health.error, error))))
 
 
 def alarms_text(kinds: tuple[str, ...]) -> str:

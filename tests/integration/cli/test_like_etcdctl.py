@@ -23,8 +23,10 @@ from tests.support.kinds import KINDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(300)]
 
-# Fields of etcd 3.6, which we send and show; the etcdctl here may be older and not know them.
-NEWER = re.compile(rb',"(storageVersion|dbSizeQuota|downgradeInfo|hash_revision)":("[^"]*"|\d+|\{[^}]*\})')
+# Fields of etcd 3.6, which we send and show; the etcdctl here may be older and not know them. The last is ours.
+NEWER = re.compile(
+    rb',"(storageVersion|dbSizeQuota|downgradeInfo|hash_revision|raftkv_version)":("[^"]*"|\d+|\{[^}]*\})'
+)
 
 
 @pytest.fixture(scope="module", params=KINDS)
