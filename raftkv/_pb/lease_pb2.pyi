@@ -299,12 +299,15 @@ class LeaseTimeToLiveResponse(_message.Message):
     GRANTEDTTL_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
+    GRANTED_TTL_MS_FIELD_NUMBER: _builtins.int
     ID: _builtins.int
     TTL: _builtins.int
     """What is left; -1 when there is no such lease."""
     grantedTTL: _builtins.int
     ttl_ms: _builtins.int
     """TTL in milliseconds; not of etcd."""
+    granted_ttl_ms: _builtins.int
+    """grantedTTL in milliseconds; not of etcd. Nodes before 0.10.0 leave it at 0."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -318,10 +321,11 @@ class LeaseTimeToLiveResponse(_message.Message):
         grantedTTL: _builtins.int = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         ttl_ms: _builtins.int = ...,
+        granted_ttl_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "grantedTTL", b"grantedTTL", "header", b"header", "keys", b"keys", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "grantedTTL", b"grantedTTL", "granted_ttl_ms", b"granted_ttl_ms", "header", b"header", "keys", b"keys", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -184,6 +184,7 @@ class LeaseService:
             response.TTL = time_left.remaining_ms // 1000
             response.ttl_ms = time_left.remaining_ms
             response.grantedTTL = time_left.granted_ms // 1000
+            response.granted_ttl_ms = time_left.granted_ms
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         if time_left.granted_ms and request.keys:

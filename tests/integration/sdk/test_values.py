@@ -38,6 +38,11 @@ def test_a_key_lives_for_its_ttl_and_overwriting_it_piles_up_no_leases(client):
     assert time.monotonic() - began >= 1
 
 
+def test_lease_info_has_the_fraction_of_the_granted_ttl(client):
+    lease = client.grant_lease(305.9)
+    assert client.lease_info(lease.id).granted_s == lease.ttl_s == 305.9
+
+
 def test_the_command_line_has_a_ttl_too(client):
     flags = [f"--endpoints={client.endpoints[0]}", "--timeout=30"]
     run_raftkv(*flags, "put", f"{client.namespace.decode()}k", "v", "--ttl=5m", code=0)

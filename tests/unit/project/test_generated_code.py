@@ -209,6 +209,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         "LeaseGrantRequest.never_renewed": 104,
         "LeaseGrantResponse.fence": 101,
         "LeaseGrantResponse.joined": 102,
+        "LeaseTimeToLiveResponse.granted_ttl_ms": 101,
         "RangeRequest.min_revision": 101,
         "ResponseHeader.steps": 101,
         "AlarmRequest.lost_writes": 101,
