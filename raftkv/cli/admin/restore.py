@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from raftkv.cli.common.data_dir_type import DataDirType
 from raftkv.cli.common.errors import explain_missing_package, refuse_on_windows
 from raftkv.cli.common.options import output_option, resolve_output_format
 from raftkv.cli.printing import fields  # etcdctl's "fields" output format
@@ -30,7 +31,7 @@ _BUMP_REVISION_DEFAULT = 1_000_000_000
 _data_dir_option = click.option(
     "--data-dir",
     required=True,
-    type=click.Path(path_type=Path),
+    type=DataDirType(),
     envvar="RAFTKV_DATA_DIR",
     help="The new node's data directory, which must be empty or not exist yet, unless you give --replace.",
 )

@@ -17,6 +17,7 @@ import click
 from click.core import ParameterSource
 
 from raftkv.cli.common import environment
+from raftkv.cli.common.data_dir_type import DataDirType
 from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.common.options import Duration
 from raftkv.cli.node import etcd_settings
@@ -67,7 +68,7 @@ def _option_for_field(field: Field[Any]) -> click.Option:
     elif "least" in metadata:  # numeric fields declare their minimum value as "least"
         value_type = float if isinstance(metadata["least"], float) else int
     elif field.name == "data_dir":
-        value_type = click.Path(path_type=Path)
+        value_type = DataDirType()
     flag = field.name.replace("_", "-")
     return _AliasedOption(
         [f"--{flag}/--no-{flag}" if value_type is bool else f"--{flag}", field.name],

@@ -18,7 +18,7 @@ from raftkv.cli.admin import restore
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.keys import STATE_KEY, StateHeader
 from raftkv.state.restoring import BUMP_MIN
-from tests.support.commands import environment
+from tests.support.commands import call_raftkv, environment
 from tests.unit.cli.running import run
 from tests.unit.state.driver import Driver
 from tests.unit.storage.backups import write_backup
@@ -201,6 +201,14 @@ def test_without_the_server_packages_it_says_how_to_get_them(tmp_path: Path) -> 
         assert done.stderr.endswith("pip install 'raftkv[server]'\n")
         assert len(done.stderr.splitlines()) == 1
     assert list(tmp_path.iterdir()) == [file]
+
+
+def test_an_empty_data_dir_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = write(tmp_path / "backup")
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    code, _, error = call_raftkv("snapshot", "restore", file, *options(tmp_path), "--data-dir", "")
+    assert (code, b"must not be empty" in error) == (2, True)
 
 
 STOPS_HALF_WAY = """

@@ -50,6 +50,19 @@ def test_flags_win_over_the_environment_over_the_file_over_defaults(started: lis
     assert config.max_request_bytes == 1_572_864
 
 
+@pytest.mark.parametrize("arguments", [("--data-dir", ""), ("--data-dir=",), ("--config", "node.toml")])
+def test_an_empty_data_dir_is_refused_unless_a_node_has_used_the_folder(started, tmp_path, monkeypatch, arguments):
+    monkeypatch.chdir(tmp_path)
+    Path("node.toml").write_text('data-dir = ""')
+    result = call("--name", "n1", *arguments)
+    assert (result.exit_code, started) == (2, [])
+    assert "'--data-dir': must not be empty" in result.output
+    assert call("--name", "n1", "--data-dir", ".").exit_code == 0
+    Path("log.reached-5").touch()
+    assert call("--name", "n1", *arguments).exit_code == 0
+    assert [config.data_dir for config in started] == [Path(), Path()]
+
+
 def test_names_of_etcds_flags_are_understood_but_not_advertised(started: list[NodeConfig], tmp_path: Path) -> None:
     result = call(
         *("--name", "n1", "--data-dir", tmp_path, "--listen-client-urls", "http://127.0.0.1:3379"),
