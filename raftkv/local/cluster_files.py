@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import os
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -43,6 +44,7 @@ _NEW_STATE_FILE = f"{STATE_FILE}.new"
 _REMAINS = {LOCK_FILE: rb"\Z", _NEW_STATE_FILE: rb'\Z|\0|\{\n  "version": \d+,\n  "host": '}
 """The files that an interrupted or failed start leaves without a state file, with the beginning of their content."""
 _REMAINS_OF_COMMAND = {UPGRADE_LOCK_FILE: rb"\Z", **node_code.ORIGIN_BEGINNINGS}
+_LOG_LINE = rb'(.*\n)?\{"ts": ?"[^"]+", ?"level": ?"\w+", ?"event": ?"\w+", ?"node": ?"%b"'
 # Versions up to 0.8.0 kept the supervisor's log of a failed first start. These errors came before the lock file.
 _EARLY_ERRORS = (
     rb"\Z|Usage: raftkv cluster|Traceback .*/raftkv/__main__\.py|(.*\n)?Error: (--python|the node command|base_port)\b"
@@ -73,13 +75,20 @@ def _in_the_way(directory: Path, node_names: Iterable[str], for_command: bool) -
     files += [directory / name for name, start in remains.items() if not begins_with(directory / name, start)]
     for folder in (directory / name for name in node_names):
         folders += [folder, folder / "data"]
-        is_our_log = has_lock_file(directory) and begins_with(folder / "node.log", rb'\Z|.*"event": ?"')
-        if not (is_our_log or node_files.is_used_by_node(folder / "data")):
+        if not (_has_our_log(folder) or node_files.is_used_by_node(folder / "data")):
             files += [folder / "node.log", folder / "syncs.jsonl"]
         if path := node_files.file_in_the_way(folder / "data"):
             files.append(path)
     yield from (path for path in folders if os.path.lexists(path) and not path.is_dir())
     yield from filter(os.path.lexists, files)
+
+
+def _has_our_log(node_folder: Path) -> bool:
+    """Return whether a node has written the folder's node.log. Without the lock file, a line must name that node."""
+    log = node_folder / "node.log"
+    if has_lock_file(node_folder.parent):
+        return begins_with(log, rb'\Z|.*"event": ?"')
+    return begins_with(log, _LOG_LINE % re.escape(os.fsencode(node_folder.name)))
 
 
 def check_first_use_of_tls(directory: Path) -> None:

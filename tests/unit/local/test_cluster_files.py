@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import shutil
 import socket
 import sys
 import tempfile
@@ -69,6 +70,24 @@ def test_what_a_failed_first_start_has_left_is_not_in_the_way(tmp_path, files):
     check_directory(tmp_path, ["n1"], tls=True, for_command=True)
     remove_cluster(Layout(tmp_path, "127.0.0.1", nodes_from_port(2000, 1)))
     assert not tmp_path.exists()
+
+
+@pytest.mark.integration
+def test_a_nodes_own_log_is_not_in_the_way_after_the_other_files_were_deleted(tmp_path):
+    with LocalCluster(1, directory=tmp_path, base_port=None):
+        pass
+    for path in tmp_path.glob("cluster.*"):
+        path.unlink()
+    shutil.rmtree(tmp_path / "n1" / "data")
+    check_directory(tmp_path, ["n1"], tls=None, for_command=True)
+
+
+@pytest.mark.parametrize("line", ['{"event": "login"}', '{"ts":"1","level":"info","event":"login","node":"web"}'])
+def test_the_json_log_of_another_program_is_in_the_way(tmp_path, line):
+    (log,) = leave(tmp_path, "n1/node.log")
+    log.write_text(line + "\n")
+    with pytest.raises(LocalClusterError, match=r"node\.log"):
+        check_directory(tmp_path, ["n1"], tls=None, for_command=True)
 
 
 @pytest.mark.parametrize("tls", [False, True])
