@@ -29,7 +29,7 @@ from typing import Protocol, TypeVar
 from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.common.own_files import remove_tree
 from raftkv.raft.types import ConfState, HardState, Index, SnapshotMeta, Term
-from raftkv.storage import restoring_in_place
+from raftkv.storage import abandoned_staging, restoring_in_place
 from raftkv.storage.data_dir import check_first_use, check_reachable
 from raftkv.storage.errors import StoreOccupied
 from raftkv.storage.log.keys import Identity
@@ -137,10 +137,11 @@ def _take_after(staging_dir: Path, prepared: Path) -> None:
 
 
 @contextlib.contextmanager
-def new_data_dir(target: Path, *, replace: bool = False) -> Iterator[NewDataDir]:
+def new_data_dir(target: Path, *, replace: bool = False, sources: Iterable[Path] = ()) -> Iterator[NewDataDir]:
     """Create a staging directory for the caller to fill.
 
-    If the `with` block succeeds, sync the files and move them to `target`. Otherwise remove them.
+    If the `with` block succeeds, sync the files and move them to `target`. Otherwise remove them. The staging
+    directories of killed commands are removed first, unless they are among the `sources` that the caller will read.
 
     Raises:
         StoreLocked: the node whose data is to be replaced is running.
@@ -150,6 +151,7 @@ def new_data_dir(target: Path, *, replace: bool = False) -> Iterator[NewDataDir]
     check_reachable(target)
     target = target.resolve()
     _check_vacant(target, may_replace=replace)
+    abandoned_staging.remove_abandoned(target, sources)
     if target.exists() and (_is_mount(target) or any(target.iterdir())):
         yield from _in_place(target, replace=replace)
         return
@@ -158,12 +160,13 @@ def new_data_dir(target: Path, *, replace: bool = False) -> Iterator[NewDataDir]
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
         # Use a random name, not the pid. A killed earlier run with the same pid may have left its directory behind.
-        staging_dir = Path(tempfile.mkdtemp(prefix=f"{target.name}.restoring-", dir=target.parent))
-        yield NewDataDir(staging_dir)
-        if target.exists():
-            _take_after(staging_dir, target)
-        _sync_all(staging_dir)
-        staging_dir.rename(target)
+        staging_dir = Path(tempfile.mkdtemp(prefix=abandoned_staging.staging_prefix(target), dir=target.parent))
+        with abandoned_staging.locking(staging_dir):
+            yield NewDataDir(staging_dir)
+            if target.exists():
+                _take_after(staging_dir, target)
+            _sync_all(staging_dir)
+            staging_dir.rename(target)
         try:
             for path in (target, *missing_parents):
                 sync_directory(path.parent)

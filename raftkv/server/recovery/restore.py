@@ -295,7 +295,7 @@ def recover(
             )
     with (
         _as_restore_failed(directories[0], config.data_dir),
-        new_data_dir(config.data_dir, replace=config.replace) as new,
+        new_data_dir(config.data_dir, replace=config.replace, sources=directories) as new,
     ):
         staging_dir = new.staging_dir
         sources = list(dict.fromkeys(map(original_source, directories)))
