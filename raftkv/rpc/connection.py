@@ -31,6 +31,7 @@ from h2 import events
 from h2.errors import ErrorCodes
 from h2.exceptions import FlowControlError, ProtocolError, StreamClosedError, StreamIDTooLowError
 from h2.settings import SettingCodes
+from hpack.exceptions import HPACKError
 from hyperframe.exceptions import HyperframeError
 from hyperframe.frame import GoAwayFrame
 
@@ -234,6 +235,9 @@ class Connection(asyncio.Protocol):
             if self.socket_read_count == 1 and self._on_call is not None and not data.startswith(b"PRI"):
                 is_tls = data.startswith(TLS_HANDSHAKE_BYTE)
                 reason = "it speaks TLS, but this port does not" if is_tls else "it does not speak HTTP/2"
+            elif isinstance(error.__cause__, HPACKError):
+                # The reason is logged, and hpack's message may quote the rest of the block, including a token.
+                reason = f"its headers cannot be decoded: {type(error.__cause__).__name__}"
             else:
                 reason = f"the peer violated the HTTP/2 protocol: {error}"
             # Since 6.2, hyperframe checks settings itself, and h2 drops the error code that it gives.

@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 import pytest
-from hyperframe.frame import GoAwayFrame
+from hyperframe.frame import GoAwayFrame, HeadersFrame
 
 from raftkv.rpc.dialing import dial
 from raftkv.rpc.dropped import LINES_MAX, PERIOD_S, DroppedConnectionLog
@@ -86,3 +86,12 @@ async def test_an_error_that_the_client_reports_is_logged(
         await client.writer.wait_closed()
         await eventually(lambda: caplog.messages)
     assert caplog.messages[0].endswith(f"was dropped: the peer reported HTTP/2 error 3: {logged}")
+
+
+async def test_headers_that_cannot_be_decoded_are_not_quoted(caplog: pytest.LogCaptureFixture) -> None:
+    block = b"\x7f" + b"\xff" * 12 + b"hunter2"  # an index that is too large, and what follows it
+    async with client_of() as client:
+        await client.send(HeadersFrame(1, block, flags=["END_HEADERS"]).serialize())
+        await eventually(lambda: caplog.messages)
+    assert "hunter2" not in caplog.text
+    assert "was dropped: its headers cannot be decoded: " in caplog.messages[0]
