@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from raftkv.common.safe_messages import SafeToLog
 from raftkv.raft.types import NodeId
 
 
-class ConfigError(ValueError):
+class ConfigError(ValueError, SafeToLog):
     """A field of `RaftConfig` has an invalid value."""
 
     def __init__(self, field: str, reason: str) -> None:
@@ -14,7 +15,7 @@ class ConfigError(ValueError):
         self.reason = reason
 
 
-class RaftRefused(Exception):
+class RaftRefused(SafeToLog):
     """Base class for errors raised when the Raft core rejects a call."""
 
 

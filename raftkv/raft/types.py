@@ -14,6 +14,7 @@ import zlib
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from raftkv.common.safe_messages import SafeToLog
 from raftkv.raft.values import value_class
 
 NodeId = int
@@ -292,7 +293,7 @@ class ConfChange:
         return cls(tuple(changes), data[offset:], tuple(stores))
 
 
-class Compacted(LookupError):
+class Compacted(LookupError, SafeToLog):
     """The entry has been compacted into a snapshot and is no longer in the log."""
 
 

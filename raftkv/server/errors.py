@@ -17,8 +17,10 @@ from __future__ import annotations
 import enum
 from typing import Literal
 
+from raftkv.common.safe_messages import SafeToLog
 
-class ConfigError(ValueError):
+
+class ConfigError(ValueError, SafeToLog):
     """A setting is invalid, so the node cannot start.
 
     Attributes:

@@ -26,6 +26,7 @@ import uvloop
 # First, because Homebrew's LevelDB brings tcmalloc, which is known to abort if it is loaded after other C++ libraries.
 import raftkv.storage.leveldb.binding  # noqa: F401
 from raftkv.common import journal
+from raftkv.common.safe_messages import SafeToLog, has_safe_message
 from raftkv.server.assembly import OUTDATED, Node
 from raftkv.server.disk.damage import damage_in
 from raftkv.server.disk.node_storage import (
@@ -39,7 +40,7 @@ from raftkv.server.disk.node_storage import (
     must_join,
 )
 from raftkv.server.environment import Environment
-from raftkv.server.logs import exceptions, log_file
+from raftkv.server.logs import log_file
 from raftkv.server.logs import writer as log_writer
 from raftkv.server.members.join import JoinRefused, join
 from raftkv.server.process import hangup, listeners, open_files
@@ -64,7 +65,7 @@ JOIN_ANEW = -2
 """Returned by `_serve` when this node has no data, and the cluster no longer has its id. `run` then lets it join."""
 
 
-class _StaysDamaged(Exception):
+class _StaysDamaged(SafeToLog):
     """The node cannot start, and --rejoin does not help."""
 
 
@@ -122,7 +123,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
         print(journal.as_error(text), file=sys.stderr)
         return 1
     except Exception as error:
-        if not isinstance(error, ExceptionGroup) and exceptions.has_safe_message(error):
+        if not isinstance(error, ExceptionGroup) and has_safe_message(error):
             log_writer.flush()
             raise  # the CLI prints the message, which is safe because it cannot contain client data
         # The failure is unexpected, so it is not safe to continue.

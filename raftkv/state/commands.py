@@ -38,6 +38,8 @@ import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from raftkv.common.safe_messages import SafeToLog
+
 NodeId = int
 
 _VERSION = 1
@@ -143,11 +145,11 @@ def groups_in_context(context: bytes) -> tuple[Group, ...]:
     return (Group(origin=0, incarnation=0, commands=((seq, kind, payload),)),)
 
 
-class MalformedBatch(ValueError):
+class MalformedBatch(ValueError, SafeToLog):
     """The bytes are not a valid batch. Decoding is deterministic, so all replicas reject the same bytes."""
 
 
-class MalformedCall(ValueError):
+class MalformedCall(ValueError, SafeToLog):
     """The payload is not a valid SESSION_CALL or AS_USER. All replicas reject the same bytes."""
 
 

@@ -15,8 +15,10 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Protocol
 
+from raftkv.common.safe_messages import SafeToLog
 
-class StateDamaged(Exception):
+
+class StateDamaged(SafeToLog):
     """The database is inconsistent: something that must exist is missing or cannot be decoded.
 
     The node can no longer trust its state and must stop. No request can cause this.

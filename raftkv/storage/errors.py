@@ -14,6 +14,7 @@ import errno
 import os
 from pathlib import Path
 
+from raftkv.common.safe_messages import SafeToLog
 from raftkv.common.unreadable import Unreadable
 
 REPLACE_NODE_ADVICE = (
@@ -48,7 +49,7 @@ def has_other_cause(fault: str) -> bool:
     return any(text in fault for text in _OTHER_CAUSES)
 
 
-class StoreUnusable(Exception):
+class StoreUnusable(SafeToLog):
     """A data directory or database that cannot be opened.
 
     Attributes:
@@ -92,7 +93,7 @@ class DiskFailed(StoreDamaged):
     """The disk has reported an I/O error, but all files can be read, so the data counts as intact."""
 
 
-class NodeFatal(Exception):
+class NodeFatal(SafeToLog):
     """The node must stop now, because it cannot trust its own disk."""
 
 
@@ -101,13 +102,13 @@ class CorruptRecord(NodeFatal):
 
     Attributes:
         path: the database.
-        key: the record's key.
+        key: the record's key. It may contain a client's key, so no message may quote it.
         index: the log index, if the record is a log entry.
         fault: what is wrong with it.
     """
 
     def __init__(self, path: Path, key: bytes, fault: str, *, index: int | None = None) -> None:
-        where = f"record {key!r}" if index is None else f"log entry {index}"
+        where = "a record cannot be read" if index is None else f"log entry {index}"
         damage = f"the data read from this node's disk differs from what was written; {DAMAGE_ADVICE}"
         super().__init__(f"{path}: {where}: {fault}; {OTHER_CAUSE_ADVICE if has_other_cause(fault) else damage}")
         self.path = path
@@ -134,7 +135,7 @@ class SyncFailed(WriteFailed):
     """
 
 
-class SnapshotFailed(Exception):
+class SnapshotFailed(SafeToLog):
     """A snapshot could not be transferred, or is damaged. The node can keep running."""
 
 

@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from raftkv.common.safe_messages import safe_message_of
 from raftkv.storage.errors import CorruptRecord
 from raftkv.storage.leveldb.files import Version
 from raftkv.storage.log.keys import pack_meta
@@ -107,7 +108,8 @@ def main(tasks: Mapping[str, Callable[..., dict[str, object]]] = _TASKS) -> None
         result = tasks[sys.argv[1]](**json.loads(line))
     except Exception as error:  # noqa: BLE001 - every error is reported to the parent
         kind = "OSError" if isinstance(error, OSError) else type(error).__name__
-        result = {"fault": kind, "text": error.fault if isinstance(error, CorruptRecord) else str(error)}  # no key
+        # The node logs this text. The path and the advice of a `CorruptRecord` would be those of the copy.
+        result = {"fault": kind, "text": error.fault if isinstance(error, CorruptRecord) else safe_message_of(error)}
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
     os.write(_STDOUT, json.dumps(result).encode())
 

@@ -420,4 +420,4 @@ def _verify_checksums(
                 raise damage.found(key, "checksum does not match")
             yield key, value[:-4]
     except leveldb.Error as error:
-        raise damage.found(key, f"the record at or after it: {error_text(error)}") from error
+        raise damage.found(key, error_text(error)) from error

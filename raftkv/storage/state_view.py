@@ -181,7 +181,7 @@ class StateView:
             except leveldb.IteratorInvalidError:  # no key is left
                 return False
             except leveldb.Error as error:
-                raise self._unreadable(key, error) from error
+                raise self._damage.found(key, error_text(error)) from error
 
     def _move_on(self, start: bytes, stop: bytes | None, last_key: bytes | None, reverse: bool) -> None:
         """Move the cursor to the key that follows `last_key`, or to the first one of the range."""
@@ -199,6 +199,3 @@ class StateView:
     def _check_open(self) -> None:
         if not self._number:
             raise RuntimeError("the view is closed")
-
-    def _unreadable(self, key: bytes, error: leveldb.Error) -> CorruptRecord:
-        return self._damage.found(key, f"the record at or after it: {error_text(error)}")

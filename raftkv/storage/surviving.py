@@ -166,7 +166,7 @@ def errors_naming_original(copy: Path, original: Path) -> Iterator[None]:
         advice = error.advice if isinstance(error, StoreFormatUnknown) else RECOVERY_ADVICE
         raise type(error)(Path(with_original_path(str(error.path))), with_original_path(error.fault), advice) from error
     except CorruptRecord as error:
-        location = f"record {error.key!r}" if error.index is None else f"log entry {error.index}"
+        location = "a record cannot be read" if error.index is None else f"log entry {error.index}"
         raise StoreDamaged(original, f"{location}: {with_original_path(error.fault)}", RECOVERY_ADVICE) from error
 
 

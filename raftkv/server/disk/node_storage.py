@@ -28,11 +28,12 @@ from raftkv._pb import raft_pb2
 from raftkv.common import journal
 from raftkv.common.node_files import DATABASE
 from raftkv.common.own_files import remove_folder, write_own_file
+from raftkv.common.safe_messages import safe_message_of
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
 from raftkv.server.disk.budget import DiskBudget
 from raftkv.server.disk.damage import damage_in, report_failed_reads
-from raftkv.server.logs.exceptions import location_of, safe_message_of
+from raftkv.server.logs.exceptions import location_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.server.process.open_files import extra_tables_max, pinned_files_max
 from raftkv.server.settings.config import NodeConfig, address_of, founding_conf, has_port, member_id

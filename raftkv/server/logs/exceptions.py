@@ -1,8 +1,8 @@
 """Formats exceptions for the log without leaking client data.
 
 An exception's type and stack frames are always logged, and are enough to locate the bug. The message is omitted if it
-might contain client data. For example, a KeyError quotes the key, and a ValueError may quote the input. Local variables
-are never logged, because they may hold entire requests.
+might contain client data; see `raftkv.common.safe_messages`. Local variables are never logged, because they may hold
+entire requests.
 """
 
 from __future__ import annotations
@@ -16,45 +16,15 @@ from typing import Any, Final
 
 from structlog.typing import EventDict
 
+from raftkv.common.safe_messages import safe_message_of
+
 FRAMES_MAX: Final = 12
 """Only this many innermost frames of each exception are logged."""
 EXCEPTIONS_MAX: Final = 5
 """The maximum number of exceptions in one log line, including causes and members of exception groups."""
-TEXT_MAX: Final = 500
-"""An exception message is truncated to this many characters."""
 _MODULE_PREFIX: Final = "raftkv."
 _IMPORT_ROOT: Final = Path(__file__).parents[3]  # the directory that contains the package `raftkv`
-# The messages of these exceptions mention files, attributes and states, but never client data.
-_SAFE_MESSAGE_TYPES: Final = (
-    OSError,
-    AttributeError,
-    NameError,
-    ImportError,
-    AssertionError,
-    RuntimeError,
-    MemoryError,
-)
 _ExceptionFields = dict[str, Any]  # the log fields that describe one exception
-
-
-def has_safe_message(error: BaseException) -> bool:
-    """Return whether the exception's message is certain to contain no client data.
-
-    That holds for `_SAFE_MESSAGE_TYPES`, and for raftkv's own exception classes and their subclasses.
-    """
-    return isinstance(error, _SAFE_MESSAGE_TYPES) or any(
-        error_class.__module__.startswith(_MODULE_PREFIX) for error_class in type(error).__mro__
-    )
-
-
-def safe_message_of(error: BaseException) -> str:
-    """Return the exception's message if it is safe to log, and otherwise a placeholder that gives its length."""
-    text = " ".join(str(error).split())
-    if isinstance(error, BaseExceptionGroup):
-        return f"errors: {len(error.exceptions)}"
-    if not text or has_safe_message(error):
-        return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}... ({len(text)} characters)"
-    return f"({len(text)}-character message omitted because it may contain client data)"
 
 
 def location_of(error: BaseException) -> str:

@@ -216,8 +216,21 @@ def setup(config: NodeConfig) -> LogWriter:
     # Libraries log only warnings and errors. At the debug level, their info lines are included too.
     root.setLevel(max(level, logging.WARNING) if level > logging.DEBUG else logging.INFO)
     logging.captureWarnings(True)
+    # Python's own hooks would print the message of any exception, and of its causes.
+    sys.excepthook = _on_uncaught_exception
+    sys.unraisablehook = _on_unraisable_exception
     threading.excepthook = _on_thread_exception
     return writer
+
+
+def _on_uncaught_exception(_type: type[BaseException], error: BaseException, _traceback: object) -> None:
+    structlog.get_logger().error("internal_error", exc_info=error)
+    flush()
+
+
+def _on_unraisable_exception(hook_args: sys.UnraisableHookArgs) -> None:
+    """Log an exception that Python ignores, such as one from a finalizer."""
+    structlog.get_logger().error("internal_error", detail="an exception was ignored", exc_info=hook_args.exc_value)
 
 
 def _on_thread_exception(hook_args: threading.ExceptHookArgs) -> None:

@@ -31,6 +31,7 @@ from raftkv._pb.cluster_pb2 import (
     MemberListResponse,
 )
 from raftkv.common import time_limits
+from raftkv.common.safe_messages import SafeToLog
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.dialing import Dial  # a function that takes (address, connect timeout) and opens a connection
 from raftkv.rpc.trailers import ERROR_TRAILER
@@ -70,7 +71,7 @@ _PERMANENT_ERROR_CODES = (
 )
 
 
-class JoinRefused(Exception):
+class JoinRefused(SafeToLog):
     """The cluster has permanently rejected this node. The message gives the reason."""
 
 

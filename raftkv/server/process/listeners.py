@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftkv.common.host_port import split_host_port
+from raftkv.common.safe_messages import SafeToLog
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.methods import MethodServer
 from raftkv.rpc.server import Server
@@ -22,7 +23,7 @@ HEALTH_PATH: Final = "/grpc.health.v1.Health/Check"
 """Health checks are served even while the node has too many connections, so that a busy node does not appear dead."""
 
 
-class BindError(Exception):
+class BindError(SafeToLog):
     """The node cannot listen on an address.
 
     Attributes:

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from raftkv._pb.cluster_pb2 import MemberListResponse
 from raftkv.common import time_limits
+from raftkv.common.safe_messages import SafeToLog
 from raftkv.replica.admission.damaged import DamagedMember
 from raftkv.replica.admission.history import History
 from raftkv.rpc.call import CallStatus
@@ -38,7 +39,7 @@ WAIT_S: Final = 8.0
 _BY_HAND: Final = f"if the cluster works without this node, {REPLACE_NODE_ADVICE}; {MAJORITY_LOST_ADVICE}"
 
 
-class DataKept(Exception):
+class DataKept(SafeToLog):
     """The node may not give up its data."""
 
     def __init__(self, reason: str, advice: str = _BY_HAND) -> None:

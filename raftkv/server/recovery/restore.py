@@ -23,6 +23,7 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
+from raftkv.common.safe_messages import SafeToLog
 from raftkv.raft.types import ConfState, Index, Term
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.survivors import OldClusterSummary, recover_state
@@ -58,7 +59,7 @@ _RECOVERED_TWICE = (
 )
 
 
-class RestoreFailed(Exception):
+class RestoreFailed(SafeToLog):
     """The operation failed and left no files behind. The message gives the reason."""
 
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import structlog
 
+from raftkv.common.safe_messages import SafeToLog
 from raftkv.raft.types import SnapshotMeta
 from raftkv.state.consistency import StateInconsistent
 from raftkv.storage.errors import SnapshotFailed, SyncFailed, WriteFailed
@@ -33,7 +34,7 @@ _ERROR_TYPES_BY_NAME: Final = {
 """The error types that are re-raised in this process when the worker reports them."""
 
 
-class WorkerFailed(Exception):
+class WorkerFailed(SafeToLog):
     """The worker could not be started, or failed for a reason unrelated to the disk or the snapshot."""
 
 

@@ -376,10 +376,13 @@ def is_locked(path: Path) -> bool:
 
 
 def error_text(error: BaseException) -> str:
-    """Return an error's message as a string. The LevelDB binding provides messages as bytes."""
+    """Return an error's message as a string that may be logged. The LevelDB binding provides messages as bytes."""
     if isinstance(error, leveldb.Error) and error.args and isinstance(error.args[0], bytes):
-        return error.args[0].decode("utf-8", "replace")
-    return str(error) or type(error).__name__
+        text = error.args[0].decode("utf-8", "replace")
+    else:
+        text = str(error) or type(error).__name__
+    # Only this one of LevelDB's errors quotes a key, which is the rest of its message.
+    return "Corruption: corrupted key" if "Corruption: corrupted key for " in text else text
 
 
 def _database_files(path: Path) -> Iterator[Path]:

@@ -35,6 +35,7 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
+from raftkv.common.safe_messages import SafeToLog
 from raftkv.raft.types import ConfState, Entry, EntryKind, NodeId, SnapshotMeta, StoreRecord, TermStart
 from raftkv.raft.values import value_class
 from raftkv.storage.checksum import crc32c
@@ -86,7 +87,7 @@ _META_EXTENSION = struct.Struct(">HHHH")  # format 3 only: lengths of joining, s
 _STORE_RECORD = struct.Struct(">QQQ")
 
 
-class BadRecord(ValueError):
+class BadRecord(ValueError, SafeToLog):
     """A record is corrupt. The message describes the problem."""
 
 

@@ -20,6 +20,8 @@ import raftkv
 from raftkv import Key, Put
 from raftkv._pb import kv_pb2, lock_pb2
 from raftkv.local import LocalCluster
+from tests.support.waiting import until
+from tests.unit.storage.stores import flip
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -98,3 +100,22 @@ def test_a_marker_that_was_written_is_in_no_log(raftkv_cluster_factory: Factory)
         log = cluster.log(name).read_text()
         assert '"event":"became_leader"' in log or '"event":"node_started"' in log
         assert marker not in log
+
+
+@pytest.mark.full
+def test_the_last_words_about_a_damaged_table_quote_no_key(raftkv_cluster_factory: Factory) -> None:
+    cluster = raftkv_cluster_factory(nodes=1, arguments=("--log-level", "debug"))
+    marker = f"secret{secrets.token_hex(8)}"
+    with raftkv.Client(cluster.endpoints, timeout=30) as client:
+        for number in range(300):
+            client.put(f"{marker}/{number}", marker)
+        client.maintenance.defragment()
+    cluster.stop("n1")
+    flip(max(cluster.directory.glob("n1/data/state-*/*.ldb"), key=lambda path: path.stat().st_size), 200)
+    cluster.restart("n1", wait=False)
+    with raftkv.Client(cluster.endpoints, timeout=10) as client, contextlib.suppress(raftkv.RaftkvError):
+        client.put(f"{marker}/0", marker)
+    until(lambda: "member replace n1" in cluster.log("n1").read_text())
+    log = cluster.log("n1").read_text()
+    assert marker not in log
+    assert marker.encode().hex() not in log

@@ -219,14 +219,14 @@ def test_a_value_that_went_bad_is_noticed(tmp_path: Path) -> None:
         raw = store._engine.batch(sync=False)
         raw.put(b"b", bad)
         store._engine.write(raw, sync=False)
-        with pytest.raises(CorruptRecord, match=r"state-1: record b'b': checksum does not match") as caught:
+        with pytest.raises(CorruptRecord, match=r"state-1: a record cannot be read: checksum does not match") as caught:
             store.get(b"b")
         assert caught.value.key == b"b"
         for reverse in (False, True):
-            with pytest.raises(CorruptRecord, match="record b'b'"):
+            with pytest.raises(CorruptRecord, match="checksum does not match"):
                 list(store.iterate(b"", None, reverse=reverse))
         view = store.view()
-        with pytest.raises(CorruptRecord, match="record b'b'"):
+        with pytest.raises(CorruptRecord, match="checksum does not match"):
             view.get(b"b")
         view.close()
     assert store.get(b"a") == b"1"

@@ -12,7 +12,10 @@ from pathlib import Path
 import pytest
 
 from raftkv._pb import kv_pb2
-from raftkv.server.logs.exceptions import EXCEPTIONS_MAX, FRAMES_MAX, describe_exception, location_of, safe_message_of
+from raftkv.common.safe_messages import safe_message_of
+from raftkv.rpc.call import CallStatus
+from raftkv.server.errors import InvalidField
+from raftkv.server.logs.exceptions import EXCEPTIONS_MAX, FRAMES_MAX, describe_exception, location_of
 from raftkv.server.logs.writer import LINE_BYTES_MAX, LogWriter, console_renderer, render_json
 from raftkv.state import validate
 from raftkv.storage.errors import SnapshotFailed
@@ -64,7 +67,14 @@ else:
 thread = threading.Thread(target=Request().fail, name="worker")
 thread.start()
 thread.join()
-writer.flush()
+class Finalized:
+    def __del__(self):
+        Request().fail()
+Finalized()
+try:
+    Request().fail()
+except KeyError as error:
+    raise RuntimeError("uncaught") from error
 """
 
 
@@ -80,9 +90,12 @@ def caught(call: Callable[[], object]) -> Exception:
 @pytest.mark.parametrize("debug", [(), ("debug",)], ids=["", "debug"])
 def test_no_way_into_the_log_shows_what_a_request_held(form: str, loop: str, debug: tuple[str, ...]) -> None:
     command = [sys.executable, "-c", PROGRAM, form, loop, *debug]
-    done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
+    assert done.returncode == 1
     assert SECRET not in done.stderr + done.stdout
-    assert done.stderr.count("internal_error") == 5, done.stderr
+    assert done.stderr.count("internal_error") == 7, done.stderr
+    assert "__del__" in done.stderr
+    assert "uncaught" in done.stderr
     assert "node_failed" in done.stderr
     assert "doomed" in done.stderr
     assert "worker" in done.stderr
@@ -105,6 +118,12 @@ def test_texts_that_name_no_data_are_shown() -> None:
     )
     assert safe_message_of(ValueError()) == ""
     assert len(safe_message_of(RuntimeError("x" * 100_000))) < 1000
+
+
+def test_being_our_own_does_not_make_a_message_safe() -> None:
+    future_error = type("FutureError", (Exception,), {"__module__": "raftkv.state.future"})
+    for error in (future_error(SECRET), InvalidField("key", SECRET), CallStatus("NOT_FOUND", SECRET)):
+        assert SECRET not in json.dumps(describe_exception(error))
 
 
 def test_the_place_is_that_in_our_own_code() -> None:
