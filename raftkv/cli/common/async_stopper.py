@@ -12,6 +12,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar, TypeVarTuple
 
+from raftkv.cli.common.stderr_relay import write_in_background
 from raftkv.cli.common.stopping import Stopper
 
 POLL_S = 0.05
@@ -25,6 +26,12 @@ _Arguments = TypeVarTuple("_Arguments")
 def in_worker(function: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> asyncio.Future[_Result]:
     """Call `function` in the worker thread, after all earlier such calls."""
     return asyncio.get_running_loop().run_in_executor(_WORKER, function, *arguments)
+
+
+def start_threads() -> None:
+    """Start the threads that a stop needs. Later, a runaway command may have used up the limit on processes."""
+    _WORKER.submit(lambda: None)
+    write_in_background(b"")
 
 
 class AsyncStopper:

@@ -26,7 +26,7 @@ from typing import Self
 
 import click
 
-from raftkv.cli.common.async_stopper import AsyncStopper, in_worker
+from raftkv.cli.common.async_stopper import AsyncStopper, in_worker, start_threads
 from raftkv.cli.common.descendants import Descendants, find_bystanders
 from raftkv.cli.common.orphans import Reaper
 from raftkv.cli.common.stopping import Stopper
@@ -132,6 +132,7 @@ class Child:
             program = shutil.which(command[0]) or command[0]  # Windows itself would find only an .exe
             start = asyncio.create_subprocess_exec(program, *command[1:], stdin=stdin, stderr=stderr, env=variables)
             return cls(await start, None, None, shares_terminal=True)
+        start_threads()
         shares_terminal = inherit_terminal and _is_in_foreground()
         # A child with its own session cannot be confused with raftkv's other children.
         has_bystanders = inherit_terminal and reaper is not None and reaper.has_children()

@@ -22,11 +22,10 @@ import psutil
 
 from raftkv.cli.common.descendants import Descendant
 
-# A shell makes groups for job control, and does not stop them when it gets a signal.
-_SHELLS = r"(a|ba|c|da|fi|k|lk|mk|o|ok|pdk|rba|tc|y|ya|z)?sh|bsd-csh|elvish|nu|xonsh"
-# These programs make no groups, so their child has made its own. They would wait for that child after a signal.
-_WRAPPERS = r"g?(make|time|timeout)"
-_NEVER_OWNERS = re.compile(rf"-?({_SHELLS}|{_WRAPPERS})(-?[\d.]+)?(-static)?")
+_SHELL = re.compile(r"-?((a|ba|c|da|fi|k|lk|mk|o|ok|pdk|rba|tc|y|ya|z)?sh|bsd-csh|elvish|nu|xonsh)(-?[\d.]+|-static)?")
+"""A shell makes groups for job control, and does not stop them when it gets a signal."""
+_WRAPPER = re.compile(r"g?(make|time|timeout)|tini(-static)?|docker-init|catatonit")
+"""These programs only wait for their child, or pass a signal on to it without reaching the rest of its group."""
 _TIMEOUT = re.compile("g?timeout")
 
 
@@ -34,15 +33,20 @@ def find_owners(processes: Sequence[Descendant]) -> dict[int, Descendant]:
     """Return the owner of each process group that has one among `processes`."""
     by_pid = {each.pid: each for each in processes}
     owners: dict[int, Descendant] = {}
+    interrupted_scripts: set[int] = set()
     for each in processes:
         parent = each.parent
         if parent is None or parent.pid not in by_pid or parent.group == each.group or each.group == os.getpgrp():
             continue
         # If the leader has exited, any other member shows which program has started the group.
-        is_leader = by_pid.get(each.group, each) == each
-        if is_leader and not (each.is_runner or _is_named(each, _TIMEOUT)) and _can_own(parent):
+        if by_pid.get(each.group, each) != each:
+            continue
+        if _is_named(parent, _SHELL):
+            interrupted_scripts.add(parent.group)
+        elif not (each.is_runner or parent.is_runner or _is_named(each, _TIMEOUT) or _is_named(parent, _WRAPPER)):
             owners[each.group] = parent
-    return owners
+    # A script whose step gets the signal must get it too, or it would go on with its next step.
+    return {group: owner for group, owner in owners.items() if group not in interrupted_scripts}
 
 
 class OwnedGroups:
@@ -69,14 +73,20 @@ class OwnedGroups:
         """Release and return the groups whose owner has exited or is in `killed`. This does not search the table."""
         self._left_out = {group: owner for group, owner in self._left_out.items() if _exists(group)}
         groups = {group for group, owner in self._left_out.items() if owner in killed or not _runs(owner)}
-        self._release(groups)
+        self.note_release(groups)
         return groups
 
     def release_all(self) -> set[int]:
         """Release and return all groups that are left out."""
         groups = set(self._left_out)
-        self._release(groups)
+        self.note_release(groups)
         return groups
+
+    def note_release(self, groups: set[int]) -> None:
+        """Record that these groups get their SIGTERM now."""
+        for group in groups:
+            self._left_out.pop(group, None)
+            self._released_at[group] = time.monotonic()
 
     def is_left_out(self, group: int) -> bool:
         """Return whether the group still waits for its owner."""
@@ -89,15 +99,6 @@ class OwnedGroups:
     def released_at(self, group: int) -> float:
         """Return the monotonic time at which the group was released, or minus infinity if it was not."""
         return self._released_at.get(group, -math.inf)
-
-    def _release(self, groups: set[int]) -> None:
-        for group in groups:
-            del self._left_out[group]
-            self._released_at[group] = time.monotonic()
-
-
-def _can_own(process: Descendant) -> bool:
-    return not (process.is_runner or _is_named(process, _NEVER_OWNERS))
 
 
 def _is_named(process: Descendant, pattern: re.Pattern[str]) -> bool:

@@ -71,16 +71,14 @@ class Stopper:
         """
         our_group = os.getpgrp()
         processes = self._descendants.find()
-        recipients = self._recipients(processes)
         if signal_number == signal.SIGHUP and os.getsid(0) == os.getpid():
             # A terminal that closes signals only the session's leader, which is raftkv itself under `ssh -t`.
-            nested = [each for each in processes if each.runner is not None and each.group == our_group]
-            _signal(recipients + nested, signal_number)
+            _signal([each for each in processes if each.runner is None or each.group == our_group], signal_number)
             return
         # A newer group is the script's cleanup, as in `trap 'timeout 30 ./clean-up' EXIT`.
         sent_at = received_at - HEAD_START_S
         groups = {each.group for each in processes if time.monotonic() - each.age_s() < sent_at} - {our_group}
-        _signal([each for each in recipients if each.group in groups], signal_number)
+        _signal([each for each in self._recipients(processes) if each.group in groups], signal_number)
 
     def begin_to_stop_remaining(self, grace_s: float) -> None:
         """Set the deadline for the processes that have outlived the command. `check_processes` then stops them."""
@@ -95,12 +93,13 @@ class Stopper:
         else:
             processes = self._descendants.find()
             nested = [each for each in processes if each.runner is not None]
-            self._ask_groups(processes, {*left_out, *find_owners(nested)})
+            self._ask_groups(processes, {*self._with_steps(processes, left_out), *find_owners(nested)})
 
     def check_owners(self) -> bool:
         """Send SIGTERM to the groups whose owner has ended. Return whether any group is still left out."""
         if groups := self._owned_groups.release(self._killed):
-            self._ask_groups([each for each in self._descendants.find() if each.runner is None], groups)
+            processes = self._descendants.find()
+            self._ask_groups([each for each in processes if each.runner is None], self._with_steps(processes, groups))
         return self._owned_groups.is_any_left_out()
 
     def check_processes(self, grace_s: float) -> bool:
@@ -135,6 +134,15 @@ class Stopper:
         # A nested raftkv does not know why it gets SIGTERM, so it would leave out the owned groups of its command.
         owners = find_owners(processes)
         return [each for each in processes if each.runner is None or each.group in owners]
+
+    def _with_steps(self, processes: Sequence[Descendant], released: set[int]) -> set[int]:
+        """Return the `released` groups and the ownerless groups that they have started, such as those of `timeout`."""
+        groups = set(released)
+        for each in self._recipients(processes):
+            if each.runner is None and each.parent is not None and each.parent.group in groups:
+                groups.add(each.group)
+        self._owned_groups.note_release(groups - released)
+        return groups
 
     def _deadline(self, process: Descendant, grace_s: float) -> float:
         if process.is_lock_holder:

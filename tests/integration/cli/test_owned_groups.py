@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 
 import pytest
 
@@ -125,13 +126,45 @@ def test_an_owned_group_gets_sigterm_at_once_after_max_runtime(shell):
 
 
 @full
-def test_an_owned_group_is_left_out_when_the_terminal_of_a_session_leader_closes(shell):
+def test_an_owned_group_gets_sighup_when_the_terminal_of_a_session_leader_closes(shell):
     shell.open("sh", "-c", "exec " + shell.command(f"exec {OWNER}"), in_terminal=True)
     shell.pid()
     shell.terminal.close()
-    assert shell.read("owner.signals") == "SIGHUP"
+    assert (shell.read("owner.signals"), shell.read("step.signals")) == ("SIGHUP", "SIGHUP")
+
+
+@full
+def test_an_owned_script_gets_the_signal_together_with_its_step_under_timeout(shell):
+    script = 'trap "echo yes > trapped; exit" TERM; timeout 1h ./step; timeout 1h ./step next'
+    shell.start(f"./step owner sh -c '{script}'", in_terminal=False)
+    shell.pid()
+    shell.stop("SIGTERM")
+    shell.read("step.signals")
     assert shell.keeps_waiting()
+    shell.end()
+    assert (shell.read("trapped"), shell.peek("next.pid"), shell.fate("owner")) == ("yes", "", "runs")
+
+
+@full
+@pytest.mark.parametrize("wrapper", ["", "trap : TERM;"])
+def test_a_later_step_of_an_owned_script_gets_sigterm_together_with_the_script(shell, wrapper):
+    script = "trap : TERM; ./step; timeout 1h ./step next; exit"
+    shell.start(f"{wrapper} ./step owner sh -c '{script}'; ./step cleanup", in_terminal=False)
+    stop_and_see_the_group_left_out(shell)
+    shell.end()
+    shell.pid("next")
+    assert shell.keeps_waiting()
+    assert shell.signals("next") == []
     shell.end("owner")
+    assert shell.read("next.signals").split()[0] == "SIGTERM"
+
+
+@full
+def test_the_group_that_a_containers_init_has_made_gets_the_signal_at_once(shell):
+    (shell.folder / "tini").symlink_to(sys.executable)
+    shell.start("exec ./tini -IS step.py owner ./step", in_terminal=False)
+    shell.pid()
+    shell.stop("SIGTERM")
     assert shell.read("step.signals") == "SIGTERM"
 
 

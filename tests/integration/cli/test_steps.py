@@ -178,6 +178,27 @@ def test_a_signal_counts_if_it_arrives_together_with_the_commands_exit(shell, ru
     assert shell.fate() == "killed"
 
 
+NO_MORE_THREADS = """
+import os, threading
+def start_unless_the_step_runs(self, start=threading.Thread.start):
+    if os.path.exists("step.pid") and self.name.startswith("raftkv-"):
+        raise RuntimeError("can't start new thread")
+    start(self)
+threading.Thread.start = start_unless_the_step_runs"""
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("stop", "code"), [("SIGTERM", "143"), ("loss", "125")])
+def test_a_command_that_has_used_up_the_limit_on_processes_is_stopped(shell, stop, code):
+    run_raftkv_after(shell, NO_MORE_THREADS)
+    shell.start("./step", in_terminal=False)
+    shell.pid()
+    shell.stop(stop)
+    assert shell.read("step.signals") == "SIGTERM"
+    shell.end()
+    assert shell.read("code") == code
+
+
 SLOW_FIRST_SEARCH = """
 import pathlib, time
 from raftkv.cli.common.descendants import Descendants
