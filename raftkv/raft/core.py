@@ -163,6 +163,7 @@ class Raft:
         self.lead_transferee: NodeId = 0  # the target of the current leadership transfer; 0 if none
         self.append_due = False  # some follower may lack entries: send appends with the next Ready
         self.transfer_elapsed = 0  # ticks since the transfer began
+        self.transfer_token = 0  # the first heartbeat round since the transfer began
         # *Thrifty* replication saves work: a new entry goes to a bare majority first, and to the other followers later.
         self.thrifty = ThriftyReplication(self)
         self.slow_leader = SlowLeader(self)  # hands over if this node's disk holds the cluster back
@@ -400,7 +401,7 @@ class Raft:
             self.thrifty.include_in_next_append(peer)
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Transfer leadership to the voter `target` once `target` has the whole log.
+        """Transfer leadership to the voter `target` once `target` has the whole log and has answered a new heartbeat.
 
         The transfer is aborted after `config.election_ticks`, or somewhat later if disks are slow.
 

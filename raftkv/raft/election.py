@@ -351,10 +351,11 @@ def on_vote_reply(raft: Raft, sender: NodeId, message: VoteReply) -> None:
 
 def on_timeout_now(raft: Raft, sender: NodeId, message: TimeoutNow) -> None:
     """Campaign immediately because the leader is transferring leadership to this node. Ignore a stale message."""
-    # A stale message must not depose a leader that has aborted the transfer (raft-rs #234). To prevent that, the leader
-    # appends an empty entry when it aborts:
+    # This message may arrive after the leader has aborted the transfer (raft-rs #234). The leader appends an empty
+    # entry when it aborts:
     # - If we have that entry, our log no longer ends at `last_index`, so the check below fails.
-    # - If we lack that entry, we campaign. But the voters that have the entry refuse us, so we cannot win.
+    # - If we lack that entry, we campaign. The voters that have the entry refuse us, but our new term still deposes the
+    #   leader. That is why the leader sends this message only to a target that has just answered.
     if raft.role is Role.FOLLOWER and sender == raft.leader and message.last_index == raft.log.last:
         campaign(raft, TRANSFER)
 

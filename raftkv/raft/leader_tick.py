@@ -39,7 +39,6 @@ def tick(raft: Raft) -> None:
         raft.become_follower(raft.term, leader=0, why="no quorum answers")
         return
     raft.heartbeat_due = True  # the heartbeats go out with Raft's next batch of messages
-    transfer.send_timeout_now(raft)  # during a transfer, resend TimeoutNow in case it was lost
     raft.room.tick()
     automatic_changes.tick(raft)  # proposes conf changes that are due, such as promoting a learner
 

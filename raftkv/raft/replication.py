@@ -229,7 +229,7 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
         if progress.next <= log.last:
             raft.append_due = True
         if sender == raft.lead_transferee:
-            transfer.send_timeout_now(raft)
+            transfer.on_target_reply(raft)
 
 
 def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> None:
@@ -250,6 +250,8 @@ def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> N
     if progress.acked_token < message.token <= raft.heartbeat_token:
         progress.acked_token = message.token
         raft.reads.confirm_rounds()
+        if sender == raft.lead_transferee:
+            transfer.on_target_reply(raft)
     if progress.state is ProgressState.SNAPSHOT:
         return
     acked_recently, progress.acked_since_heartbeat = progress.acked_since_heartbeat, False

@@ -1,9 +1,12 @@
 """Leadership transfer: to a chosen voter, or to the best successor when the leader must step down.
 
-The leader waits until the target has the whole log. Meanwhile it accepts no proposals, so that the target can catch up.
-It then sends `TimeoutNow`, and the target campaigns in a later term. The leader allows one election timeout for the
-transfer, plus the time that the voters need to write their votes to disk. After that, it aborts the transfer and keeps
-leading.
+The leader waits until the target has the whole log, and has answered a heartbeat that was sent after the transfer
+began. Meanwhile it accepts no proposals, so that the target can catch up. It then sends `TimeoutNow`, and the target
+campaigns in a later term. The leader allows one election timeout for the transfer, plus the time that the voters need
+to write their votes to disk. After that, it aborts the transfer and keeps leading.
+
+`TimeoutNow` cannot be taken back. A target that hangs would obey it on waking, and its new term would depose a leader
+that has long given up the transfer. So the leader sends and repeats it only in response to a reply from the target.
 
 `raft.lead_transferee` is the target of the current transfer, or 0 if there is none.
 
@@ -57,19 +60,19 @@ def start(raft: Raft, target: NodeId, why: str = "") -> None:
     raft.lead_transferee = target
     raft.transfer_elapsed = 0
     raft.event("transfer_started", peer=target, detail=why)  # for logging
-    if not send_timeout_now(raft):
-        raft.progress[target].paused = False  # send the missing entries even if a reply from the target is outstanding
-        # *Thrifty* replication sends an append to only a majority at first, which might leave out the target.
-        raft.thrifty.send_next_append_to_all()
+    # A reply that is already in flight echoes an earlier token, so it cannot pass for an answer to the next round.
+    raft.transfer_token = raft.heartbeat_token + 1
+    raft.request_heartbeat()
+    raft.progress[target].paused = False  # send the missing entries even if a reply from the target is outstanding
+    # *Thrifty* replication sends an append to only a majority at first, which might leave out the target.
+    raft.thrifty.send_next_append_to_all()
 
 
-def send_timeout_now(raft: Raft) -> bool:
-    """Send `TimeoutNow` to the transfer target if it has the whole log. Return whether the message was sent."""
-    progress = raft.progress.get(raft.lead_transferee)
-    if progress is None or progress.match != raft.log.last:
-        return False
-    raft.send(raft.lead_transferee, TimeoutNow(raft.term, raft.log.last))
-    return True
+def on_target_reply(raft: Raft) -> None:
+    """Send `TimeoutNow` to the target if it has the whole log, and has answered a heartbeat of this transfer."""
+    progress = raft.progress[raft.lead_transferee]
+    if progress.match == raft.log.last and progress.acked_token >= raft.transfer_token:
+        raft.send(raft.lead_transferee, TimeoutNow(raft.term, raft.log.last))
 
 
 def tick(raft: Raft) -> None:
@@ -84,14 +87,18 @@ def abort(raft: Raft) -> None:
     """Cancel the transfer and remain leader."""
     raft.event("transfer_aborted", peer=raft.lead_transferee)
     raft.lead_transferee = 0
-    # A delayed `TimeoutNow` may still reach the target. Appending an empty entry makes that message harmless:
+    # A delayed `TimeoutNow` may still reach the target. Appending an empty entry limits the harm:
     # - If the target has the entry, it ignores the message, because its log no longer ends at `TimeoutNow.last_index`.
-    # - If the target lacks the entry, it campaigns. But it cannot win once a majority has the entry.
+    # - If the target lacks the entry, it campaigns. It cannot win once a majority has the entry, but its new term still
+    #   deposes this leader, and writes pause until the next election.
     raft.append_as_leader([Entry(raft.log.last + 1, raft.term, EntryKind.NORMAL, b"")])
 
 
 def hand_over(raft: Raft, why: str, among: Collection[NodeId] | None = None) -> None:
     """Step down, and send `TimeoutNow` to the voter that has been sent the most entries.
+
+    This does not wait for an answer from that voter. If the voter obeys late, it only reaches the next term, which
+    deposes no leader that was elected meanwhile.
 
     Args:
         raft: the leader.

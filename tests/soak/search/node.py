@@ -356,8 +356,10 @@ class Node:
             raft.thrifty.reset()
         if not raft.config.thrifty_bytes_max:
             raft.thrifty.reset()
-        for progress in raft.progress.values():
-            if not raft.reads.has_rounds:  # a later round has a higher token
+        if not raft.lead_transferee:
+            raft.transfer_token = 0
+        for peer, progress in raft.progress.items():
+            if not raft.reads.has_rounds and peer != raft.lead_transferee:  # a later round has a higher token
                 progress.acked_token = 0
             # These two only hold back a message. Without them it is sent, and may be lost.
             progress.commit_sent, progress.acked_since_heartbeat = 0, False

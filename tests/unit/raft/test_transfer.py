@@ -2,12 +2,41 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
+
 import pytest
 
+from raftkv.raft.config import RaftConfig
 from raftkv.raft.errors import InvalidTransferee, NotLeader, TransferInProgress
-from raftkv.raft.messages import Append, AppendReply, TimeoutNow, Vote
+from raftkv.raft.messages import Append, AppendReply, HeartbeatReply, TimeoutNow, Vote
 from raftkv.raft.types import ConfChange, ConfChangeKind, Role
 from tests.unit.raft.harness import FAST, Cluster, Envelope
+
+IDLE = replace(FAST, quiet_heartbeats=True, thrifty_bytes_max=1024)
+
+
+def hold(cluster: Cluster, is_held: Callable[[Envelope], bool]) -> list[Envelope]:
+    """Keep the matching messages from being delivered, and collect them in the returned list."""
+    held: list[Envelope] = []
+
+    def drop(envelope: Envelope) -> bool:
+        if is_held(envelope):
+            held.append(envelope)
+            return True
+        return False
+
+    cluster.drop = drop
+    return held
+
+
+def release(cluster: Cluster, held: list[Envelope]) -> None:
+    """Deliver the held messages in order, as to a process that wakes and reads its sockets."""
+    cluster.heal()
+    for envelope in held:
+        cluster.deliver(envelope)
+        cluster.work()
+    cluster.settle()
 
 
 def test_leadership_goes_to_the_target_at_once() -> None:
@@ -54,15 +83,7 @@ def test_a_late_timeout_now_of_an_aborted_transfer_deposes_no_leader() -> None:
     """raft-rs #234: it arrived after the abort and won an election."""
     cluster = Cluster(3)
     leader = cluster.elect(1)
-    held: list[Envelope] = []
-
-    def drop(envelope: Envelope) -> bool:
-        if isinstance(envelope.message, TimeoutNow):
-            held.append(envelope)
-            return True
-        return False
-
-    cluster.drop = drop
+    held = hold(cluster, lambda envelope: isinstance(envelope.message, TimeoutNow))
     leader.raft.transfer_leadership(2)
     cluster.tick(FAST.election_ticks + 1)
     assert held
@@ -94,10 +115,103 @@ def test_even_a_target_that_missed_the_abort_does_not_win() -> None:
 def test_a_lost_timeout_now_is_repeated() -> None:
     cluster = Cluster(3)
     cluster.elect(1).raft.transfer_leadership(2)
+    lost = hold(cluster, lambda envelope: isinstance(envelope.message, TimeoutNow))
+    cluster.settle()
+    assert lost
+    cluster.heal()
+    cluster.tick(2)
+    assert cluster[2].role is Role.LEADER
+
+
+def test_a_lost_heartbeat_only_delays_the_transfer() -> None:
+    cluster = Cluster(3)
+    cluster.elect(1).raft.transfer_leadership(2)
     cluster.work()
     cluster.wire.clear()
     cluster.tick(2)
     assert cluster[2].role is Role.LEADER
+
+
+@pytest.mark.parametrize("config", [FAST, IDLE])
+def test_a_target_that_hangs_throughout_a_transfer_deposes_no_leader_when_it_wakes(config: RaftConfig) -> None:
+    cluster = Cluster(3, config=config)
+    leader = cluster.elect(1)
+    cluster.tick(5)
+    unread = hold(cluster, lambda envelope: envelope.to == 2)
+    leader.raft.transfer_leadership(2)
+    cluster.tick(config.election_ticks + 1, only=1)
+    assert leader.raft.accepts_proposals()
+    release(cluster, unread)
+    assert cluster.leader() is leader
+    assert leader.raft.term == 1
+
+
+def test_replies_that_were_in_flight_when_the_transfer_began_do_not_count() -> None:
+    cluster = Cluster(3)
+    leader = cluster.elect(1)
+    in_flight = hold(cluster, lambda envelope: envelope.sender == 2)
+    cluster.propose("a")
+    cluster.tick(2)
+    assert {type(envelope.message) for envelope in in_flight} == {AppendReply, HeartbeatReply}
+    unread = hold(cluster, lambda envelope: envelope.to == 2)
+    leader.raft.transfer_leadership(2)
+    cluster.settle()
+    for envelope in in_flight:
+        cluster.deliver(envelope)
+    cluster.tick(2, only=1)
+    assert leader.raft.progress[2].match == leader.raft.log.last
+    assert not any(isinstance(envelope.message, TimeoutNow) for envelope in unread)
+    release(cluster, unread)
+    assert cluster.leader() is cluster[2]
+
+
+def test_an_answer_during_an_aborted_transfer_does_not_count_for_the_next() -> None:
+    cluster = Cluster(3)
+    leader = cluster.elect(1)
+    in_flight = hold(cluster, lambda envelope: envelope.sender == 2)
+    leader.raft.transfer_leadership(2)
+    cluster.tick(FAST.election_ticks + 1)
+    unread = hold(cluster, lambda envelope: envelope.to == 2)
+    leader.raft.transfer_leadership(2)
+    cluster.settle()
+    for envelope in in_flight:
+        cluster.deliver(envelope)
+    cluster.settle()
+    assert leader.raft.progress[2].match == leader.raft.log.last
+    assert not any(isinstance(envelope.message, TimeoutNow) for envelope in unread)
+
+
+@pytest.mark.parametrize("target", [2, 3])
+@pytest.mark.parametrize("has_written", [False, True])
+def test_a_transfer_waits_for_no_tick_with_quiet_heartbeats_or_a_skipped_target(target: int, has_written: bool) -> None:
+    cluster = Cluster(3, config=IDLE)
+    leader = cluster.elect(1)
+    cluster.tick(5)
+    if has_written:
+        cluster.propose("a")
+        assert min(progress.match for progress in leader.raft.progress.values()) < leader.raft.log.last
+    leader.raft.transfer_leadership(target)
+    cluster.settle()
+    assert cluster.leader() is cluster[target]
+
+
+def test_the_hanging_successor_of_a_removed_leader_deposes_no_later_leader() -> None:
+    cluster = Cluster(5)
+    leader = cluster.elect(1)
+    unread = hold(cluster, lambda envelope: envelope.to == 5 and leader.role is not Role.LEADER)
+    leader.raft.propose_conf_change(ConfChange(((ConfChangeKind.REMOVE, 1),)))
+    cluster.settle()
+    assert any(isinstance(envelope.message, TimeoutNow) for envelope in unread)
+    for _ in range(4 * FAST.election_ticks):
+        for node in (2, 3, 4):
+            cluster.tick(only=node)
+    successor = cluster.leader()
+    assert successor is not None
+    term = successor.raft.term
+    release(cluster, unread)
+    assert "campaign" in [event.kind for event in cluster[5].events]
+    assert cluster.leader() is successor
+    assert successor.raft.term == term
 
 
 def test_a_timeout_now_from_another_node_is_ignored() -> None:
