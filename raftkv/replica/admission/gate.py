@@ -60,9 +60,19 @@ class State(NamedTuple):
     standing: Standing | None
     holds: Callable[[Gate], object]
 
+    @property
+    def must_last(self) -> bool:
+        """Whether the standing is reported only once the state has held for an election timeout.
+
+        A node that was cut off hears from its peers a moment before it hears from the leader. It must not conclude in
+        that moment that members are down, and advise a recovery.
+        """
+        return self.standing is not None and self.standing.remedy is standing.Remedy.START_OR_RECOVER
+
 
 # A node enters a state when its condition begins to hold, and leaves it when that ends. It can be in several. It then
-# does nothing that any of them forbids, and reports the first standing. In no state, it is in good standing.
+# does nothing that any of them forbids, and reports the first standing (but see `State.must_last`). In no state, it is
+# in good standing.
 # fmt: off
 STATES: Final = (
     # The way out of these states is to start over without the data.
@@ -198,6 +208,7 @@ class Gate:
         self._has_met_backup = False  # whether a peer is about to form the cluster from a backup
         self._start_over_cause: Standing | None = None
         self._leader_seen_at: int | None = None
+        self._entered_at: dict[State, int] = {}  # the current states that have a standing, and when each began
         self._greeted_as_formed = self._is_formed
         self._trusted_id = -1  # messages from this history need no screening
         self.update()
@@ -592,8 +603,18 @@ class Gate:
             is_refused = greeting.store.id in self._forked_at or self._is_foreign(caller.node, greeting)
             if not self._may(Act.TALK) or is_refused or self._is_long_removed(caller):
                 self._close(caller)
-        standings = (state.standing for state in STATES if state.standing and state.holds(self))
-        self.standing = next(standings, standing.GOOD)
+        self._update_standing()
+
+    def _update_standing(self) -> None:
+        now = self._raft.now
+        self._entered_at = {
+            state: self._entered_at.get(state, now) for state in STATES if state.standing and state.holds(self)
+        }
+        for state, entered_at in self._entered_at.items():
+            if state.standing and (not state.must_last or now - entered_at >= self._raft.config.election_ticks):
+                self.standing = state.standing
+                return
+        self.standing = standing.GOOD
 
     @property
     def _silent_before(self) -> int:

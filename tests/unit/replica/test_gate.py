@@ -311,9 +311,41 @@ def test_a_node_that_lacks_committed_entries_says_after_a_while_why_it_elects_no
     gate.admit(2, hello(committed=EntryMark(10, 1)))
     assert standing_at(gate, raft, 10_000) == standing.GOOD
     gate.admit(3, hello(30, last=11, committed=EntryMark(11, 1)))
-    assert standing_at(gate, raft, 10_001) == standing.WITHHOLDS_VOTE
+    assert standing_at(gate, raft, 10_001) == standing.GOOD
+    assert standing_at(gate, raft, 10_000 + raft.config.election_ticks) == standing.GOOD
+    assert standing_at(gate, raft, 10_001 + raft.config.election_ticks) == standing.WITHHOLDS_VOTE
     follow(gate, raft)
     assert gate.standing == standing.GOOD
+
+
+def test_a_node_withholds_its_vote_before_it_says_so() -> None:
+    gate, raft, _ = node()
+    raft.now = 10_000
+    gate.admit(3, hello(30, last=11, committed=EntryMark(11, 1)))
+    assert standing_at(gate, raft, 10_001) == standing.GOOD
+    raft.step(2, PreVote(2, 10, 1), Store(20))
+    assert [(peer, reply.granted) for peer, reply in raft.ready().messages] == [(2, False)]
+
+
+def test_each_partition_that_heals_gives_the_leader_a_new_election_timeout() -> None:
+    gate, raft, _ = node()
+    for healed_at in (10_000, 20_000):
+        raft.now = healed_at
+        caller = gate.admit(3, hello(30, last=11, committed=EntryMark(11, 1)))
+        assert standing_at(gate, raft, healed_at) == standing.GOOD
+        assert standing_at(gate, raft, healed_at + raft.config.election_ticks - 1) == standing.GOOD
+        follow(gate, raft)
+        gate.closed(caller)
+        raft.leader_unreachable(2)
+
+
+def test_an_emptied_node_that_was_cut_off_waits_for_a_leader_before_it_advises_a_recovery() -> None:
+    gate, raft, _ = node(History(), FORMING, index=0)
+    raft.now = 10_000
+    gate.admit(2, hello(yours=Promise(11)))
+    assert gate.standing == standing.UNRECORDED
+    assert standing_at(gate, raft, 9_999 + raft.config.election_ticks) == standing.UNRECORDED
+    assert standing_at(gate, raft, 10_000 + raft.config.election_ticks) == standing.UNRECORDED_WITHOUT_LEADER
 
 
 def test_a_node_is_removed_while_a_peer_says_so_and_no_leader_says_otherwise() -> None:
