@@ -142,7 +142,7 @@ class Runtime:
         self._pause_apply_at = 0.0  # a time of `_clock`
         self._has_postponed_background_work = False
         self._closed = False
-        self._received_snapshots: dict[int, str] = {}  # index of the snapshot -> the directory of its state
+        self._state_to_install = ""  # the directory of `raft.log.snapshot_to_install`, until the log thread takes it
 
     def _use_machine(self, machine: StateMachine) -> None:
         self._machine = self._node.machine = machine
@@ -206,12 +206,16 @@ class Runtime:
     def on_snapshot(self, sender: NodeId, term: int, meta: SnapshotMeta, state_name: str) -> None:
         """Pass a received and verified snapshot to Raft. `state_name` is its subdirectory in the data directory."""
         self.deliver_skipped_ticks()
-        self._received_snapshots[meta.index] = state_name
+        waiting = self._raft.log.snapshot_to_install
         self._replica.receive(sender, InstallSnapshot(term, meta))
-        # Raft ignores a snapshot that is outdated or comes from an old term. Delete the files of such a snapshot.
-        was_accepted = self._raft.log.first == meta.index + 1
-        if not was_accepted:
-            unused = self._received_snapshots.pop(meta.index)
+        if self._raft.log.snapshot_to_install == waiting:
+            # Raft has ignored the snapshot, for example because this node already has its entries.
+            unused = state_name
+        else:
+            # Raft has accepted the snapshot, in place of any earlier one whose installation has not begun.
+            unused = self._state_to_install
+            self._state_to_install = state_name
+        if unused:
             self._tasks.spawn(asyncio.to_thread(self._storage.remove_unused_state, unused), "snapshot-unused")
         self._turns.schedule()
 
@@ -268,7 +272,9 @@ class Runtime:
         if persist.snapshot_to_install is None:
             self._log_writer.persist(persist)
         else:
-            self._log_writer.install(persist, self._received_snapshots.pop(persist.snapshot_to_install.index))
+            assert self._state_to_install, "a snapshot is to be installed without a state"
+            self._log_writer.install(persist, self._state_to_install)
+            self._state_to_install = ""
         return True
 
     def write(self, persist: Persist) -> None:
