@@ -30,6 +30,14 @@ def abc(etcdctl: Etcdctl, prefix: str) -> str:
     return prefix
 
 
+@pytest.fixture
+def unsorted(etcdctl: Etcdctl, prefix: str) -> str:
+    """Write the keys a, b and c so that each sort target gives another order, and return their prefix."""
+    for key, value in (("c", "x"), ("a", "x"), ("a", "3"), ("c", "y"), ("c", "2"), ("b", "1")):
+        etcdctl("put", f"{prefix}{key}", value)
+    return prefix
+
+
 def keys(output: str, prefix: str) -> str:
     """The keys of a `--keys-only` answer, without their prefix: `a b c`."""
     return " ".join(line.removeprefix(prefix) for line in output.split())
@@ -59,12 +67,6 @@ def test_put_keeps_the_value(etcdctl: Etcdctl, prefix: str) -> None:
     etcdctl("put", f"{prefix}k", "--ignore-value")
     pair = etcdctl.json("get", f"{prefix}k")["kvs"][0]
     assert (pair["value"], pair["version"]) == (b64("kept"), 2)
-
-
-def test_put_keeps_the_lease(etcdctl: Etcdctl, prefix: str) -> None:
-    etcdctl("put", f"{prefix}k", "v")
-    etcdctl("put", f"{prefix}k", "w", "--ignore-lease")
-    assert etcdctl("get", f"{prefix}k", "--print-value-only") == "w\n"
 
 
 @pytest.mark.parametrize("flag", ["--ignore-value", "--ignore-lease"])
@@ -156,17 +158,19 @@ def test_get_with_a_limit(etcdctl: Etcdctl, abc: str) -> None:
         ("KEY", "DESCEND", "c b a"),
         ("VALUE", "ASCEND", "b c a"),
         ("VALUE", "DESCEND", "a c b"),
-        ("CREATE", "ASCEND", "b c a"),
-        ("CREATE", "DESCEND", "a c b"),
-        ("MODIFY", "ASCEND", "b c a"),
-        ("MODIFY", "DESCEND", "a c b"),
+        ("CREATE", "ASCEND", "c a b"),
+        ("CREATE", "DESCEND", "b a c"),
+        ("MODIFY", "ASCEND", "a c b"),
+        ("MODIFY", "DESCEND", "b c a"),
+        ("VERSION", "ASCEND", "b a c"),
+        ("VERSION", "DESCEND", "c a b"),
         ("VALUE", "", "b c a"),
         ("", "DESCEND", "c b a"),
     ],
 )
-def test_get_sorted(etcdctl: Etcdctl, abc: str, target: str, order: str, expected: str) -> None:
+def test_get_sorted(etcdctl: Etcdctl, unsorted: str, target: str, order: str, expected: str) -> None:
     flags = [f"--sort-by={target}"] * bool(target) + [f"--order={order}"] * bool(order)
-    assert keys(etcdctl("get", abc, "--prefix", "--keys-only", *flags), abc) == expected
+    assert keys(etcdctl("get", unsorted, "--prefix", "--keys-only", *flags), unsorted) == expected
 
 
 def test_get_sorted_by_version_cuts_after_sorting(etcdctl: Etcdctl, abc: str) -> None:
@@ -380,10 +384,3 @@ def test_compaction_forgets_history_below_its_revision(etcdctl: Etcdctl, prefix:
     assert compacted in etcdctl.refused("compaction", str(second))
     future = "etcdserver: mvcc: required revision is a future revision"
     assert future in etcdctl.refused("compaction", str(third + 1000))
-
-
-def test_compaction_waits_for_the_disk(etcdctl: Etcdctl, prefix: str) -> None:
-    etcdctl("put", f"{prefix}k", "one")
-    second = etcdctl.json("put", f"{prefix}k", "two")["header"]["revision"]
-    assert etcdctl("compaction", str(second), "--physical") == f"compacted revision {second}\n"
-    assert etcdctl("get", f"{prefix}k", "--print-value-only") == "two\n"

@@ -403,13 +403,13 @@ async def leave_lease(client: AsyncClient) -> None:
 async def test_a_release_that_is_cancelled_is_completed_in_the_background(
     leaving: Any, client: AsyncClient, node: LeasingNode, tools: type[Tools]
 ) -> None:
-    node.script = tools.holding(never := asyncio.Event(), "LeaseRevoke")
+    node.script = tools.holding(asyncio.Event(), "LeaseRevoke")
     task = asyncio.create_task(leaving(client))
     await eventually(lambda: node.count("LeaseRevoke") == 1)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert not never.is_set()
+    assert len(node.cluster.leases) == 1, "the cancelled call has not revoked the lease"
     node.script = None
     await eventually(lambda: node.cluster.leases == {})
 
