@@ -162,8 +162,8 @@ class Raft:
         self.uncommitted_bytes = 0  # their total size
         self.lead_transferee: NodeId = 0  # the target of the current leadership transfer; 0 if none
         self.append_due = False  # some follower may lack entries: send appends with the next Ready
-        self.transfer_elapsed = 0  # ticks since the transfer began
-        self.transfer_token = 0  # the first heartbeat round since the transfer began
+        self.transfer_elapsed = 0  # ticks since the transfer began, or since its first `TimeoutNow`
+        self.transfer_token = 0  # the heartbeat round that the target must answer; 0 once `TimeoutNow` is sent
         # *Thrifty* replication saves work: a new entry goes to a bare majority first, and to the other followers later.
         self.thrifty = ThriftyReplication(self)
         self.slow_leader = SlowLeader(self)  # hands over if this node's disk holds the cluster back
@@ -403,7 +403,8 @@ class Raft:
     def transfer_leadership(self, target: NodeId) -> None:
         """Transfer leadership to the voter `target` once `target` has the whole log and has answered a new heartbeat.
 
-        The transfer is aborted after `config.election_ticks`, or somewhat later if disks are slow.
+        The target has `config.election_ticks` for that, and as long again to be elected, or somewhat longer if disks
+        are slow. Otherwise the transfer is aborted.
 
         Raises:
             NotLeader: this node is not the leader.

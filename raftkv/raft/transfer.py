@@ -2,8 +2,8 @@
 
 The leader waits until the target has the whole log, and has answered a heartbeat that was sent after the transfer
 began. Meanwhile it accepts no proposals, so that the target can catch up. It then sends `TimeoutNow`, and the target
-campaigns in a later term. The leader allows one election timeout for the transfer, plus the time that the voters need
-to write their votes to disk. After that, it aborts the transfer and keeps leading.
+campaigns in a later term. For each of these two steps, the leader allows one election timeout, plus the time that the
+voters need to write their votes to disk. After that, it aborts the transfer and keeps leading.
 
 `TimeoutNow` cannot be taken back. A target that hangs would obey it on waking, and its new term would depose a leader
 that has long given up the transfer. So the leader sends and repeats it only in response to a reply from the target.
@@ -71,8 +71,14 @@ def start(raft: Raft, target: NodeId, why: str = "") -> None:
 def on_target_reply(raft: Raft) -> None:
     """Send `TimeoutNow` to the target if it has the whole log, and has answered a heartbeat of this transfer."""
     progress = raft.progress[raft.lead_transferee]
-    if progress.match == raft.log.last and progress.acked_token >= raft.transfer_token:
-        raft.send(raft.lead_transferee, TimeoutNow(raft.term, raft.log.last))
+    if progress.match != raft.log.last or progress.acked_token < raft.transfer_token:
+        return
+    if raft.transfer_token:
+        # The election gets a timeout of its own. Otherwise a target that is far away or wakes late would be told to
+        # campaign just before the abort.
+        raft.transfer_token = 0
+        raft.transfer_elapsed = 0
+    raft.send(raft.lead_transferee, TimeoutNow(raft.term, raft.log.last))
 
 
 def tick(raft: Raft) -> None:

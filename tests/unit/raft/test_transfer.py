@@ -146,6 +146,34 @@ def test_a_target_that_hangs_throughout_a_transfer_deposes_no_leader_when_it_wak
     assert leader.raft.term == 1
 
 
+def test_a_target_that_answers_at_the_last_moment_has_a_whole_timeout_to_be_elected() -> None:
+    """An abort right after `TimeoutNow` would depose the leader for a target that can no longer win."""
+    cluster = Cluster(3)
+    leader = cluster.elect(1)
+    unread = hold(cluster, lambda envelope: envelope.to == 2)
+    leader.raft.transfer_leadership(2)
+    cluster.tick(FAST.election_ticks - 1, only=1)
+    delayed = hold(cluster, lambda envelope: isinstance(envelope.message, TimeoutNow))
+    cluster.deliver(unread[0])
+    cluster.settle()
+    assert delayed
+    cluster.tick(FAST.election_ticks - 1)
+    assert leader.raft.lead_transferee == 2
+    release(cluster, delayed)
+    assert cluster.leader() is cluster[2]
+
+
+def test_a_target_that_answers_but_never_campaigns_does_not_prolong_the_transfer() -> None:
+    cluster = Cluster(3)
+    leader = cluster.elect(1)
+    lost = hold(cluster, lambda envelope: isinstance(envelope.message, TimeoutNow))
+    leader.raft.transfer_leadership(2)
+    cluster.settle()
+    cluster.tick(FAST.election_ticks)
+    assert len(lost) > 1
+    assert leader.raft.accepts_proposals()
+
+
 def test_replies_that_were_in_flight_when_the_transfer_began_do_not_count() -> None:
     cluster = Cluster(3)
     leader = cluster.elect(1)
