@@ -156,17 +156,12 @@ def is_unused_recovery(directory: Path) -> bool:
     return _replaced_id(directory) is not None
 
 
-def has_node_run(directory: Path) -> bool:
-    """Return whether a node has been started on the files that a restore or a recovery has written."""
-    identity_files = (directory / store_identity.FILE_NAME, directory / store_identity.SPARE_NAME)
-    return any(map(Path.exists, identity_files)) or bool(marked_batches(directory))
-
-
 def _replaced_id(directory: Path) -> str | None:
     with contextlib.suppress(OSError, ValueError):
         replaced_id = (directory / RECOVERED_FROM_NAME).read_text()
         # Older versions leave the file when they start.
-        if not has_node_run(directory):
+        identity_files = (directory / store_identity.FILE_NAME, directory / store_identity.SPARE_NAME)
+        if not (any(map(Path.exists, identity_files)) or marked_batches(directory)):
             return replaced_id
     return None
 

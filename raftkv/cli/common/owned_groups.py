@@ -30,22 +30,22 @@ _TIMEOUT = re.compile("g?timeout")
 
 
 def find_owners(processes: Sequence[Descendant]) -> dict[int, Descendant]:
-    """Return the owner of each process group that has one among `processes`."""
+    """Return the owner of each process group that has one among `processes`, which lists parents before children."""
     by_pid = {each.pid: each for each in processes}
     owners: dict[int, Descendant] = {}
+    # A script whose step gets the signal must get it too, or it would go on with its next step.
     interrupted_scripts: set[int] = set()
-    for each in processes:
+    for each in reversed(processes):
         parent = each.parent
         if parent is None or parent.pid not in by_pid or parent.group == each.group or each.group == os.getpgrp():
             continue
         # If the leader has exited, any other member shows which program has started the group.
         if by_pid.get(each.group, each) != each:
             continue
-        if _is_named(parent, _SHELL):
-            interrupted_scripts.add(parent.group)
-        elif not (each.is_runner or parent.is_runner or _is_named(each, _TIMEOUT) or _is_named(parent, _WRAPPER)):
+        if _is_owner(parent, each) and each.group not in interrupted_scripts:
             owners[each.group] = parent
-    # A script whose step gets the signal must get it too, or it would go on with its next step.
+        elif _is_in_script(parent):
+            interrupted_scripts.add(parent.group)
     return {group: owner for group, owner in owners.items() if group not in interrupted_scripts}
 
 
@@ -99,6 +99,22 @@ class OwnedGroups:
     def released_at(self, group: int) -> float:
         """Return the monotonic time at which the group was released, or minus infinity if it was not."""
         return self._released_at.get(group, -math.inf)
+
+
+def _is_owner(parent: Descendant, leader: Descendant) -> bool:
+    """Return whether `parent` is assumed to have made the group of its child `leader` in order to stop it itself."""
+    if leader.is_runner or _is_named(leader, _TIMEOUT):
+        return False
+    return not (parent.is_runner or _is_named(parent, _SHELL) or _is_named(parent, _WRAPPER))
+
+
+def _is_in_script(process: Descendant) -> bool:
+    """Return whether the process is a shell, or descends from a shell in its own group."""
+    while not _is_named(process, _SHELL):
+        if process.parent is None or process.parent.group != process.group:
+            return False
+        process = process.parent
+    return True
 
 
 def _is_named(process: Descendant, pattern: re.Pattern[str]) -> bool:

@@ -134,8 +134,9 @@ def test_an_owned_group_gets_sighup_when_the_terminal_of_a_session_leader_closes
 
 
 @full
-def test_an_owned_script_gets_the_signal_together_with_its_step_under_timeout(shell):
-    script = 'trap "echo yes > trapped; exit" TERM; timeout 1h ./step; timeout 1h ./step next'
+@pytest.mark.parametrize("prefix", ["", "flock step.py"])
+def test_an_owned_script_gets_the_signal_together_with_its_step_under_timeout(shell, prefix):
+    script = f'trap "echo yes > trapped; exit" TERM; {prefix} timeout 1h ./step; timeout 1h ./step next'
     shell.start(f"./step owner sh -c '{script}'", in_terminal=False)
     shell.pid()
     shell.stop("SIGTERM")
