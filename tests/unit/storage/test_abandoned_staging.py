@@ -55,12 +55,21 @@ def test_a_repeat_removes_the_directory_of_a_killed_command(tmp_path, run_restor
     assert staging_directories(tmp_path) == []
 
 
-@pytest.mark.parametrize("name", ["notes.txt", "state-1/notes.txt"])
+@pytest.mark.parametrize("name", ["notes.txt", "state-1/notes.txt", "damaged"])
 def test_a_staging_directory_with_a_users_file_stays_whole(run_restore, left, name):
     Planted(left, name)
     before = files(left)
     run_restore()
     assert files(left) == before
+
+
+def test_a_users_directory_with_a_similar_name_stays(tmp_path, run_restore, left):
+    planted = Planted(tmp_path, "data.restoring-incident/log/20270103.log")
+    dated = left.rename(tmp_path / "data.restoring-20270104")
+    before = files(dated)
+    run_restore()
+    planted.assert_intact()
+    assert files(dated) == before
 
 
 def test_a_staging_directory_that_a_node_has_used_stays(run_restore, left):
