@@ -278,8 +278,8 @@ class NodeStorage:
         self._awaiting_store = 0
         set_aside.forget_successor(self.directory, self.store.id)
 
-    def _open_installed_state(self) -> StateStore:
-        return StateStore.open(self.directory / self.log.state_name, create=False, extra_tables=extra_tables_max())
+    def _open_installed_state(self, name: str) -> StateStore:
+        return StateStore.open(self.directory / name, create=False, extra_tables=extra_tables_max())
 
     def _check_state(self) -> None:
         """Raise if the applied index is outside the log. That happens if the state or log was lost or rolled back."""
@@ -375,10 +375,14 @@ class NodeStorage:
             must_pause,
         )
 
-    def switch_state(self) -> StateMachine:
-        """Open the state of a snapshot that was just installed. `close_replaced_states` closes the old state."""
+    def switch_state(self, name: str) -> StateMachine:
+        """Open the state of a snapshot that was just installed. `close_replaced_states` closes the old state.
+
+        Args:
+            name: the state's directory. The log may already name that of a later snapshot.
+        """
         self._replaced_states.append(self.state)
-        self.state = self._open_installed_state()
+        self.state = self._open_installed_state(name)
         self.machine = StateMachine(self.state, self._config.index_bytes_max)
         report_failed_reads(self.state, self.machine)
         return self.machine

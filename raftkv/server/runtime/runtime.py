@@ -143,6 +143,8 @@ class Runtime:
         self._has_postponed_background_work = False
         self._closed = False
         self._state_to_install = ""  # the directory of `raft.log.snapshot_to_install`, until the log thread takes it
+        self._installing_states: list[str] = []
+        """The directories that the log thread has taken, oldest first. It may install several before the loop runs."""
 
     def _use_machine(self, machine: StateMachine) -> None:
         self._machine = self._node.machine = machine
@@ -274,6 +276,7 @@ class Runtime:
         else:
             assert self._state_to_install, "a snapshot is to be installed without a state"
             self._log_writer.install(persist, self._state_to_install)
+            self._installing_states.append(self._state_to_install)
             self._state_to_install = ""
         return True
 
@@ -349,7 +352,7 @@ class Runtime:
     def installed(self, meta: SnapshotMeta) -> None:
         """Switch to the state of a received snapshot, now that the snapshot has replaced the log."""
         try:
-            self._use_machine(self._storage.switch_state())
+            self._use_machine(self._storage.switch_state(self._installing_states.pop(0)))
         except (StoreUnusable, StateDamaged) as error:
             self._storage.exit_fatal(error)
         self._node.on_applied()

@@ -283,7 +283,7 @@ class Node:
         with self.writing(hard_state=hard_state, compacted=(meta.index, meta.term), entries=(), must_join=False):
             self.storage.log.install(meta, hard_state, state_name)
         replaced = self.storage.state
-        self.storage.switch_state()
+        self.storage.switch_state(self.storage.log.state_name)
         self.storage._replaced_states.clear()
         replaced.retire().join()
 

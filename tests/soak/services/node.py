@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 class CheckedStorage(Storage):
     world: World
 
-    def switch_state(self) -> StateMachine:
+    def switch_state(self, name: str) -> StateMachine:
         self.world.counts["installed snapshots"] += 1
-        self.world.ledger.check_store(super().switch_state())
+        self.world.ledger.check_store(super().switch_state(name))
         return self.machine
 
     def apply(

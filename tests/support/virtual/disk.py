@@ -131,8 +131,8 @@ class Storage(NodeStorage):
         self.states[name] = State(pairs, self.state.random)
         return name
 
-    def _open_installed_state(self) -> Any:
-        return self.states[self.log.state_name]
+    def _open_installed_state(self, name: str) -> Any:
+        return self.states[name]
 
     def remove_unused_state(self, name: str) -> None:
         del self.states[name]

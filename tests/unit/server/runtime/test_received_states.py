@@ -29,6 +29,20 @@ async def snapshot_with(cluster: Cluster, leader: Member, value: str) -> Snapsho
     return meta, list(machine.view().iterate(b"", None))
 
 
+async def node_that_has_missed_snapshots(cluster: Cluster) -> tuple[Member, Member, int, dict[str, Snapshot]]:
+    """Return the only running node, the stopped leader with its ID, and the snapshots "old" and "new"."""
+    members = await cluster.start(3)
+    leader, other, late = sorted(members, key=lambda member: member not in cluster.leaders())
+    await late.crash()
+    snapshots = {value: await snapshot_with(cluster, leader, value) for value in ("old", "new")}
+    sender = leader.node.raft.node_id
+    await leader.crash()
+    await other.crash()
+    late.start()
+    await asyncio.sleep(1)
+    return late, leader, sender, snapshots
+
+
 async def receive(member: Member, sender: int, snapshots: list[Snapshot], pause_s: float) -> list[str]:
     """Hand each snapshot to the node in a directory of its own, and return the names of these directories."""
     names = []
@@ -53,15 +67,7 @@ async def receive(member: Member, sender: int, snapshots: list[Snapshot], pause_
 )
 def test_only_the_state_that_is_installed_is_kept(cluster, values, pause_s, kept):
     async def story():
-        members = await cluster.start(3)
-        leader, other, late = sorted(members, key=lambda member: member not in cluster.leaders())
-        sender = leader.node.raft.node_id
-        await late.crash()
-        snapshots = {value: await snapshot_with(cluster, leader, value) for value in ("old", "new")}
-        await leader.crash()
-        await other.crash()
-        late.start()
-        await asyncio.sleep(1)
+        late, leader, sender, snapshots = await node_that_has_missed_snapshots(cluster)
         names = await late.call(receive(late, sender, [snapshots[value] for value in values], pause_s))
         storage = late.node.storage
         assert [name for name in names if name in storage.states] == [names[kept]]
@@ -70,5 +76,28 @@ def test_only_the_state_that_is_installed_is_kept(cluster, values, pause_s, kept
         leader.start()
         async with cluster.client(late) as client:
             assert (await client.get("key")).text == "new"
+
+    cluster.run(story())
+
+
+def test_each_of_two_overlapping_installations_opens_its_own_state(cluster, monkeypatch):
+    """Opening the newer state twice would stop a real node, because LevelDB locks it."""
+
+    async def story():
+        late, _, sender, snapshots = await node_that_has_missed_snapshots(cluster)
+        storage = late.node.storage
+        opened = []
+        switch_state = storage.switch_state
+
+        def switch_and_note(*arguments):
+            machine = switch_state(*arguments)
+            opened.append(machine.applied_index)
+            return machine
+
+        monkeypatch.setattr(storage, "switch_state", switch_and_note)
+        late.loop.thread_s = 0.5
+        await late.call(receive(late, sender, list(snapshots.values()), pause_s=0.001))
+        await asyncio.sleep(5)
+        assert opened == [meta.index for meta, _ in snapshots.values()]
 
     cluster.run(story())
