@@ -5,7 +5,10 @@ child stops. That program is the group's *owner*. raftkv does not signal the gro
 
     unknown --a signal finds it with an owner--> LEFT OUT --the owner exits or is killed--> RELEASED
 
-A group gets SIGTERM when it is released, and is never left out again.
+A group gets SIGTERM when it is released, and is never left out again. A shell script is not left out while it runs a
+step that gets the signal, such as one under `timeout`.
+
+Every list of processes in this module has parents before their children.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import math
 import os
 import re
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import PurePath
 
 import psutil
@@ -30,23 +33,8 @@ _TIMEOUT = re.compile("g?timeout")
 
 
 def find_owners(processes: Sequence[Descendant]) -> dict[int, Descendant]:
-    """Return the owner of each process group that has one among `processes`, which lists parents before children."""
-    by_pid = {each.pid: each for each in processes}
-    owners: dict[int, Descendant] = {}
-    # A script whose step gets the signal must get it too, or it would go on with its next step.
-    interrupted_scripts: set[int] = set()
-    for each in reversed(processes):
-        parent = each.parent
-        if parent is None or parent.pid not in by_pid or parent.group == each.group or each.group == os.getpgrp():
-            continue
-        # If the leader has exited, any other member shows which program has started the group.
-        if by_pid.get(each.group, each) != each:
-            continue
-        if _is_owner(parent, each) and each.group not in interrupted_scripts:
-            owners[each.group] = parent
-        elif _is_in_script(parent):
-            interrupted_scripts.add(parent.group)
-    return {group: owner for group, owner in owners.items() if group not in interrupted_scripts}
+    """Return the owner of each process group that has one among `processes`."""
+    return {leader.group: parent for leader, parent in _leaders(processes) if _is_owner(parent, leader)}
 
 
 class OwnedGroups:
@@ -64,10 +52,16 @@ class OwnedGroups:
 
     def leave_out(self, processes: Sequence[Descendant]) -> list[Descendant]:
         """Leave out the groups that have an owner, and return the other processes."""
+        scripts = _interrupted_scripts(processes)
         for group, owner in find_owners(processes).items():
-            if group != self._own_group and group not in self._released_at:
+            if group != self._own_group and group not in scripts and group not in self._released_at:
                 self._left_out.setdefault(group, owner)
         return [each for each in processes if not self.is_left_out(each.group)]
+
+    def include_interrupted_scripts(self, processes: Sequence[Descendant]) -> None:
+        """Stop leaving out the scripts that have started a step since the last signal, if the next one will hit it."""
+        for group in _interrupted_scripts(processes):
+            self._left_out.pop(group, None)
 
     def release(self, killed: Collection[Descendant]) -> set[int]:
         """Release and return the groups whose owner has exited or is in `killed`. This does not search the table."""
@@ -99,6 +93,30 @@ class OwnedGroups:
     def released_at(self, group: int) -> float:
         """Return the monotonic time at which the group was released, or minus infinity if it was not."""
         return self._released_at.get(group, -math.inf)
+
+
+def _leaders(processes: Sequence[Descendant]) -> Iterator[tuple[Descendant, Descendant]]:
+    """Yield the leader of each group with its parent, if that is among `processes`. Children come first."""
+    by_pid = {each.pid: each for each in processes}
+    for each in reversed(processes):
+        parent = each.parent
+        if parent is None or parent.pid not in by_pid or parent.group == each.group or each.group == os.getpgrp():
+            continue
+        # If the leader has exited, any other member shows which program has started the group.
+        if by_pid.get(each.group, each) == each:
+            yield each, parent
+
+
+def _interrupted_scripts(processes: Sequence[Descendant]) -> set[int]:
+    """Return the groups of the shell scripts whose steps get a signal at once.
+
+    Such a script must get the signal too, or it would go on with its next step.
+    """
+    groups: set[int] = set()
+    for leader, parent in _leaders(processes):
+        if (leader.group in groups or not _is_owner(parent, leader)) and _is_in_script(parent):
+            groups.add(parent.group)
+    return groups
 
 
 def _is_owner(parent: Descendant, leader: Descendant) -> bool:

@@ -47,6 +47,7 @@ class Stopper:
     def forward(self, signal_number: int) -> None:
         """Send a signal to each process that is left neither to a nested raftkv nor to the owner of its group."""
         processes = self._descendants.find()
+        self._include_interrupted_scripts(processes)
         known_pids = {each.pid for each in processes}
         processes = self._recipients(processes)
         groups = _groups_of_timeouts(processes, signal_number)
@@ -71,6 +72,7 @@ class Stopper:
         """
         our_group = os.getpgrp()
         processes = self._descendants.find()
+        self._include_interrupted_scripts(processes)
         if signal_number == signal.SIGHUP and os.getsid(0) == os.getpid():
             # A terminal that closes signals only the session's leader, which is raftkv itself under `ssh -t`.
             _signal([each for each in processes if each.runner is None or each.group == our_group], signal_number)
@@ -126,6 +128,9 @@ class Stopper:
     @property
     def _is_stopping_all(self) -> bool:
         return self._deadline_for_all < math.inf
+
+    def _include_interrupted_scripts(self, processes: Sequence[Descendant]) -> None:
+        self._owned_groups.include_interrupted_scripts([each for each in processes if each.runner is None])
 
     def _recipients(self, processes: Sequence[Descendant]) -> list[Descendant]:
         """Return those of `processes` that get their signals from this raftkv, and leave out the owned groups."""

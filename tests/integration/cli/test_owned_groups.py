@@ -161,6 +161,30 @@ def test_a_later_step_of_an_owned_script_gets_sigterm_together_with_the_script(s
 
 
 @full
+@pytest.mark.parametrize(("prefix", "stop"), [("", "SIGTERM"), (INNER_LOCK, "loss")])
+def test_a_script_that_was_left_out_gets_a_later_signal_together_with_its_new_step(shell, prefix, stop):
+    script = 'trap "echo yes > trapped; exit" TERM; ./step; timeout 1h ./step next; ./step last'
+    shell.start(f"exec {prefix} ./step owner sh -c '{script}'", in_terminal=False)
+    stop_and_see_the_group_left_out(shell)
+    shell.end()
+    shell.pid("next")
+    shell.stop(stop)
+    shell.read("next.signals")
+    assert shell.keeps_waiting()
+    shell.end("next")
+    assert (shell.read("trapped"), shell.peek("last.pid"), shell.fate("owner")) == ("yes", "", "runs")
+
+
+@full
+def test_a_loss_reaches_a_third_lock_below_an_owned_script(shell):
+    script = "./raftkv lock $INNER-3 -- ./step; exit"
+    shell.start(f"exec {INNER_LOCK} ./step owner sh -c '{script}'", in_terminal=False)
+    shell.pid()
+    shell.stop("loss")
+    assert (shell.read("step.signals").split()[0], shell.fate("owner")) == ("SIGTERM", "runs")
+
+
+@full
 def test_the_group_that_a_containers_init_has_made_gets_the_signal_at_once(shell):
     (shell.folder / "tini").symlink_to(sys.executable)
     shell.start("exec ./tini -IS step.py owner ./step", in_terminal=False)
