@@ -114,6 +114,8 @@ class Signals:
         """Resolves to the number of the first signal that arrives while `on_signal` (below) is None."""
         self.on_signal: Callable[[int], None] | None = None
         """If set, this callback receives each signal's number, for example to forward the signal to a child process."""
+        self.on_outer_stop: Callable[[], None] | None = None
+        """If set, this callback runs on SIGURG, by which an outer raftkv reports that it is stopping all processes."""
 
     @contextlib.contextmanager
     def handlers_installed(self) -> Iterator[None]:
@@ -126,11 +128,16 @@ class Signals:
         handled_signals = _not_ignored(*SIGNALS)
         for signum in handled_signals:
             loop.add_signal_handler(signum, self._handle, signum)
+        loop.add_signal_handler(signal.SIGURG, self._handle_outer_stop)
         try:
             yield
         finally:
-            for signum in handled_signals:
+            for signum in (*handled_signals, signal.SIGURG):
                 loop.remove_signal_handler(signum)
+
+    def _handle_outer_stop(self) -> None:
+        if self.on_outer_stop is not None:
+            self.on_outer_stop()
 
     def _handle(self, signum: int) -> None:
         if self.on_signal is not None:

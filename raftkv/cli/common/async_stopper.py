@@ -52,6 +52,10 @@ class AsyncStopper:
         in_worker(self._stopper.forward_from_terminal, signal_number, time.monotonic())
         self._start_owner_watch()
 
+    def release_groups(self) -> None:
+        """Begin to send SIGTERM to the groups that are left out, without waiting for their owners."""
+        in_worker(self._stopper.release_groups)
+
     async def stop_left_out(self, grace_s: float) -> None:
         """Send SIGTERM to the groups that a signal has left out, if their owners exit within `grace_s`."""
         self._cancel_owner_watch()

@@ -173,6 +173,11 @@ class Child:
         else:
             self._stopper.forward(signal_number)
 
+    def release_groups(self) -> None:
+        """Stop leaving process groups to their owners, because an outer raftkv is stopping all processes."""
+        if self._stopper is not None:
+            self._stopper.release_groups()
+
     async def wait(self) -> int:
         """Wait for the child to exit. Return its exit code, or 128+N if it was killed by signal N."""
         if (code := self._process.returncode) is None:

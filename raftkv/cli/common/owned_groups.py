@@ -32,11 +32,6 @@ _WRAPPER = re.compile(r"g?(make|time|timeout)|tini(-static)?|docker-init|cataton
 _TIMEOUT = re.compile("g?timeout")
 
 
-def find_owners(processes: Sequence[Descendant]) -> dict[int, Descendant]:
-    """Return the owner of each process group that has one among `processes`."""
-    return {leader.group: parent for leader, parent in _leaders(processes) if _is_owner(parent, leader)}
-
-
 class OwnedGroups:
     """The groups of one command that are left out or have been released.
 
@@ -49,11 +44,14 @@ class OwnedGroups:
         self._left_out: dict[int, Descendant] = {}
         """The owner of each group that is left out."""
         self._released_at: dict[int, float] = {}
+        self._has_released_all = False
 
     def leave_out(self, processes: Sequence[Descendant]) -> list[Descendant]:
         """Leave out the groups that have an owner, and return the other processes."""
+        if self._has_released_all:
+            return list(processes)
         scripts = _interrupted_scripts(processes)
-        for group, owner in find_owners(processes).items():
+        for group, owner in _find_owners(processes).items():
             if group != self._own_group and group not in scripts and group not in self._released_at:
                 self._left_out.setdefault(group, owner)
         return [each for each in processes if not self.is_left_out(each.group)]
@@ -71,7 +69,8 @@ class OwnedGroups:
         return groups
 
     def release_all(self) -> set[int]:
-        """Release and return all groups that are left out."""
+        """Release and return all groups that are left out, and leave out none from now on."""
+        self._has_released_all = True
         groups = set(self._left_out)
         self.note_release(groups)
         return groups
@@ -93,6 +92,11 @@ class OwnedGroups:
     def released_at(self, group: int) -> float:
         """Return the monotonic time at which the group was released, or minus infinity if it was not."""
         return self._released_at.get(group, -math.inf)
+
+
+def _find_owners(processes: Sequence[Descendant]) -> dict[int, Descendant]:
+    """Return the owner of each process group that has one among `processes`."""
+    return {leader.group: parent for leader, parent in _leaders(processes) if _is_owner(parent, leader)}
 
 
 def _leaders(processes: Sequence[Descendant]) -> Iterator[tuple[Descendant, Descendant]]:

@@ -4,7 +4,8 @@ There are two deadlines. The exit of a stopped command sets one for its remainin
 lock, whose own raftkv stops them. The loss of the lock or a time limit sets one for all processes.
 
 Until such a loss or time limit, a process group that a program has made for its child is left to that program, as
-`owned_groups` explains. The group's grace period begins when it gets its SIGTERM.
+`owned_groups` explains. The group's grace period begins when it gets its SIGTERM. A nested raftkv cannot tell a
+loss from a forwarded SIGTERM, so it gets SIGURG as well, and then releases the groups that it has left out.
 
 The calls of a `Stopper` block, so `AsyncStopper` makes them in a thread.
 
@@ -24,7 +25,7 @@ import time
 from collections.abc import Collection, Sequence
 
 from raftkv.cli.common.descendants import Descendant, Descendants, list_pids
-from raftkv.cli.common.owned_groups import OwnedGroups, find_owners
+from raftkv.cli.common.owned_groups import OwnedGroups
 from raftkv.cli.common.stderr_relay import say
 
 KILL_WAIT_S = 1.0  # a process that outlasts SIGKILL belongs to another user, or is stuck in the kernel
@@ -89,13 +90,19 @@ class Stopper:
     def begin_to_stop_all(self, deadline: float) -> None:
         """Send SIGTERM even to owned groups, and set the deadline for all processes unless there is an earlier one."""
         self._deadline_for_all = min(self._deadline_for_all, deadline)
-        left_out = self._owned_groups.release_all()
         if self._command.returncode is None:
+            self._owned_groups.release_all()
+            _tell_runners_to_release_groups(self._descendants.find())
             self.forward(signal.SIGTERM)
         else:
-            processes = self._descendants.find()
-            nested = [each for each in processes if each.runner is not None]
-            self._ask_groups(processes, {*self._with_steps(processes, left_out), *find_owners(nested)})
+            self.release_groups()
+
+    def release_groups(self) -> None:
+        """Send SIGTERM to the groups that are left out, leave out no more, and make each nested raftkv do the same."""
+        left_out = self._owned_groups.release_all()
+        processes = self._recipients(self._descendants.find())
+        self._ask_groups(processes, self._with_steps(processes, left_out))
+        _tell_runners_to_release_groups(processes)
 
     def check_owners(self) -> bool:
         """Send SIGTERM to the groups whose owner has ended. Return whether any group is still left out."""
@@ -125,26 +132,18 @@ class Stopper:
         """Send SIGKILL to all processes at once."""
         self._kill(self._descendants.find(), with_group=True)
 
-    @property
-    def _is_stopping_all(self) -> bool:
-        return self._deadline_for_all < math.inf
-
     def _include_interrupted_scripts(self, processes: Sequence[Descendant]) -> None:
         self._owned_groups.include_interrupted_scripts([each for each in processes if each.runner is None])
 
     def _recipients(self, processes: Sequence[Descendant]) -> list[Descendant]:
         """Return those of `processes` that get their signals from this raftkv, and leave out the owned groups."""
-        if not self._is_stopping_all:
-            return self._owned_groups.leave_out([each for each in processes if each.runner is None])
-        # A nested raftkv does not know why it gets SIGTERM, so it would leave out the owned groups of its command.
-        owners = find_owners(processes)
-        return [each for each in processes if each.runner is None or each.group in owners]
+        return self._owned_groups.leave_out([each for each in processes if each.runner is None])
 
     def _with_steps(self, processes: Sequence[Descendant], released: set[int]) -> set[int]:
         """Return the `released` groups and the ownerless groups that they have started, such as those of `timeout`."""
         groups = set(released)
         for each in self._recipients(processes):
-            if each.runner is None and each.parent is not None and each.parent.group in groups:
+            if each.parent is not None and each.parent.group in groups:
                 groups.add(each.group)
         self._owned_groups.note_release(groups - released)
         return groups
@@ -161,12 +160,14 @@ class Stopper:
         """Send SIGTERM to the processes that have not had it.
 
         What a process starts after its SIGTERM is its cleanup, such as the `rm` in a trap, and is not interrupted.
+        Neither is a step of a group that is left out, because the group's script would go on with its next step.
         """
-        cleaning_up = set()
+        recipients = self._recipients(processes)
+        spared = set()
         for each in processes:
-            if each in self._asked or each.parent in cleaning_up:
-                cleaning_up.add(each)
-        unasked = [each for each in self._recipients(processes) if each not in cleaning_up and each.runner is None]
+            if each in self._asked or each.parent in spared or self._owned_groups.is_left_out(each.group):
+                spared.add(each)
+        unasked = [each for each in recipients if each not in spared]
         self._asked.update(unasked)
         _signal(unasked, signal.SIGTERM)
 
@@ -190,6 +191,16 @@ class Stopper:
                 say(f"Warning: {outcome}")
         if with_group and self._own_group is not None:
             _send(-self._own_group, signal.SIGKILL)
+
+
+def _tell_runners_to_release_groups(processes: Sequence[Descendant]) -> None:
+    """Send SIGURG to each directly nested raftkv. Older versions ignore that signal.
+
+    Signalling the groups from here would reach them before their owners, and supervisord would restart its programs.
+    """
+    for each in processes:
+        if each.is_runner and each.runner is None:
+            _send(each.pid, signal.SIGURG)
 
 
 def _signal(processes: Sequence[Descendant], signal_number: int) -> None:

@@ -124,6 +124,7 @@ class _Runner:
     ) -> None:
         self._task = asyncio.create_task(self._serve(client, name, task_options))
         signals.on_signal = self._stop
+        signals.on_outer_stop = self._release_groups
         if signals.first_signal.done():
             self._stop(signals.first_signal.result())
         with contextlib.suppress(asyncio.CancelledError):
@@ -144,6 +145,10 @@ class _Runner:
         if self._child is not None:
             self._was_signalled = True
             self._child.forward_signal(signal_number)
+
+    def _release_groups(self) -> None:
+        if self._child is not None:
+            self._child.release_groups()
 
     def _after_run(self) -> None:
         self._is_in_run = False

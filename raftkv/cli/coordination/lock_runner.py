@@ -209,6 +209,7 @@ async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Sig
     finished = asyncio.ensure_future(child.finish(grace_s))
     try:
         signals.on_signal = child.forward_signal  # from now on, forward signals to the child
+        signals.on_outer_stop = child.release_groups
         if signals.first_signal.done():  # a signal arrived while the child was being started
             child.forward_signal(signals.first_signal.result())
         await _wait_for_first(finished, lock_lost)

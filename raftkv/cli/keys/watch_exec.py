@@ -100,6 +100,7 @@ async def _run_for_event(
     try:
         # Signals that arrive while the command is being started are forwarded afterwards.
         child = await Child.start(command, environment, inherit_stdin=False, reaper=reaper)
+        signals.on_outer_stop = child.release_groups
         for signum in received_signals:
             child.forward_signal(signum)
         exit_code = await child.finish(GRACE_S)
@@ -110,6 +111,7 @@ async def _run_for_event(
         ) from None
     finally:
         signals.on_signal = None
+        signals.on_outer_stop = None
         if child is not None:
             child.kill()  # does nothing if the child has exited
     if received_signals:

@@ -185,6 +185,54 @@ def test_a_loss_reaches_a_third_lock_below_an_owned_script(shell):
 
 
 @full
+@pytest.mark.parametrize(
+    "prefix",
+    [INNER_LOCK, f"{INNER_LOCK} ./raftkv lock $INNER-3 --", "./raftkv cron $INNER '@every 1s' --grace 10m --"],
+    ids=["lock", "two-locks", "cron"],
+)
+def test_after_a_loss_one_nested_raftkv_signals_both_the_owner_and_its_group(shell, prefix):
+    """If the outer raftkv signalled the group, supervisord would restart the program before it got its own SIGTERM."""
+    shell.start(f"exec {prefix} {OWNER}", in_terminal=False)
+    shell.pid()
+    shell.pid("owner")
+    shell.stop("loss")
+    assert shell.read("step.senders") == shell.read("owner.senders")
+    assert shell.keeps_waiting()
+    assert shell.signals() == ["SIGTERM"]
+
+
+@full
+def test_a_loss_reaches_the_new_step_of_a_script_that_a_nested_lock_has_left_out(shell):
+    script = "trap exit TERM; ./step; timeout 1h ./step next; exit"
+    shell.start(f"{INNER_LOCK} ./step owner sh -c '{script}'; exit", in_terminal=False)
+    stop_and_see_the_group_left_out(shell)
+    shell.end()
+    shell.pid("next")
+    shell.stop("loss")
+    assert (shell.read("next.signals").split()[0], shell.fate("owner")) == ("SIGTERM", "runs")
+
+
+@full
+def test_the_exit_of_an_interrupted_command_spares_the_new_step_of_a_script_that_is_left_out(shell):
+    script = "./step; timeout 1h ./step next; ./step last"
+    shell.start(f"trap : INT; ./step owner sh -c '{script}' & ./step main; exit 1", in_terminal=False)
+    shell.pid()
+    shell.pid("main")
+    shell.stop("SIGINT")
+    shell.read("main.signals")
+    shell.end()
+    shell.pid("next")
+    shell.end("main")
+    shell.read("owner.signals")
+    assert shell.keeps_waiting()
+    assert shell.signals("next") == []
+    shell.end("owner")
+    shell.read("next.signals")
+    shell.end("next")
+    assert (shell.read("code"), shell.peek("last.pid")) == ("1", "")
+
+
+@full
 def test_the_group_that_a_containers_init_has_made_gets_the_signal_at_once(shell):
     (shell.folder / "tini").symlink_to(sys.executable)
     shell.start("exec ./tini -IS step.py owner ./step", in_terminal=False)
