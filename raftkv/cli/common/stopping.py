@@ -92,10 +92,9 @@ class Stopper:
         self._deadline_for_all = min(self._deadline_for_all, deadline)
         if self._command.returncode is None:
             self._owned_groups.release_all()
-            _tell_runners_to_release_groups(self._descendants.find())
             self.forward(signal.SIGTERM)
-        else:
-            self.release_groups()
+        # This comes after the SIGTERM, because an owner that has only had SIGHUP would restart its children.
+        self.release_groups()
 
     def release_groups(self) -> None:
         """Send SIGTERM to the groups that are left out, leave out no more, and make each nested raftkv do the same."""
