@@ -89,7 +89,11 @@ class Nodes:
 
 
 def facts(cluster, name, event=None):
-    """The lines of a node's log, parsed: all, or those of one event. `cluster` is `Nodes` or a local cluster."""
+    """The lines of a node's log, parsed: all, or those of one event. `cluster` is `Nodes` or a local cluster.
+
+    A node writes its log in a thread, so a line can appear after the response or status that it explains. Wait for the
+    line, or stop the node first.
+    """
     log = cluster.log(name)
     *lines, _unfinished = (log if isinstance(log, str) else log.read_text()).split("\n")
     found = [json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")]

@@ -16,7 +16,7 @@ from tests.support.backups import check_alike
 from tests.support.commands import ask_raftkv
 from tests.support.nodes import Nodes, wait_voters
 from tests.support.sessions import Talk
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.integration
 
@@ -90,7 +90,7 @@ async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_pat
         assert await talk.open() > session + JUMP_SIZE
         await talk.close()
         await check_alike(cluster)
-        assert "take a new backup" in cluster.layout.log("n1").read_text()
+        await eventually(lambda: "take a new backup" in cluster.layout.log("n1").read_text(), "the advice in the log")
 
 
 def test_copies_start_without_an_absent_learner_and_say_that_numbers_may_repeat(tmp_path):

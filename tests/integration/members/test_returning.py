@@ -31,8 +31,14 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
             client.put("k", "v")
         wait_healthy(nodes, "n3")
         # The member list shows the new voters in the joint configuration, which still needs the first voter's disk.
-        until(lambda: "outgoing=()" in facts(nodes, "n3", "conf_changed")[-1]["detail"])
+        until(lambda: has_left_joint_configuration(nodes, "n3"))
         yield nodes
+
+
+def has_left_joint_configuration(nodes: Nodes, name: str) -> bool:
+    """Return whether the last configuration in the node's log is not joint and has no learners."""
+    changes = facts(nodes, name, "conf_changed")
+    return bool(changes) and "outgoing=() learners=()" in changes[-1]["detail"]
 
 
 def wait_healthy(nodes: Nodes, name: str, count: int = 3, **settings: object) -> None:

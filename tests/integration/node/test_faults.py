@@ -272,10 +272,13 @@ def test_a_node_that_is_told_to_stop_hands_leadership_over_first(raftkv_cluster_
         until(lambda: not cluster.process(leader).alive, "the node has stopped")
         assert cluster.process(leader).exit_code == 0
         assert {"node_stopping", "transfer_started", "node_stopped"} <= set(events(cluster, leader))
+
+        def campaigns() -> list[str]:
+            since = [each for name in cluster.names if name != leader for each in facts(cluster, name)[before[name] :]]
+            return [each["detail"] for each in since if each["event"] == "campaign"]
+
         # The next one stood because it was told to, not because it missed the leader.
-        since = [each for name in cluster.names if name != leader for each in facts(cluster, name)[before[name] :]]
-        campaigns = [each["detail"] for each in since if each["event"] == "campaign"]
-        assert "transfer" in campaigns, campaigns
+        until(lambda: "transfer" in campaigns(), "a campaign for the transfer")
 
 
 @pytest.mark.failover

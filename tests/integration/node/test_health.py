@@ -35,6 +35,11 @@ class Node:
     def lines(self, event: str) -> list[dict[str, Any]]:
         return facts(self._local, self.name, event)
 
+    def logged_reasons(self) -> list[str]:
+        """Return the reasons for not serving that the node has logged last."""
+        lines = self.lines("health")
+        return lines[-1]["reasons"] if lines else []
+
     async def watch_health(self) -> None:
         async with grpc.aio.insecure_channel(self.client) as channel:
             watch = health_pb2_grpc.HealthStub(channel).Watch
@@ -71,7 +76,7 @@ async def test_a_node_that_hears_the_leader_and_cannot_reach_it_does_not_serve()
 
         await local.inject("cut", f"{mute.name}:{leader.name}")
         await eventually(lambda: mute.said[-1] == NOT_SERVING, "the node says that it can't serve")
-        assert mute.lines("health")[-1]["reasons"] == ["leader unreachable"]
+        await eventually(lambda: mute.logged_reasons() == ["leader unreachable"], "the log gives the reason")
         for number in range(50):  # whichever node it asks
             await client.put("k", str(number))
         await eventually(lost, "the log names the peer")

@@ -241,7 +241,7 @@ def test_a_node_that_died_on_a_full_disk_starts_far_enough_to_make_room(nodes, c
     assert nodes.processes["n1"].returncode == EXIT_FATAL
     disk.leave_free(0)
     with nodes.running("n1", *SHORT_LOG) as again:
-        assert facts(nodes, "n1", "ballast_released")
+        nodes.wait_logged("n1", "ballast_released")
         check_data(nodes.client["n1"], range(212))
         operator = Operator(nodes.endpoints)
         operator.find("disk_full")
@@ -335,6 +335,7 @@ def test_a_needed_node_with_half_of_its_reserve_gone_catches_up(tmp_path, disks,
         nodes.kill("n2")
         assert client.delete("data/000").deleted == 1
         check_data(nodes.client["n3"], range(1, 20))
+        nodes.stop("n3")  # completes the log
         assert bool(facts(nodes, "n3", "snapshot_installed")) == bool(flags)
 
 
@@ -372,6 +373,7 @@ def test_a_node_that_its_data_has_filled_returns_after_a_delete(tmp_path, disks,
             wait_voters(client, 3)
         until(lambda: shutil.disk_usage(disk.path).free > (RESERVE_MIB + 30) * MIB, "the disk has room")
         check_data(nodes.client["n3"], range(kept))
+        nodes.stop("n3")  # completes the log
         assert bool(facts(nodes, "n3", "snapshot_installed")) == (way != "backlog")
 
 

@@ -32,7 +32,7 @@ def test_a_single_node_survives_damage_to_its_identity(tmp_path: Path) -> None:
         flip(data / "store", 12)
         nodes.start("n1")
         check_serves(nodes, "2", b"1")
-        assert "store_repaired" in nodes.log("n1")
+        nodes.wait_logged("n1", "store_repaired")
         nodes.stop("n1")
 
         for name in ("store", "store.spare"):

@@ -128,6 +128,7 @@ def test_a_single_node_survives_every_reader_and_raises_the_alert(tmp_path):
         with client_of(nodes, "n1") as client:
             client.compact(revisions[-1], physical=True)
             client.put("config", "new")
+        nodes.stop("n1")  # completes the log
         assert len(facts(nodes, "n1", "replica_damaged")) == 1
 
 

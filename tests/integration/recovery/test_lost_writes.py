@@ -92,7 +92,7 @@ def test_lost_writes_raise_an_alarm_and_can_be_applied_again(
         until(lambda: losses(client), "the alarm is raised")
         (first,) = losses(client)
         assert (first.first_revision, first.last_revision, first.exact) == (common + 1, common + 2, True)
-        assert facts(cluster, "n3", "writes_preserved")
+        until(lambda: facts(cluster, "n3", "writes_preserved"), "the log names the preserved writes")
         check_only_our_tools_see_it(endpoint)
 
         # The way out, as the alarm states it, while the node runs.

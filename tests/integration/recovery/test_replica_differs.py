@@ -48,8 +48,7 @@ def test_a_replica_that_differs_is_repaired_while_clients_go_on(
         assert {"log", "differs", "store"} <= {path.name for path in evidence.iterdir()}
         for name in ("n1", "n2"):
             assert not facts(cluster, name, "replica_differs")
-        sent = [each for name in ("n1", "n2") for each in facts(cluster, name, "snapshot_sent")]
-        assert sent
+        sent = until(lambda: [each for name in ("n1", "n2") for each in facts(cluster, name, "snapshot_sent")])
         assert all(each["sent_bytes"] < each["bytes"] / 4 for each in sent), "intact blocks come from the evidence"
     with raftkv.Client(cluster.endpoint("n3"), timeout=20) as repaired:
         item = repaired.get("going on")

@@ -34,7 +34,7 @@ def test_nodes_send_and_receive_snapshots_and_rejoin(tmp_path):
         site.harm("n3")
         site.start("n3")
         site.assert_whole("n3")
-        assert len(facts(nodes, "n3", "replica_set_aside")) == 1
+        assert len(until(lambda: facts(nodes, "n3", "replica_set_aside"))) == 1
         backup = tmp_path / "n3/snapshots/new.backup"
         assert call_raftkv("snapshot", "save", backup, "--endpoints", nodes.client["n3"], "--timeout=60s")[0] == 0
         backup.unlink()
