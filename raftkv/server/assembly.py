@@ -179,7 +179,7 @@ class Node:
         )
         # Pins delay the return of space, which a defragmentation on a low disk counts on.
         file_pins = FilePins(
-            lambda: (storage.log.path,) if space.disk_is_low else (storage.log.path, storage.state.path),
+            lambda: (storage.log.path,) if space.disk.is_low else (storage.log.path, storage.state.path),
             storage.pins_max(),
             tasks.spawn,
             clock,

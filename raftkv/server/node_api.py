@@ -146,7 +146,7 @@ class NodeApi:
         self.growth = GrowthMeter(
             config,
             storage,
-            space.protected_share,
+            space.history.protected_share,
             tasks.spawn,
             environment.executor,
             clock=self.clock,
@@ -232,7 +232,7 @@ class NodeApi:
     def status(self) -> NodeStatus:
         """Return this node's current status."""
         status = self._raft.status()
-        size = self.space.file_bytes()
+        size = self.space.meter.file_bytes()
         return NodeStatus(
             term=status.term,
             leader=self.leader,
@@ -241,7 +241,7 @@ class NodeApi:
             last_index=status.last,
             is_learner=not status.conf.is_voter(self.node_id),
             state_bytes=size,
-            state_bytes_in_use=min(size, self.space.used_bytes()),
+            state_bytes_in_use=min(size, self.space.meter.used_bytes()),
         )
 
     @property

@@ -111,10 +111,10 @@ class StateStore:
         self._newest_open_reader = 0  # 0 if there is none
         self._recent_writes = RecentWrites()
         self._write_lock = threading.Lock()  # a view must not be taken between the noting of a write and the write
-        self.closed_readers = 0
-        """How many readers have been closed. Each may have left tables for `remove_replaced`."""
-        self.closed_oldest_readers = 0
-        """How many of them were the oldest at the time. Most tables of the others are kept for an older one anyway."""
+        self.has_closed_reader = False
+        """Whether a reader was closed since `forget_closed_readers`. It may have left tables for `remove_replaced`."""
+        self.has_closed_oldest_reader = False
+        """Whether such a reader was the oldest at the time. Most tables of the others are kept for an older one."""
         self.repaired: str | None = None
         """A description of the writes that `open` discarded after a power loss, or None. Raft replays those writes."""
 
@@ -310,6 +310,12 @@ class StateStore:
                 # LevelDB looks for unused files only after a flush or a merge. Compacting an empty range flushes.
                 self._engine.compact(AFTER_EVERY_KEY, AFTER_EVERY_KEY + b"\0")
 
+    def forget_closed_readers(self) -> None:
+        """Note that the tables of all closed readers have been deleted, or are about to be."""
+        with self._readers_changed:
+            self.has_closed_reader = False
+            self.has_closed_oldest_reader = False
+
     def retire(self) -> threading.Thread:
         """Close and delete this state as soon as all of its views are closed. This is for a state that was replaced.
 
@@ -374,8 +380,9 @@ class StateStore:
 
     def _reader_closed(self, number: int) -> None:
         with self._readers_changed:
-            self.closed_readers += 1
-            self.closed_oldest_readers += number == min(self._readers)
+            self.has_closed_reader = True
+            if number == min(self._readers):
+                self.has_closed_oldest_reader = True
             self._readers.remove(number)
             self._newest_open_reader = max(self._readers, default=0)
             if not self._readers:

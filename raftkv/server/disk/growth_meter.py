@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from raftkv.common.unreadable import Unreadable
 from raftkv.server.disk import growth
+from raftkv.server.disk.background_job import BackgroundJob
 from raftkv.server.disk.growth import NEARLY_FULL, Growth, Sample
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.settings.config import NodeConfig
@@ -59,14 +60,15 @@ class GrowthMeter:
         thread_clock: Clock,
     ) -> None:
         """`protected_share` returns the fraction of the history that the retention setting keeps from compaction."""
-        self._storage, self._protected_share, self._spawn = storage, protected_share, spawn
+        self._storage = storage
+        self._protected_share = protected_share
         self._clock, self._wall_clock, self._thread_clock = clock, wall_clock, thread_clock
         self._executor = executor(1, "raftkv-growth")
         self._quota_bytes = config.quota_backend_bytes
         retention = parse_retention(config.auto_compaction_mode, config.auto_compaction_retention)
         self._growth = Growth(self._quota_bytes, retention, growth.decode(storage.read_growth()))
         self._measured: _Counters | None = None
-        self._is_measuring = False
+        self._job = BackgroundJob("measure-growth", spawn, exit_fatal=storage.exit_fatal)
         self._rested_at = -math.inf
         self.forecast = self._growth.forecast()
         self.keys: LargestFolders | None = None
@@ -94,9 +96,8 @@ class GrowthMeter:
     def work(self) -> None:
         """Start a measurement if one is due. Call this several times a second while the state is up to date."""
         machine = self._storage.machine
-        if not self._is_measuring and machine.size.known and not machine.damage and self._is_due(machine):
-            self._is_measuring = True
-            self._spawn(self._measure(machine), "measure-growth")
+        if not self._job.is_running and machine.size.known and not machine.damage and self._is_due(machine):
+            self._job.start(self._measure, machine)
 
     def _is_due(self, machine: StateMachine) -> bool:
         measured, forecast, now = self._measured, self.forecast, self._wall_clock()
@@ -132,10 +133,6 @@ class GrowthMeter:
                     await asyncio.wrap_future(self._executor.submit(self._storage.write_growth, text))
         except Unreadable:
             pass  # `work` leaves a damaged state alone
-        except Exception as error:  # noqa: BLE001 - the state could not be read
-            self._storage.exit_fatal(error)
-        finally:
-            self._is_measuring = False
 
     async def _scan(self, machine: StateMachine) -> LargestFolders:
         keys, position = LargestFolders(), Position(b"") if machine.size.bytes else None

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 
 from raftkv.common.unreadable import Unreadable
+from raftkv.server.disk.background_job import BackgroundJob
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.tasks import Spawn, to_thread_uncancellable
 from raftkv.state.machine import StateMachine
@@ -17,15 +18,14 @@ class IndexLoader:
     """Runs the loads of one node, one at a time."""
 
     def __init__(self, storage: NodeStorage, spawn: Spawn) -> None:
-        self._storage, self._spawn = storage, spawn
-        self._is_loading = False
+        self._storage = storage
+        self._job = BackgroundJob("index", spawn, exit_fatal=storage.exit_fatal)
 
     def work(self) -> None:
         """Start the loads that the index wants. Call this often, also right after a batch of entries."""
         machine = self._storage.machine
-        if machine.index.wants_load and not self._is_loading and not machine.is_applying:
-            self._is_loading = True
-            self._spawn(self._load(machine), "index")
+        if machine.index.wants_load and not self._job.is_running and not machine.is_applying:
+            self._job.start(self._load, machine)
 
     async def _load(self, machine: StateMachine) -> None:
         try:
@@ -35,7 +35,3 @@ class IndexLoader:
                 machine.index.finish_load(load)
         except Unreadable:
             machine.index.abandon_load()
-        except Exception as error:  # noqa: BLE001 - the state could not be read
-            self._storage.exit_fatal(error)
-        finally:
-            self._is_loading = False

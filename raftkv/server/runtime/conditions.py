@@ -21,7 +21,7 @@ from raftkv.server.node_api import ActiveCondition, NodeApi
 from raftkv.server.process.tls import NodeTls
 
 DATABASE_FULL: Final = 0.95
-"""A fraction of the quota. It lies above `space.NEAR_QUOTA`, at which a healthy node drops old history."""
+"""A fraction of the quota. It lies above `history_compactor.NEAR_QUOTA`, where a healthy node drops old history."""
 CERTIFICATES_LISTED_MAX: Final = 5
 _HISTORY_UNCHECKED: Final = "; that data may come from another bootstrap, restore or recovery, so keep it if in doubt"
 
@@ -76,9 +76,9 @@ class NodeConditions:
 
     def _resources(self) -> Iterator[ActiveCondition]:
         space, quota_bytes, server = self._node.space, self._node.config.quota_backend_bytes, self._server
-        if space.disk_is_full or space.disk_is_low:
-            name = "disk_full" if space.disk_is_full else "disk_low"
-            free_mib, wanted_mib = space.disk_free_bytes >> 20, -(-space.disk_wanted_bytes >> 20)
+        if space.disk.is_full or space.disk.is_low:
+            name = "disk_full" if space.disk.is_full else "disk_low"
+            free_mib, wanted_mib = space.disk.free_bytes >> 20, -(-space.disk.wanted_bytes >> 20)
             yield ActiveCondition(name, f"{free_mib} MiB are free, and writes and maintenance need {wanted_mib} MiB")
         if (used_bytes := self._node.status().state_bytes_in_use) > DATABASE_FULL * quota_bytes:
             yield ActiveCondition("database_full", f"{used_bytes} of {quota_bytes} bytes are in use")

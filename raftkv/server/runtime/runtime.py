@@ -48,11 +48,11 @@ from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.replica import Replica
 from raftkv.server.disk.file_pins import START_BYTES, FilePins
+from raftkv.server.disk.history_compactor import CHANGES_PER_SWEEP_STEP
 from raftkv.server.disk.index_loader import IndexLoader
 from raftkv.server.disk.log_compaction import LogCompaction
 from raftkv.server.disk.log_writer import RaftLogWriter
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.disk.space import CHANGES_PER_SWEEP_STEP
 from raftkv.server.logs.slow import APPLY_SLOW_S, SlowLog
 from raftkv.server.members.members import Members
 from raftkv.server.node_api import NodeApi

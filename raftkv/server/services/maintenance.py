@@ -190,7 +190,7 @@ class MaintenanceService:
         machine = self._node.machine
         quotas = machine.visible_quotas.by_prefix.values()
         progress = MaintenanceProgress(
-            defragment_bytes_left=self._node.space.defragment_bytes_left,
+            defragment_bytes_left=self._node.space.defragmenter.bytes_left,
             apply_steps=machine.pauses,
             hashed_records=self._reads.hashed_records,
             quota_keys_counted=sum(stored.quota.used_keys for stored in quotas if stored.uncounted),
@@ -205,7 +205,7 @@ class MaintenanceService:
         DefragmentRequest.FromString(raw)
         self._node.measures.running_defragmentations += 1
         try:
-            await self._node.space.defragment()
+            await self._node.space.defragmenter.defragment()
         finally:
             self._node.measures.running_defragmentations -= 1
         return DefragmentResponse().SerializeToString()  # no header, as in etcd

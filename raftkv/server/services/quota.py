@@ -76,7 +76,7 @@ class StorageQuota:
             async with time_limits.timeout(self._node.config.request_timeout_s), self._queue_lock:
                 self._check_alarms()
                 await self._node.space.alarm.check()
-                await self._node.space.make_room(self._limit_bytes - needed_bytes)  # compacts down to this size
+                await self._node.space.history.make_room(self._limit_bytes - needed_bytes)  # compacts down to this size
                 if not await self._fits(needed_bytes):
                     await self._node.space.alarm.raise_and_refuse(for_disks=False)
         except TimeoutError:
@@ -99,7 +99,7 @@ class StorageQuota:
             self._check_alarms()
         used_bytes = inflight.bytes + inflight.requests * OVERHEAD_BYTES
         if not machine.size.known or used_bytes + machine.size.bytes >= self._surely_fits_bytes:
-            used_bytes += node.space.used_bytes()
+            used_bytes += node.space.meter.used_bytes()
         return used_bytes >= self._limit_bytes or self._waiting_writes > 0 or node.space.alarm.may_refuse
 
     def _check_alarms(self) -> None:
@@ -113,7 +113,7 @@ class StorageQuota:
         If the write would fit without the other in-flight requests but not with them, first wait for them to finish.
         """
         node, inflight = self._node, self._inflight
-        while (used_bytes := node.space.used_bytes() + needed_bytes) < self._limit_bytes:
+        while (used_bytes := node.space.meter.used_bytes() + needed_bytes) < self._limit_bytes:
             if used_bytes + inflight.bytes - self._waiting_bytes < self._limit_bytes + IGNORED_INFLIGHT_BYTES:
                 return True
             await asyncio.sleep(APPLIED_POLL_S)

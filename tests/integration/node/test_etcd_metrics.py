@@ -23,14 +23,14 @@ COUNTS = (KEYS, *(f"etcd_mvcc_{name}_total" for name in ("range", "put", "delete
 PATCHED = """
 import asyncio, pathlib, sys
 from raftkv.cli import main
-from raftkv.server.disk import space
+from raftkv.server.disk import defragmenter
 from raftkv.server.runtime import runtime
 
 async def defragment(self, release=pathlib.Path(sys.argv.pop(1))):
     while not release.exists():
         await asyncio.sleep(0.01)
 
-space.SpaceManager.defragment, runtime.APPLY_SLOW_S = defragment, 0
+defragmenter.Defragmenter.defragment, runtime.APPLY_SLOW_S = defragment, 0
 main()
 """
 """A node on which every apply is slow, and a defragmentation lasts until a file exists."""

@@ -11,7 +11,7 @@ import pytest
 from raftkv.replica.proposals import Proposals
 from raftkv.replica.replica import Replica
 from raftkv.server import assembly, services
-from raftkv.server.disk import log_writer, space
+from raftkv.server.disk import history_compactor, log_writer
 from raftkv.server.runtime import runtime
 from raftkv.server.services import background_reads, lock_queue, watch, watch_writer
 from raftkv.server.watch import buffers, history, hub
@@ -51,8 +51,8 @@ LIMITS: tuple[tuple[tuple[ModuleType, ...], str, tuple[float, ...]], ...] = (
     ((ranges,), "VALUES_AT_ONCE", (2,)),
     ((live_index,), "LOAD_KEYS_MAX", (1,)),
     ((lease_key_cache,), "KEYS_MAX", (1,)),
-    ((space,), "REVISIONS_KEPT", (5,)),
-    ((space, runtime), "CHANGES_PER_SWEEP_STEP", (1, 5)),
+    ((history_compactor,), "REVISIONS_KEPT", (5,)),
+    ((history_compactor, runtime), "CHANGES_PER_SWEEP_STEP", (1, 5)),
     ((runtime,), "BACKGROUND_SHARE", (0,)),
     ((log_writer,), "FAST_WRITE_S", (0,)),
 )

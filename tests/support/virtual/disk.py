@@ -47,7 +47,7 @@ class State(MemoryStore):
     """A store that a power cut sets back to `durable`. With `random`, some writes become durable by themselves."""
 
     has_readers = False
-    closed_readers = closed_oldest_readers = 0
+    has_closed_reader = has_closed_oldest_reader = False
 
     def __init__(self, pairs: Iterable[tuple[bytes, bytes]] = (), random: Random | None = None) -> None:
         super().__init__()
@@ -71,7 +71,7 @@ class State(MemoryStore):
     def retire(self, *_: object) -> None:
         pass
 
-    close = compact = compact_prefixes = remove_replaced = retire
+    close = compact = compact_prefixes = remove_replaced = forget_closed_readers = retire
 
     def next_part(self, start: bytes, bytes_max: int) -> tuple[bytes, int]:
         return AFTER_EVERY_KEY, 0

@@ -19,14 +19,14 @@ async def test_the_files_are_measured_again_only_after_a_change_that_shows(tmp_p
         storage = mock.Mock(state=state, budget=budget, snapshot_bytes=int, machine=mock.Mock(sweeping=False))
         storage.directory = tmp_path
         space = space_manager(storage)
-        assert space.file_bytes() < MIB
+        assert space.meter.file_bytes() < MIB
         state.write([(b"a", random.randbytes(MIB))], ())
         space.on_written(MIB)
-        assert space.file_bytes() > MIB
+        assert space.meter.file_bytes() > MIB
 
         state.write([(b"a", b"")], ())
         space.on_written(10)
         with mock.patch("os.scandir", side_effect=AssertionError):
-            assert space.file_bytes() > MIB
-        await space.defragment()
-        assert space.file_bytes() < MIB
+            assert space.meter.file_bytes() > MIB
+        await space.defragmenter.defragment()
+        assert space.meter.file_bytes() < MIB

@@ -35,13 +35,13 @@ def test_writes_leave_room_for_the_merge_that_they_make_due(tmp_path):
         budget.check(0, lambda: 8 * MIB)
         assert scrub.give_way.called
         assert not budget.is_full
-        space.disk_is_low = True
+        space.disk.is_low = True
 
         for number in range(63):
             state.write([(b"a", b"head"), (b"r%02d" % number, bytes(MIB))], ())
             free_bytes -= MIB
             space.on_written(MIB)
-            if space.disk_is_full:
+            if space.disk.is_full:
                 break
         assert 8 <= number < 30  # half of the reserve would last until 32
         state.compact()
@@ -67,6 +67,6 @@ async def test_a_defragmentation_waits_for_a_scrub_that_began_during_its_pause(t
 
         monkeypatch.setattr(asyncio, "sleep", pause)
         with nullcontext() if has_room else pytest.raises(NoRoom):
-            await space.defragment()
+            await space.defragmenter.defragment()
         assert scrubs[0].give_way.called
         storage.exit_fatal.assert_not_called()

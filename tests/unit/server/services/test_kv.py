@@ -738,7 +738,7 @@ async def test_a_write_counts_for_the_quota_at_once() -> None:
 async def test_writes_wait_until_old_revisions_are_compacted() -> None:
     async with serve(quota_backend_bytes=1 << 20) as served:
         machine, put = served.node.machine, pb.PutRequest(key=b"k", value=bytes(100_000))
-        attempts = spy(served.node.space, "make_room")
+        attempts = spy(served.node.space.history, "make_room")
         await served.propose(CommandKind.PUT, *[put] * 20)
         assert machine.size.bytes > 1 << 20
         await served.kv.Put(put)
@@ -753,7 +753,7 @@ async def test_writes_wait_until_old_revisions_are_compacted() -> None:
 async def test_a_node_with_a_nearly_full_disk_refuses_writes(served: Served) -> None:
     await served.kv.Put(pb.PutRequest(key=b"k"))
     served.parts.storage.disk_space = lambda: (1 << 20, 1 << 40)
-    await eventually(lambda: served.node.space.disk_is_full)
+    await eventually(lambda: served.node.space.disk.is_full)
     error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
     assert error.details() == "etcdserver: mvcc: database space exceeded"
     await served.kv.DeleteRange(pb.DeleteRangeRequest(key=b"k"))

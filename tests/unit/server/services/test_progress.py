@@ -8,7 +8,7 @@ import time
 import pytest
 
 from raftkv._pb import maintenance_pb2 as pb
-from raftkv.server.disk.space import PART_BYTES_MAX
+from raftkv.server.disk.defragmenter import PART_BYTES_MAX
 from raftkv.state import hashing
 from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY
 from tests.support.waiting import eventually
@@ -45,9 +45,9 @@ async def test_a_hash_is_reported_and_ends_with_its_caller(served: Served, monke
 async def test_a_defragmentation_counts_down(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     state, stops, left = served.parts.storage.state, iter((b"a", b"b", AFTER_EVERY_KEY)), []
     monkeypatch.setattr(state, "size_bytes", lambda: 3 * PART_BYTES_MAX)
-    monkeypatch.setattr(served.node.space, "_check_tables", lambda: None)
+    monkeypatch.setattr(served.node.space.tables, "check", lambda: None)
     monkeypatch.setattr(state, "next_part", lambda *_: (next(stops), 0))
-    monkeypatch.setattr(state, "compact", lambda *_: left.append(served.node.space.defragment_bytes_left))
+    monkeypatch.setattr(state, "compact", lambda *_: left.append(served.node.space.defragmenter.bytes_left))
     await served.maintenance.Defragment(pb.DefragmentRequest())
     assert left == [parts * PART_BYTES_MAX for parts in (3, 2, 1)]
     assert await progress(served) == pb.MaintenanceProgress()

@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from raftkv.raft.types import ConfState, SnapshotMeta
-from raftkv.server.disk import space
+from raftkv.server.disk import space, table_upkeep
 from raftkv.server.disk.budget import RESERVE_BYTES, DiskBudget
 from raftkv.server.disk.long_reads import LONG_S
 from raftkv.server.errors import NoBackup, NoRoom
@@ -74,6 +74,9 @@ class Node:
     def spawn(self, coroutine, name):
         self.tasks.append(asyncio.create_task(coroutine))
         return self.tasks[-1]
+
+    def exit_fatal(self, error):
+        raise error
 
     def snapshot_bytes(self):
         return 0
@@ -192,13 +195,13 @@ async def check_tables(node):
     """Let the node look at its tables a few times, and wait for what it starts."""
     for _ in range(3):
         started = len(node.tasks)
-        node.space._check_tables()
+        node.space.tables.check()
         await asyncio.gather(*node.tasks[started:])
 
 
 @pytest.mark.slow
 async def test_the_space_of_a_defragmentation_during_a_backup_comes_back_after_it(node, producer, monkeypatch):
-    monkeypatch.setattr(space, "DEAD_MIN_BYTES", 1 << 20)
+    monkeypatch.setattr(table_upkeep, "DEAD_MIN_BYTES", 1 << 20)
     node.state.compact()
     async with node.backups.open(portable=False):
         node.state.write((), [key for key, _ in node.content])
@@ -219,14 +222,14 @@ async def test_a_backup_in_a_thread_gives_way_only_if_its_tables_fill_the_disk(n
     async with node.backups.open(portable=False) as backup:
         node.free_bytes = 5 << 20
         for now in (0, LONG_S):
-            node.space._check_disk(now)
+            node.space.disk.check(now)
         await backup.read(1 << 20)
         assert node.state.has_readers
         node.state.compact()
-        node.space._check_disk(2 * LONG_S)
+        node.space.disk.check(2 * LONG_S)
         await asyncio.wait(node.tasks)
         with pytest.raises(NoRoom, match="disk has filled up"):
             await backup.read(backup.remaining_bytes)
-    node.space._check_tables()
+    node.space.tables.check()
     await asyncio.wait(node.tasks)
     assert node.state.replaced_bytes() == 0

@@ -1,0 +1,131 @@
+"""Makes LevelDB rewrite and delete the state's tables, within the space that the disk's budget allows."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+from raftkv.common.unreadable import Unreadable
+from raftkv.server.disk.background_job import BackgroundJob
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.state_meter import StateMeter
+from raftkv.server.errors import NoRoom, Stopping
+from raftkv.server.settings.config import NodeConfig
+from raftkv.server.tasks import Spawn, to_thread_uncancellable
+from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
+from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY, MERGE_EDGES_BYTES
+
+PART_BYTES_MAX: Final = 64 << 20
+PART_BYTES_MIN: Final = 4 << 20
+"""A defragmentation rewrites the state in parts, which are as large as the free space allows."""
+LIVE_MARGIN_BYTES: Final = 8 << 20
+"""A merge writes only live records, except for tombstones and for the tables at the ends of its range."""
+RETURN_PAUSE_S: Final = 1.0
+"""How long the space of a rewritten part may take to return, because a reader or `FilePins` has its old tables open."""
+
+
+class Defragmenter:
+    """Reclaims the dead space of one node's state. Use it only on the event loop.
+
+    Attributes:
+        bytes_left: an estimate of what the running defragmentation has yet to rewrite, or 0 if none runs.
+    """
+
+    def __init__(self, config: NodeConfig, storage: NodeStorage, meter: StateMeter, spawn: Spawn) -> None:
+        self._tick_s = config.tick_ms / 1000
+        self._storage = storage
+        self._meter = meter
+        self._job = BackgroundJob("defragment", spawn, exit_fatal=storage.exit_fatal)
+        self._lock = asyncio.Lock()
+        self.bytes_left = 0
+
+    async def defragment(self, *, is_urgent: bool = True) -> None:
+        """Rewrite the state's LevelDB tables to reclaim their dead space. As in etcd, this outlasts its caller.
+
+        Unless `is_urgent`, a running scrub goes on, and the space returns when it ends.
+
+        Raises:
+            NoRoom: even the smallest part does not fit. The space of the parts before it was reclaimed.
+            Unreadable: the state is damaged.
+            Stopping: the node stops.
+        """
+        failures: list[Exception] = []
+
+        async def run() -> None:
+            try:
+                async with self._lock:
+                    await self._rewrite_in_parts(is_urgent)
+            except (NoRoom, Unreadable) as error:
+                failures.append(error)
+            finally:
+                self.bytes_left = 0
+
+        task = self._job.start(run)
+        await asyncio.wait((task,))
+        self._meter.on_defragmented()
+        if task.cancelled():
+            raise Stopping
+        if failures:
+            raise failures[0]
+
+    async def drop_tombstones(self) -> None:
+        """Compact the tables of live keys and of lease attachments after a mass deletion.
+
+        Until LevelDB drops the tombstones, each nearby read has to skip all of them.
+        """
+        state = self._storage.state
+        prefixes = (LIVE_KEY_PREFIX, KEYS_BY_LEASE_PREFIX)
+        # Without room for this, LevelDB drops the tombstones in its own time.
+        with contextlib.suppress(NoRoom):
+            async with self._reserve_for_merge(state.prefix_merge_bytes(prefixes)):
+                await to_thread_uncancellable(state.compact_prefixes, prefixes)
+
+    async def remove_replaced_tables(self) -> None:
+        """Delete the tables that were kept for readers that are now closed, if the disk has room for a flush."""
+        state = self._storage.state
+        # If the directory has disappeared, the next write will report it.
+        with contextlib.suppress(OSError):
+            # This makes no reservation, which would hold back the alarm for as long as reads keep ending.
+            if self._storage.budget.room(makes_room=True) >= state.flush_bytes():
+                state.forget_closed_readers()
+                await to_thread_uncancellable(state.remove_replaced)
+
+    async def _rewrite_in_parts(self, is_urgent: bool) -> None:
+        storage = self._storage
+        while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
+            await asyncio.sleep(self._tick_s)
+        # If readers are open, pause and retry once after `NoRoom`. Most readers finish or are interrupted soon, which
+        # frees the tables that they keep.
+        may_wait = storage.state.has_readers
+        self.bytes_left = max(1, storage.state.size_bytes())
+        start = b""
+        while start != AFTER_EVERY_KEY:
+            if is_urgent and storage.budget.long_reads.has_scrub:
+                storage.budget.long_reads.end_scrub()
+                # The scrub's view closes a moment later.
+                may_wait = True
+            state = storage.state
+            room = storage.budget.room(makes_room=True)
+            part_bytes = max(PART_BYTES_MIN, min(PART_BYTES_MAX, (room - MERGE_EDGES_BYTES) // 2))
+            stop, merge_bytes = await to_thread_uncancellable(state.next_part, start, part_bytes)
+            try:
+                async with self._reserve_for_merge(merge_bytes):
+                    # This is a compaction in LevelDB's sense, which drops no history.
+                    await to_thread_uncancellable(state.compact, start, stop)
+                start = stop
+                may_wait = True
+                self.bytes_left = max(1, self.bytes_left - part_bytes)
+            except NoRoom:
+                if not may_wait:
+                    raise
+                may_wait = False
+                await asyncio.sleep(RETURN_PAUSE_S)
+                await self.remove_replaced_tables()
+
+    def _reserve_for_merge(self, merge_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
+        storage = self._storage
+        merge_bytes = min(merge_bytes, storage.snapshot_bytes() + LIVE_MARGIN_BYTES)
+        if storage.state.has_readers and storage.budget.is_full:
+            merge_bytes *= 2  # the input of one level stays while the next is merged, and no reserve is left for that
+        return storage.budget.reserve("defragmenting", merge_bytes, makes_room=True)

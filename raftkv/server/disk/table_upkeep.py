@@ -1,0 +1,130 @@
+"""Decides when LevelDB must reclaim space in the state's tables. `Defragmenter` does the work."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Final
+
+import structlog
+
+from raftkv.common.unreadable import Unreadable
+from raftkv.server.disk.background_job import BackgroundJob
+from raftkv.server.disk.defragmenter import RETURN_PAUSE_S, Defragmenter
+from raftkv.server.disk.disk_monitor import DiskMonitor
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.state_meter import StateMeter
+from raftkv.server.errors import NoRoom, Stopping
+from raftkv.server.settings.config import NodeConfig
+from raftkv.server.tasks import Clock, Spawn
+from raftkv.storage.leveldb.engine import MERGE_EDGES_BYTES
+
+DEAD_MIN_BYTES: Final = 32 << 20
+"""Dead space below this size is ignored, because the estimate of dead space can be too high by about this much. The
+estimate includes the files in which LevelDB keeps its recent writes."""
+NO_ROOM_PAUSE_S: Final = 60.0
+"""The longest pause after an automatic defragmentation has found no room."""
+TOMBSTONES_MAX: Final = 20_000
+"""When this many keys are deleted at once, LevelDB compacts their tables."""
+
+
+class TableUpkeep:
+    """Starts the jobs that keep one node's tables small. Use it only on the event loop."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        storage: NodeStorage,
+        meter: StateMeter,
+        disk: DiskMonitor,
+        defragmenter: Defragmenter,
+        spawn: Spawn,
+        clock: Clock,
+    ) -> None:
+        self._quota_bytes = config.quota_backend_bytes
+        self._storage = storage
+        self._meter = meter
+        self._disk = disk
+        self._defragmenter = defragmenter
+        self._clock = clock
+        self._tombstone_job = BackgroundJob("drop-tombstones", spawn, exit_fatal=storage.exit_fatal)
+        self._removal_job = BackgroundJob("remove-replaced-tables", spawn, exit_fatal=storage.exit_fatal)
+        self._rewrite_job = BackgroundJob("rewrite-tables", spawn, exit_fatal=storage.exit_fatal)
+        self._deleted_keys = 0  # at the last `check_tombstones`
+        self._replaced_bytes = 0  # at the last `check`
+        # The last rewrite could not reclaim this much dead space, so it is no reason for another one.
+        self._dead_bytes_after_rewrite = 0
+
+    def check_tombstones(self) -> None:
+        """Start dropping tombstones if many keys have been deleted since the last call."""
+        deleted_keys = self._storage.machine.deleted_keys
+        if deleted_keys - self._deleted_keys >= TOMBSTONES_MAX:
+            self._tombstone_job.start(self._defragmenter.drop_tombstones)
+        self._deleted_keys = deleted_keys
+
+    def check(self) -> None:
+        """Start removing the tables that readers have left, and rewriting the others if they have enough dead space.
+
+        Raises:
+            OSError: the state's directory cannot be read.
+        """
+        self._check_replaced_tables()
+        self._check_dead_space()
+
+    def _check_replaced_tables(self) -> None:
+        """Measure the tables, and start removing the replaced ones if a reader that kept them has been closed."""
+        state = self._storage.state
+        has_closed_reader = state.has_closed_reader
+        # Without a reader now or since the last removal, there can only be the tables of a running merge.
+        replaced_bytes = state.replaced_bytes() if state.has_readers or has_closed_reader else 0
+        is_settled = replaced_bytes == self._replaced_bytes
+        self._replaced_bytes = replaced_bytes
+        self._meter.update_disk_bytes(replaced_bytes)
+        if not has_closed_reader:
+            return
+        # A removal flushes the memtable early. While writes go on, LevelDB's own next flush does the job for free.
+        is_due = self._disk.is_low or (is_settled and state.has_closed_oldest_reader)
+        if not replaced_bytes:
+            state.forget_closed_readers()
+        elif is_due and not self._removal_job.is_running:
+            self._removal_job.start(self._defragmenter.remove_replaced_tables)
+
+    def _check_dead_space(self) -> None:
+        """Start a defragmentation if enough dead space has accumulated."""
+        machine = self._storage.machine
+        if self._rewrite_job.is_running or machine.sweeping or not machine.size.known:
+            return
+        dead_bytes = self._meter.disk_bytes - machine.size.bytes
+        allowed_bytes = 0 if self._disk.is_full else self._quota_bytes // 8
+        if dead_bytes - self._dead_bytes_after_rewrite > max(DEAD_MIN_BYTES, allowed_bytes):
+            self._rewrite_job.start(self._rewrite_tables)
+
+    async def _rewrite_tables(self) -> None:
+        """Defragment the state. After a failure, pause, because the next attempt starts when this job has ended."""
+        storage = self._storage
+        try:
+            await self._defragmenter.defragment(is_urgent=self._disk.is_low)
+            current_bytes = storage.state.size_bytes() - storage.state.replaced_bytes()
+            self._dead_bytes_after_rewrite = max(0, current_bytes - storage.machine.size.bytes)
+        except NoRoom as error:
+            structlog.get_logger().warning("defragmentation_postponed", reason=str(error))
+            await self._wait_for_more_room()
+        except Unreadable:
+            # A snapshot may replace the damaged state meanwhile.
+            await asyncio.sleep(NO_ROOM_PAUSE_S)
+        except Stopping:
+            pass
+
+    async def _wait_for_more_room(self) -> None:
+        """Wait until the available space has grown by `MERGE_EDGES_BYTES`, but for at most `NO_ROOM_PAUSE_S`.
+
+        When a backup ends and frees space, the defragmentation must start again before dead records fill that space.
+        """
+        budget = self._storage.budget
+        retry_at = self._clock() + NO_ROOM_PAUSE_S
+        # If the directory has disappeared, the next write will report it.
+        with contextlib.suppress(OSError):
+            least_bytes = budget.room(makes_room=True)
+            while self._clock() < retry_at and (room := budget.room(makes_room=True)) < least_bytes + MERGE_EDGES_BYTES:
+                least_bytes = min(least_bytes, room)
+                await asyncio.sleep(RETURN_PAUSE_S)
