@@ -19,7 +19,7 @@ _SDK_LIMITS = (
     "calls.pipeline.CLOSE_TIMEOUT_S",
     "connections.timing.PROBE_MIN_S",
     "connections.timing.SILENCE_S",
-    "coordination.lease.REVOKE_TIMEOUT_S",
+    "coordination.revocation_duty.REVOKE_TIMEOUT_S",
 )
 
 

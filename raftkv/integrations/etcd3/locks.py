@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from raftkv import Compacted, ConditionFailed, Delete, Key, LeaseNotFound, OutcomeUnknown, Text
-from raftkv.client.coordination.lease import revoke_in_background
+from raftkv.client.coordination.revocation_duty import revoke_in_background
 from raftkv.integrations.etcd3.etcdrpc import LeaseKeepAliveResponse
 from raftkv.integrations.etcd3.exceptions import translated
 from raftkv.integrations.etcd3.leases import Lease

@@ -41,7 +41,7 @@ def handler() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def patient_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the process stalls for 2 s, the client leaves a lease to run out. At `LeasingNode` it would stay for ever."""
-    monkeypatch.setattr("raftkv.client.coordination.lease.REVOKE_TIMEOUT_S", 60.0)
+    monkeypatch.setattr("raftkv.client.coordination.revocation_duty.REVOKE_TIMEOUT_S", 60.0)
 
 
 @pytest.fixture
