@@ -18,10 +18,11 @@ from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
 from raftkv.client.connections.host_checks import has_green_threads
 from raftkv.client.coordination import expiry
-from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock, body_of
+from raftkv.client.coordination.base_lock import Acquisition, BaseLock, body_of
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lock import lock_queue
+from raftkv.client.coordination.loss import KEY_GONE, KEY_GONE_REASON, Loss, LossCause
 from raftkv.client.coordination.nesting import Place
 from raftkv.client.deadline_scope import (
     DeadlineScope,
@@ -50,9 +51,12 @@ __all__ = [  # noqa: RUF022 - by subject
     "to_bytes",
     "to_plain",
     # Locks and leases
+    "KEY_GONE",
     "KEY_GONE_REASON",
     "Acquisition",
     "BaseLock",
+    "Loss",
+    "LossCause",
     "Place",
     "SharedLease",
     "body_of",

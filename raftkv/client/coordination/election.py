@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING
 
 from raftkv._pb import kv_pb2
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.coordination.base_lock import KEY_GONE_REASON
 from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lock import Lock
+from raftkv.client.coordination.loss import KEY_GONE_REASON
 from raftkv.client.coordination.queue_keys import observe_holder, read_holder
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.errors import ConfigError, NotLeading

@@ -30,7 +30,7 @@ from raftkv.client import (
     TxnResult,
     Watch,
 )
-from raftkv.client.for_recipes import KEY_GONE_REASON, Acquisition, BaseLock, Default, Place, check_seconds
+from raftkv.client.for_recipes import KEY_GONE, Acquisition, BaseLock, Default, Loss, LossCause, Place, check_seconds
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import write_timeout
@@ -90,8 +90,7 @@ class RecipeAcquisition(Acquisition):
         `own_key_result` must be a read of our key, made in the same transaction as the put.
         """
         if not own_key_result.items:
-            self._lost_reason = KEY_GONE_REASON
-            raise self.not_held_error()
+            raise self._record_loss(KEY_GONE)
         self.fence = own_key_result.items[0].create_revision
 
     async def commit(self, branches: Branches) -> TxnResult:
@@ -109,8 +108,7 @@ class RecipeAcquisition(Acquisition):
                 if attempt == WRITE_ATTEMPTS_MAX:
                     raise
             except LeaseNotFound:
-                self._lost_reason = "its lease is gone"
-                raise self.not_held_error() from None
+                raise self._record_loss(Loss(LossCause.LEASE_GONE, "its lease is gone")) from None
 
     async def read_keys_up_to_ours(self, prefix: bytes, limit: int) -> RangeResult:
         """Read up to `limit` keys of the holders and waiters under `prefix`, newest first.
@@ -133,8 +131,7 @@ class RecipeAcquisition(Acquisition):
         Passing this check proves that our key and its lease still existed at the time of the read.
         """
         if not found.items or found.items[0].key != self.key or found.items[0].create_revision != self.fence:
-            self._lost_reason = self._lost_reason or KEY_GONE_REASON
-            raise self.not_held_error()
+            raise self._record_loss(self._found_loss or KEY_GONE)
 
     async def verify_key_exists(self) -> int:
         """Raise LockLost unless our key still exists. Return the revision that was read."""
