@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.calls.turns import Turns
+from raftkv.client.calls.key_mutex import KeyMutex
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.errors import ConditionFailed
 from raftkv.client.keys import Text, to_bytes
@@ -66,25 +66,25 @@ class Update:
         self._max_retries = max_retries
         self._retries = 0
         self._give_up_at = math.inf
-        self._turns: Turns | None = None  # during this update's turn
+        self._mutex: KeyMutex | None = None  # while this update holds it
 
     def has_key_of(self, other: Update) -> bool:
         """Return whether `other` is for the same key of the same cluster, even if it belongs to another client."""
         addresses = set(self._context.pool.addresses)
         return self._full_key == other._full_key and not addresses.isdisjoint(other._context.pool.addresses)
 
-    async def begin(self, *, takes_turn: bool = True) -> None:
-        """Wait for the client's earlier updates of the key unless `takes_turn` is False, and read `current`."""
-        if takes_turn:
-            turns = self._context.key_turns.setdefault(self._full_key, Turns())
-            await turns.begin(self._timeout_s, f"an update of {self.key!r}")
-            self._turns = turns
+    async def begin(self, *, takes_mutex: bool = True) -> None:
+        """Wait for the client's earlier updates of the key unless `takes_mutex` is False, and read `current`."""
+        if takes_mutex:
+            mutex = self._context.key_mutexes.setdefault(self._full_key, KeyMutex())
+            await mutex.acquire(self._timeout_s, f"an update of {self.key!r}")
+            self._mutex = mutex
         if self._timeout_s is not None and self._max_retries is None:
             self._give_up_at = asyncio.get_running_loop().time() + self._timeout_s
         await self._read()
 
     async def try_write(self, value: Text) -> KeyValue | None:
-        """Write `value`, end the turn, and return the new item. After a conflict, refresh `current` and return None.
+        """Write `value`, call `end`, and return the new item. After a conflict, refresh `current` and return None.
 
         Raises:
             ConditionFailed: there was a conflict, and no retry is left.
@@ -111,10 +111,10 @@ class Update:
         return None
 
     def end(self, *, has_succeeded: bool = False) -> None:
-        """Let the client's next update of the key begin. Do nothing unless it is this update's turn."""
-        turns, self._turns = self._turns, None
-        if turns is not None:
-            turns.end(has_succeeded=has_succeeded)
+        """Let the client's next update of the key begin. Do nothing unless this update holds the key's mutex."""
+        mutex, self._mutex = self._mutex, None
+        if mutex is not None:
+            mutex.release(has_succeeded=has_succeeded)
 
     async def _read(self) -> None:
         self.current = await self._client.get(self.key, serializable=False, timeout=self._timeout)

@@ -42,7 +42,7 @@ def run_update(loop_thread: LoopThread, update: Update, change: Callable[[KeyVal
     try:
         _enclosing_calls.set((*enclosing, call))
         # A signal handler cannot wait for the update that it has interrupted. That one meets a conflict instead.
-        loop_thread.run(update.begin(takes_turn=_Stage.WAITING not in outer_stages))
+        loop_thread.run(update.begin(takes_mutex=_Stage.WAITING not in outer_stages))
         while True:
             call.stage = _Stage.IN_FUNCTION
             value = change(update.current)

@@ -7,7 +7,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from raftkv.client.calls.caller import RpcCaller
-from raftkv.client.calls.turns import Turns
+from raftkv.client.calls.key_mutex import KeyMutex
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.keys import Namespace
 from raftkv.client.options import Consistency
@@ -23,7 +23,7 @@ class ClientContext(RpcCaller):
 
     namespace: Namespace  # adds the client's prefix to each key, and removes it from responses
     consistency: Consistency  # the default for reads
-    key_turns: WeakValueDictionary[bytes, Turns] = field(default_factory=WeakValueDictionary, compare=False)
+    key_mutexes: WeakValueDictionary[bytes, KeyMutex] = field(default_factory=WeakValueDictionary, compare=False)
 
     def read_purpose(self, serializable: bool | None) -> RoutingPurpose:
         """Return the routing purpose for a read. If `serializable` is None, use the client's default consistency."""

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv.client import DeadlineExceeded, LeaseLost, LockLost, Unavailable
-from raftkv.client.calls.turns import Turns
+from raftkv.client.calls.key_mutex import KeyMutex
 
 
 @pytest.fixture
@@ -17,11 +17,11 @@ def client(virtual):
     virtual.run(client.close())
 
 
-async def test_a_call_waits_for_its_turn_as_long_as_the_line_moves():
-    turns = Turns()
+async def test_a_call_waits_for_a_key_mutex_as_long_as_the_queue_moves():
+    mutex = KeyMutex()
 
     async def take(seconds):
-        async with turns.take(3, "an update"):
+        async with mutex.hold(3, "an update"):
             await asyncio.sleep(seconds)
 
     *served, last = await asyncio.gather(*map(take, (2, 2, 2, 4, 0)), return_exceptions=True)

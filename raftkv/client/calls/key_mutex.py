@@ -1,4 +1,7 @@
-"""`Turns`: lets calls run one at a time, in order."""
+"""`KeyMutex`: lets a client's operations on one key run one at a time, in order.
+
+`ClientContext.key_mutexes` has a mutex for each key that is in use.
+"""
 
 from __future__ import annotations
 
@@ -11,41 +14,41 @@ from raftkv.client.errors import DeadlineExceeded
 from raftkv.common import time_limits
 
 
-class Turns:
-    """A mutex whose waiters give up only if the line does not move, however long the line is."""
+class KeyMutex:
+    """A mutex whose waiters give up only if the queue does not move, however long the queue is."""
 
     def __init__(self) -> None:
-        self._mutex = asyncio.Lock()
+        self._lock = asyncio.Lock()
         self._succeeded_at = -math.inf
 
     @contextlib.asynccontextmanager
-    async def take(self, timeout_s: float | None, description: str) -> AsyncIterator[None]:
-        """Run the block alone. Raise DeadlineExceeded if no earlier block succeeds for `timeout_s` seconds."""
-        await self.begin(timeout_s, description)
+    async def hold(self, timeout_s: float | None, description: str) -> AsyncIterator[None]:
+        """Hold the mutex in the block. Raise DeadlineExceeded if no earlier holder succeeds for `timeout_s` seconds."""
+        await self.acquire(timeout_s, description)
         has_succeeded = False
         try:
             yield
             has_succeeded = True
         finally:
-            self.end(has_succeeded=has_succeeded)
+            self.release(has_succeeded=has_succeeded)
 
-    async def begin(self, timeout_s: float | None, description: str) -> None:
-        """Wait for a turn as `take` does. The turn lasts until any task calls `end`."""
+    async def acquire(self, timeout_s: float | None, description: str) -> None:
+        """Wait for the mutex as `hold` does. It is held until any task calls `release`."""
         try:
-            await self._acquire(timeout_s)
+            await self._wait_for_lock(timeout_s)
         except TimeoutError:
             text = f"{description} did not start: no earlier one succeeded within {timeout_s:g} s"
             raise DeadlineExceeded(text, code="DEADLINE_EXCEEDED") from None
 
-    def end(self, *, has_succeeded: bool) -> None:
-        """End the current turn."""
+    def release(self, *, has_succeeded: bool) -> None:
+        """Release the mutex. If its holder has succeeded, the timeouts of the waiters start again."""
         if has_succeeded:
             self._succeeded_at = asyncio.get_running_loop().time()
-        self._mutex.release()
+        self._lock.release()
 
-    async def _acquire(self, timeout_s: float | None) -> None:
+    async def _wait_for_lock(self, timeout_s: float | None) -> None:
         if timeout_s is None:
-            await self._mutex.acquire()
+            await self._lock.acquire()
             return
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
@@ -60,6 +63,6 @@ class Turns:
         timer = loop.call_later(timeout_s, expire_unless_moved)
         async with time_limits.timeout(None) as waiting:
             try:
-                await self._mutex.acquire()
+                await self._lock.acquire()
             finally:
                 timer.cancel()
