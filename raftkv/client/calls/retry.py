@@ -9,6 +9,9 @@ Rules, in this order:
 5. One deadline covers all attempts. If a backoff would pass the deadline, the call fails immediately.
 
 Rule 1 does not apply to writes that the server deduplicates. Streams never give up, so they follow only 3 and 4.
+
+`may_have_executed` says whether the outcome of a write is unknown. `decide_retry` decides about a failed unary call,
+and `decide_rejection` about a call that a node has rejected on the session stream, where writes are deduplicated.
 """
 
 from __future__ import annotations
@@ -86,6 +89,25 @@ class Decision:
     """The delay before the retry, if there is one. It is always less than the call's remaining time."""
 
 
+class Recovery(enum.Enum):
+    """What to do about a call that a node has rejected on the session stream."""
+
+    RETRY = enum.auto()  # after the pause, with the same sequence number
+    RETRY_WITH_NEW_SEQUENCE = enum.auto()  # after the pause
+    RETRY_IN_NEW_SESSION = enum.auto()  # at once
+    RETRY_WITH_NEW_TOKEN = enum.auto()  # on the next stream
+    READ_ELSEWHERE = enum.auto()  # as a unary call
+    GIVE_UP = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class RejectionDecision:
+    """What to do about a rejected call, and whether any of its attempts so far may have been executed."""
+
+    recovery: Recovery
+    perhaps_done: bool
+
+
 _RAISE = Decision(Action.RAISE)
 _OUTCOME_UNKNOWN = Decision(Action.OUTCOME_UNKNOWN)
 _TIME_IS_UP = Decision(Action.TIME_IS_UP)
@@ -152,21 +174,88 @@ class Retries:
         return _after(backoff_s(_DEFAULT, earlier - 1, RANDOM.random()) if earlier else 0.0, remaining_s)
 
 
+def may_have_executed(fault: Fault, *, is_mutation: bool, perhaps_done: bool = False, in_session: bool = False) -> bool:
+    """Return whether any attempt of a call may have changed the data. If not, the caller may safely repeat the call.
+
+    Args:
+        fault: how the latest attempt has failed. This is `NO_ANSWER` if it was sent and has no response.
+        perhaps_done: what this function has returned for the earlier attempts.
+        in_session: whether the attempts carry a session and a sequence number.
+    """
+    if not is_mutation:
+        return False
+    if in_session:
+        # The cluster has refused this attempt, and has forgotten the earlier ones along with the session.
+        if fault.code == "SESSION_EXPIRED":
+            return perhaps_done
+        # The cluster has discarded its record of this sequence number.
+        if fault.code == "STALE_SEQUENCE":
+            return True
+        # The cluster caches one result for each sequence number, and this refusal is that result. So no earlier
+        # attempt has had any effect.
+        if fault.not_executed and fault.kind.is_session_result:
+            return False
+    return perhaps_done or not fault.not_executed
+
+
 def decide_retry(
     fault: Fault, policy: Retry | None, attempts: int, pause_s: float, *, is_mutation: bool, remaining_s: float | None
 ) -> Decision:
     """Decide whether to retry after `pause_s`. `attempts` includes the failed one, and no `policy` means no retries."""
-    if is_mutation and not fault.not_executed:  # the write may have been executed
+    if may_have_executed(fault, is_mutation=is_mutation):
         return _OUTCOME_UNKNOWN
     if policy is None or is_permanent(fault, policy, attempts):
         return _RAISE
     if remaining_s is not None and remaining_s <= 0:
         return _TIME_IS_UP
-    if policy.attempts_max is not None and attempts >= policy.attempts_max:
+    if is_last_attempt(policy, attempts):
         return _RAISE
     if fault.kind is FaultKind.OTHER and attempts >= UNCLASSIFIED_ATTEMPTS_MAX:
         return _RAISE
     return _after(pause_s, remaining_s)
+
+
+def decide_rejection(
+    fault: Fault,
+    policy: Retry,
+    attempts: int,
+    pause_s: float,
+    *,
+    is_mutation: bool,
+    perhaps_done: bool,
+    remaining_s: float | None,
+    will_log_in: bool,
+    is_node_healthy: bool,
+) -> RejectionDecision:
+    """Decide what to do about a call that a node has rejected on the session stream.
+
+    Args:
+        attempts: the number of attempts, including the rejected one.
+        pause_s: the pause that would precede a retry. It does not matter if the fault `is_permanent`.
+        perhaps_done: whether an earlier attempt may have been executed.
+        will_log_in: whether the node has rejected the token, and the client can get another.
+        is_node_healthy: whether nothing else speaks against the node.
+    """
+    # The node has not processed the request, so the policy does not apply and nothing new is known.
+    if will_log_in:
+        return RejectionDecision(Recovery.RETRY_WITH_NEW_TOKEN, perhaps_done)
+    perhaps_done = may_have_executed(fault, is_mutation=is_mutation, perhaps_done=perhaps_done, in_session=True)
+    if fault.code == "SESSION_EXPIRED":
+        # A new session would not recognize a write that was executed in the expired one.
+        recovery = Recovery.GIVE_UP if perhaps_done else Recovery.RETRY_IN_NEW_SESSION
+    elif is_permanent(fault, policy, attempts) or is_last_attempt(policy, attempts):
+        recovery = Recovery.GIVE_UP
+    elif fault.kind is FaultKind.QUOTA_EXCEEDED and not perhaps_done:
+        # A retry just before the deadline could time out, which would turn a rejection into an unknown outcome.
+        is_out_of_time = remaining_s is not None and 1.5 * pause_s >= remaining_s
+        # With its old number, a retry would just get the cached rejection.
+        recovery = Recovery.GIVE_UP if is_out_of_time else Recovery.RETRY_WITH_NEW_SEQUENCE
+    elif not is_mutation and fault.code == "OUT_OF_SERVICE" and attempts > 1 and is_node_healthy:
+        # A node that is out of service as a whole soon says so through its health, which moves the stream.
+        recovery = Recovery.READ_ELSEWHERE
+    else:
+        recovery = Recovery.RETRY
+    return RejectionDecision(recovery, perhaps_done)
 
 
 def retry_delay_s(
@@ -187,6 +276,11 @@ def is_permanent(fault: Fault, policy: Retry, attempts: int) -> bool:
     if fault.kind is not FaultKind.QUOTA_EXCEEDED:
         return fault.kind.is_final  # True if a retry would fail in the same way
     return attempts > 1 if policy.wait_for_quota is None else not policy.wait_for_quota
+
+
+def is_last_attempt(policy: Retry, attempts: int) -> bool:
+    """Return whether the policy allows no more than `attempts` attempts."""
+    return policy.attempts_max is not None and attempts >= policy.attempts_max
 
 
 def backoff_s(policy: Retry, backoff_count: int, jitter: float) -> float:

@@ -11,6 +11,7 @@ from typing import Any
 
 from raftkv.client.calls.attempt import Attempt, blame_outage, count_failure
 from raftkv.client.calls.faults import (
+    NO_ANSWER,
     STREAM_ENDED,
     FaultKind,
     closed_in_flight_error,
@@ -18,7 +19,7 @@ from raftkv.client.calls.faults import (
     fault_from_rpc_error,
     outcome_unknown_error,
 )
-from raftkv.client.calls.retry import Action, Retries, Retry, attempt_timeout_s
+from raftkv.client.calls.retry import Action, Retries, Retry, attempt_timeout_s, may_have_executed
 from raftkv.client.calls.tracing import traceparent
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.pool import Pool
@@ -150,7 +151,8 @@ def _retry_delay_s(
     """Record a failed attempt. Return the delay before the next one, or raise the call's error."""
     endpoint, address = attempt.endpoint, attempt.endpoint.address
     if pool.closed:
-        raise closed_in_flight_error(perhaps_done=is_mutation, endpoint=address, attempts=retries.count + 1) from None
+        perhaps_done = may_have_executed(NO_ANSWER, is_mutation=is_mutation)
+        raise closed_in_flight_error(perhaps_done=perhaps_done, endpoint=address, attempts=retries.count + 1) from None
     fault = STREAM_ENDED if error is None else fault_from_rpc_error(error)
     if endpoint.lateness.is_late or not fault.kind.blames_endpoint:  # after a short timeout, a probe is still due
         endpoint.lateness.answered(awaits_more=endpoint.unary_calls_in_flight > 1, in_vain=endpoint.suspect)

@@ -12,6 +12,7 @@ import pytest
 
 from raftkv._pb import session_pb2
 from raftkv.client import AsyncClient, DeadlineExceeded, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import Fault
 from raftkv.client.calls.limiter import PendingCall
 from raftkv.client.calls.pipeline import Pipeline
@@ -124,13 +125,14 @@ def numbers_anew_what_it_sends_again(patch: pytest.MonkeyPatch) -> None:
 
 def goes_on_under_a_new_session(patch: pytest.MonkeyPatch) -> None:
     """A write whose session has ended is sent again in a new session."""
-    original = Pipeline._on_session_expired
+    original = Pipeline._on_call_rejected
 
-    def session_is_gone(self: Pipeline, endpoint: Endpoint, call: PendingCall, fault: Fault) -> None:
-        call.perhaps_done = False
-        original(self, endpoint, call, fault)
+    def session_is_gone(self: Pipeline, attempt: Attempt, call: PendingCall, fault: Fault) -> None:
+        if fault.code == "SESSION_EXPIRED":
+            call.perhaps_done = False
+        original(self, attempt, call, fault)
 
-    patch.setattr(Pipeline, "_on_session_expired", session_is_gone)
+    patch.setattr(Pipeline, "_on_call_rejected", session_is_gone)
 
 
 def forgets_that_an_attempt_may_have_been_done(patch: pytest.MonkeyPatch) -> None:
