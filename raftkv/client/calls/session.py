@@ -84,7 +84,6 @@ class ClientSessions:
 
     def __init__(self) -> None:
         self._open_sessions: list[ServerSession] = []
-        self.pending_open_ids: set[int] = set()  # the ids of unanswered requests to open a session
 
     def __iter__(self) -> Iterator[ServerSession]:
         return iter(self._open_sessions)
@@ -97,21 +96,16 @@ class ClientSessions:
         return None
 
     def build_open_request(self, request_id: int) -> session_pb2.SessionRequest | None:
-        """Build a request to open a session.
-
-        Return None if such a request is already in flight, or if `SESSIONS_MAX` sessions are open.
-        """
-        if self.pending_open_ids or len(self._open_sessions) >= SESSIONS_MAX:
+        """Build a request to open a session, or return None if `SESSIONS_MAX` sessions are open."""
+        if len(self._open_sessions) >= SESSIONS_MAX:
             return None
-        self.pending_open_ids.add(request_id)
         payload = state_pb2.SessionOpen(ttl_ms=TTL_MS).SerializeToString()
         return session_pb2.SessionRequest(
             id=request_id, method=session_pb2.SESSION_METHOD_OPEN, payload=payload, timeout_ms=OPEN_TIMEOUT_MS
         )
 
-    def on_opened(self, request_id: int, payload: bytes) -> None:
+    def on_opened(self, payload: bytes) -> None:
         """Add a newly opened session. `payload` is the response to the request that opened it."""
-        self.pending_open_ids.discard(request_id)
         self._open_sessions.append(ServerSession(state_pb2.SessionOpened.FromString(payload).session))
 
     def on_expired(self, session: ServerSession) -> None:

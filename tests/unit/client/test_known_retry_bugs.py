@@ -12,11 +12,10 @@ import pytest
 
 from raftkv._pb import session_pb2
 from raftkv.client import AsyncClient, DeadlineExceeded, OutcomeUnknown, RaftkvError, Unavailable
-from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import Fault
 from raftkv.client.calls.limiter import PendingCall
 from raftkv.client.calls.pipeline import Pipeline
-from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.calls.session_stream import SessionStream
 from tests.support.mutants import mutation_tests
 from tests.unit.client.fake_cluster import FakeCluster
 from tests.unit.client.session_nodes import Rule, nodes_of, puts_only, refusal, with_sessions
@@ -114,11 +113,11 @@ def numbers_anew_what_it_sends_again(patch: pytest.MonkeyPatch) -> None:
     """A write is retried as if there had been no first attempt, as etcd's client and jetcd did."""
     original = Pipeline._requeue_unanswered
 
-    def take_back(self: Pipeline, endpoint: Endpoint, fault: Fault) -> None:
-        for call in self._in_flight.values():
+    def take_back(self: Pipeline, stream: SessionStream, fault: Fault, pause_s: float) -> None:
+        for call in stream.in_flight.values():
             self._release_seq(call)
             call.session = None
-        original(self, endpoint, fault)
+        original(self, stream, fault, pause_s)
 
     patch.setattr(Pipeline, "_requeue_unanswered", take_back)
 
@@ -127,10 +126,10 @@ def goes_on_under_a_new_session(patch: pytest.MonkeyPatch) -> None:
     """A write whose session has ended is sent again in a new session."""
     original = Pipeline._on_call_rejected
 
-    def session_is_gone(self: Pipeline, attempt: Attempt, call: PendingCall, fault: Fault) -> None:
+    def session_is_gone(self: Pipeline, stream: SessionStream, call: PendingCall, fault: Fault) -> None:
         if fault.code == "SESSION_EXPIRED":
             call.perhaps_done = False
-        original(self, attempt, call, fault)
+        original(self, stream, call, fault)
 
     patch.setattr(Pipeline, "_on_call_rejected", session_is_gone)
 
@@ -138,8 +137,8 @@ def goes_on_under_a_new_session(patch: pytest.MonkeyPatch) -> None:
 def forgets_that_an_attempt_may_have_been_done(patch: pytest.MonkeyPatch) -> None:
     original = Pipeline._requeue_unanswered
 
-    def take_back(self: Pipeline, endpoint: Endpoint, fault: Fault) -> None:
-        original(self, endpoint, fault)
+    def take_back(self: Pipeline, stream: SessionStream, fault: Fault, pause_s: float) -> None:
+        original(self, stream, fault, pause_s)
         for call in self._queue:
             call.perhaps_done = False
 
