@@ -4,6 +4,12 @@ The background tasks, including those that monitor the nodes, start with the fir
 run until `close`. If a task fails, the other tasks are cancelled and every later call raises an error. If the program
 cancels them, the pool's `shutdown` starts them again for as long as they are needed.
 
+The pool's `lifecycle` owns that state, and its module draws the phases of the tasks. The pool changes the `Access`:
+
+    OPEN --a background task fails--> FAILED
+    OPEN or FAILED --`close`, once it has waited for the releases--> CLOSED
+    OPEN or FAILED --`give_up`--> GIVEN_UP
+
 What the client knows about the cluster is in the pool's `view`, which the `monitor` keeps up to date.
 
 The client's `ConnectionState` changes as follows:
@@ -31,6 +37,7 @@ from raftkv.client.connections.breaker import BreakerState
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.host_checks import check_asyncio, check_grpcio
+from raftkv.client.connections.lifecycle import Access, Lifecycle
 from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
@@ -38,7 +45,8 @@ from raftkv.client.connections.outages import Outages
 from raftkv.client.connections.pacing import Budget
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
-from raftkv.client.connections.shutdown import CLOSE_WAIT_S, Shutdown
+from raftkv.client.connections.shutdown import Shutdown
+from raftkv.client.connections.shutdown_timing import CLOSE_WAIT_S
 from raftkv.client.connections.tasks import Tasks
 from raftkv.client.connections.view import ClusterView
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
@@ -56,6 +64,9 @@ Authenticate: TypeAlias = Callable[["Pool"], Awaitable[str]]
 # The pid of the process that has used grpc.aio. gRPC's threads do not survive a fork, so calls in a forked child would
 # hang. The client raises an error instead.
 _grpc_pid: int | None = None
+
+# Python 3.11 looks up the members of an enum slowly, and each call needs this one.
+_OPEN: Final = Access.OPEN
 
 
 class ConnectionState(enum.Enum):
@@ -117,8 +128,7 @@ class Pool:
         self.hooks: Final = hooks  # the user's event callbacks
         self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
         self.state = ConnectionState.LOST
-        self.closed = False
-        self._give_up_reason: str | None = None
+        self._lifecycle: Final = Lifecycle()
         self.counters: Final = Counters()
         self._authenticate: Final = authenticate
         self.server_names: dict[str, str] = {}
@@ -131,11 +141,13 @@ class Pool:
         # `close` awaits these callbacks once new calls are rejected, and before it cancels the background tasks.
         self.disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
         self.change_callbacks: list[Callable[[], None]] = []  # called whenever the view changes
-        self.shutdown: Shutdown = Shutdown(self)
+        self.shutdown: Shutdown = Shutdown(self, self._lifecycle)
         self.tasks: Tasks = Tasks(
-            on_failure=self._on_task_failed, on_interrupted=self.shutdown.begin, on_change=self.shutdown.review
+            self._lifecycle,
+            on_failure=self._on_task_failed,
+            on_interrupted=self.shutdown.begin,
+            on_change=self.shutdown.review,
         )
-        self._failure: BaseException | None = None  # the error of a failed background task
         self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
         self._listeners: list[Callable[[ConnectionState], None]] = []  # called with each new `state`
         # A little more than the dials take while no endpoint can be reached.
@@ -173,10 +185,20 @@ class Pool:
 
     # --- lifecycle --------------------------------------------------------------------------------------------------
 
+    @property
+    def closed(self) -> bool:
+        """Whether `close` or `give_up` has closed the pool."""
+        return self._lifecycle.is_closed
+
+    @property
+    def has_given_up(self) -> bool:
+        """Whether `give_up` has closed the pool."""
+        return self._lifecycle.access is Access.GIVEN_UP
+
     def ensure_open(self) -> asyncio.AbstractEventLoop:
         """Open the pool on first use, and raise if it cannot be used here. Returns the running event loop."""
         loop = asyncio.get_running_loop()
-        if loop is self.loop and self._pid == os.getpid() and not self.closed and self._failure is None:
+        if loop is self.loop and self._pid == os.getpid() and self._lifecycle.access is _OPEN:
             return loop
         self._raise_if_unusable(loop)
         if self.loop is None:
@@ -186,7 +208,7 @@ class Pool:
     def _raise_if_unusable(self, loop: asyncio.AbstractEventLoop) -> None:
         pid = os.getpid()
         if self.closed:
-            reason = f", because {self._give_up_reason}" if self.has_given_up else ""
+            reason = f", because {self._lifecycle.give_up_reason}" if self.has_given_up else ""
             raise Closed(f"this client is closed{reason}")
         if self._pid not in (0, pid):
             raise Closed(
@@ -197,8 +219,9 @@ class Pool:
             raise ConfigError(
                 "event loop", "this client was first used in another event loop; create one client per loop"
             )
-        if self._failure is not None:
-            raise RaftkvError(f"this client's background work failed: {self._failure!r}") from self._failure
+        if self._lifecycle.access is Access.FAILED:
+            failure = self._lifecycle.failure
+            raise RaftkvError(f"this client's background work failed: {failure!r}") from failure
         if _grpc_pid not in (None, pid) and self.settings.uses_grpcio:
             raise Closed(
                 f"this process ({pid}) was forked from process {_grpc_pid} after raftkv had connected there; gRPC "
@@ -274,24 +297,18 @@ class Pool:
         for callback in self.close_start_callbacks:
             callback()
 
-    @property
-    def has_given_up(self) -> bool:
-        """Whether `give_up` has closed the pool."""
-        return self._give_up_reason is not None
-
     def give_up(self, reason: str) -> None:
         """Close without waiting, because the program is ending. Later calls raise Closed with `reason`."""
         if self.closed:
             return
         self.stop_tasks()
         self.begin_close()
-        self.closed = True
-        self._give_up_reason = reason
+        self._lifecycle.give_up(reason)
         self._close_tasks()
         self._set_state(ConnectionState.LOST)
 
     def _on_task_failed(self, failure: Exception) -> None:
-        self._failure = self._failure or failure
+        self._lifecycle.fail(failure)
         LOG.error("raftkv client: background work failed", exc_info=failure)
         self._close_tasks()
 
@@ -309,11 +326,11 @@ class Pool:
             await self.shutdown.settle()
             return
         if self.loop is None or self._pid != os.getpid():
-            self.closed = True
+            self._lifecycle.close()
             return
         if self.loop is not asyncio.get_running_loop():
             raise ConfigError("event loop", "a client must be closed in the event loop where it was used")
-        if self._failure is None:
+        if self._lifecycle.access is Access.OPEN:
             self.begin_close()
         deadline = self.loop.time() + CLOSE_WAIT_S
         try:
@@ -340,7 +357,7 @@ class Pool:
         if self.closed:  # another task or `give_up` has closed the pool in the meantime
             await self.shutdown.settle()
             return
-        self.closed = True
+        self._lifecycle.close()
         try:
             for callback in self.disconnect_callbacks:
                 await callback()

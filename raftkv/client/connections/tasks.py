@@ -2,6 +2,12 @@
 
 As in a TaskGroup, a task's failure is not lost, and no task outlives `close`. Unlike a TaskGroup, the tasks can be
 stopped and started again, which a client needs after its program has cancelled all tasks; see `shutdown`.
+
+    stopped --start--> started --stop--> stopped
+    stopped or started --close--> ended
+
+Each `Phase` of the pool's `lifecycle` implies one of these three. New work waits while the tasks are stopped, runs at
+once while they are started, and is dropped once they have ended.
 """
 
 from __future__ import annotations
@@ -13,6 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
 
+from raftkv.client.connections.lifecycle import Event, Lifecycle
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.context_variables import own_variable
 
@@ -38,13 +45,13 @@ class Tasks:
     """The background tasks of one `Pool`. They serve all callers, so they inherit no caller's deadline or trace.
 
     Attributes:
-        is_started: whether new work runs at once. Otherwise it waits for `start`.
         awaited_by_close: has a future for each unfinished `spawn_awaited_by_close`.
         close_callbacks: called when the last task has ended after `close`.
     """
 
     def __init__(
         self,
+        lifecycle: Lifecycle,
         *,
         on_failure: Callable[[Exception], None],
         on_interrupted: Callable[[], None],
@@ -55,13 +62,23 @@ class Tasks:
             on_interrupted: called if the program has ended a task, by cancelling it or from a signal handler.
             on_change: called after a task has ended.
         """
+        self._lifecycle: Final = lifecycle
         self._on_failure, self._on_interrupted, self._on_change = on_failure, on_interrupted, on_change
         self._jobs: dict[_Job, None] = {}  # an ordered set
         self._running: dict[asyncio.Task[None], _Job] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
-        self.is_started = self.is_closed = False
         self.awaited_by_close: Final[set[asyncio.Future[None]]] = set()
         self.close_callbacks: Final[list[Callable[[], None]]] = []
+
+    @property
+    def is_started(self) -> bool:
+        """Whether new work runs at once."""
+        return self._lifecycle.phase.has_started_tasks
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` has cancelled the tasks for good."""
+        return self._lifecycle.phase.has_ended_tasks
 
     @property
     def is_stopping(self) -> bool:
@@ -99,25 +116,26 @@ class Tasks:
     def start(self) -> None:
         """Run the work that is waiting."""
         assert not self._running, "the earlier tasks must end first"
-        self._loop, self.is_started = asyncio.get_running_loop(), True
+        self._loop = asyncio.get_running_loop()
+        self._lifecycle.advance(Event.START)
         for job in tuple(self._jobs):
             if job in self._jobs:  # an eager task may have cancelled it
                 self._launch(job)
 
-    def stop(self, then: Work | None = None) -> None:
+    def stop(self, then: Work) -> None:
         """Cancel all tasks, and run `then` when they have ended. Do nothing if they are stopped already."""
-        if not self.is_started:
-            return
-        self.is_started, cancelled = False, tuple(self._running)
-        for task in cancelled:
-            task.cancel()
-        if then is not None:
+        if self.is_started:
+            self._lifecycle.advance(Event.STOP)
+            cancelled = self._cancel_running()
             self._launch(_Job(partial(_run_after, cancelled, then), "cleanup"))
 
     def close(self) -> None:
         """Cancel all tasks for good."""
-        self.is_closed = True
-        self.stop()
+        was_started = self.is_started
+        self._lifecycle.advance(Event.END)
+        # After `stop`, the tasks are cancelled already, and its cleanup must be left to finish.
+        if was_started:
+            self._cancel_running()
         for job in tuple(self._jobs):
             if job.task is None:
                 self._remove(job)
@@ -134,6 +152,12 @@ class Tasks:
         task = job.task = self._loop.create_task(_run(job.work), name=name, context=contextvars.Context())
         self._running[task] = job
         task.add_done_callback(self._on_task_done, context=contextvars.Context())
+
+    def _cancel_running(self) -> tuple[asyncio.Task[None], ...]:
+        tasks = tuple(self._running)
+        for task in tasks:
+            task.cancel()
+        return tasks
 
     def _cancel(self, job: _Job) -> None:
         if job.is_cancelled:

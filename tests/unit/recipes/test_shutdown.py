@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from raftkv import Closed, LockLost
-from raftkv.client.connections.shutdown import CLOSE_WAIT_S, SHUTDOWN_MAX_S
+from raftkv.client.connections.shutdown_timing import CLOSE_WAIT_S, SHUTDOWN_MAX_S
 from raftkv.recipes import LeaderTask, Registry, Semaphore
 
 LOCKS = {

@@ -1,0 +1,117 @@
+"""The states of a pool, and the rules that time its tasks during a shutdown."""
+
+import itertools
+import re
+
+import pytest
+
+from raftkv.client.connections import lifecycle
+from raftkv.client.connections.lifecycle import Access, Event, Lifecycle, Phase, next_phase
+from raftkv.client.connections.shutdown_timing import (
+    BREAK_AFTER_S,
+    CLOSE_WAIT_S,
+    IDLE_S,
+    PAUSE_MAX_S,
+    SHUTDOWN_MAX_S,
+    TICK_S,
+    Demand,
+    ShutdownTiming,
+)
+
+PAIRS = list(itertools.product(Phase, Event))
+
+
+def test_the_docstring_draws_exactly_the_transitions():
+    arrows = re.findall(r"((?:[A-Z_]+, )*[A-Z_]+) --([A-Z_]+)--> (?=([A-Z_]+))", lifecycle.__doc__)
+    drawn = {(source, event, target) for sources, event, target in arrows for source in sources.split(", ")}
+    moves = [(phase, event, next_phase(phase, event)) for phase, event in PAIRS]
+    assert drawn == {(phase.name, event.name, after.name) for phase, event, after in moves if after is not phase}
+
+
+def test_ended_tasks_never_start_again():
+    assert all(next_phase(phase, event).has_ended_tasks for phase, event in PAIRS if phase.has_ended_tasks)
+
+
+def test_only_start_starts_the_tasks():
+    stopped = [(phase, event) for phase, event in PAIRS if not phase.has_started_tasks]
+    assert {event for phase, event in stopped if next_phase(phase, event).has_started_tasks} == {Event.START}
+
+
+def test_a_cancellation_begins_a_shutdown_in_every_phase():
+    assert all(next_phase(phase, Event.CANCEL).is_shutdown for phase in Phase)
+
+
+def test_a_failed_pool_keeps_its_first_error_and_can_be_closed():
+    state = Lifecycle()
+    state.fail(first := ValueError())
+    state.fail(KeyError())
+    assert (state.access, state.failure, state.is_closed) == (Access.FAILED, first, False)
+    state.close()
+    assert (state.access, state.is_closed) == (Access.CLOSED, True)
+
+
+def test_a_closed_pool_keeps_the_cause():
+    closed = Lifecycle()
+    closed.close()
+    given_up = Lifecycle()
+    given_up.give_up("first")
+    for state in (closed, given_up):
+        state.fail(ValueError())
+        state.give_up("second")
+        state.close()
+    assert (closed.access, closed.give_up_reason) == (Access.CLOSED, "")
+    assert (given_up.access, given_up.give_up_reason, given_up.is_closed) == (Access.GIVEN_UP, "first", True)
+
+
+@pytest.mark.parametrize(("cancellations", "pause_s"), [(1, TICK_S), (3, 4 * TICK_S), (20, PAUSE_MAX_S)])
+def test_each_cancellation_doubles_the_pause_of_an_open_block(cancellations, pause_s):
+    timing = ShutdownTiming()
+    for _ in range(cancellations):
+        timing.on_cancelled(0.0)
+    assert timing.should_restart(Demand.WORK, 0.0)
+    assert not timing.should_restart(Demand.OPEN_BLOCK, 0.99 * pause_s)
+    assert timing.should_restart(Demand.OPEN_BLOCK, pause_s)
+    assert not timing.should_restart(Demand.NONE, pause_s)
+
+
+def test_tasks_take_a_break_only_if_nothing_but_a_block_needs_them():
+    timing = ShutdownTiming()
+    timing.on_restarted(10.0)
+    late = 10.01 + BREAK_AFTER_S
+    assert not timing.decide_stop(Demand.OPEN_BLOCK, 10.0 + BREAK_AFTER_S, is_client_in_block=False)
+    assert not timing.decide_stop(Demand.WORK, late, is_client_in_block=False)
+    assert timing.decide_stop(Demand.OPEN_BLOCK, late, is_client_in_block=False)
+    assert not timing.should_restart(Demand.OPEN_BLOCK, late + IDLE_S / 2)
+    assert timing.should_restart(Demand.OPEN_BLOCK, late + IDLE_S)
+
+
+def test_idle_tasks_wait_for_the_next_call_only_inside_the_clients_block():
+    timing = ShutdownTiming()
+    timing.decide_stop(Demand.WORK, 10.0, is_client_in_block=True)
+    assert timing.decide_stop(Demand.NONE, 10.0, is_client_in_block=False)
+    assert not timing.decide_stop(Demand.NONE, 10.0 + IDLE_S / 2, is_client_in_block=True)
+    assert timing.decide_stop(Demand.NONE, 10.0 + IDLE_S, is_client_in_block=True)
+
+
+def test_a_client_gives_up_on_a_silent_cluster_but_not_for_a_blocked_loop():
+    timing = ShutdownTiming()
+    timing.on_unanswered(10 * CLOSE_WAIT_S)
+    assert (timing.is_cluster_silent, timing.should_give_up) == (True, False)
+    for _ in range(round(CLOSE_WAIT_S / TICK_S)):
+        timing.on_unanswered(TICK_S)
+    assert timing.should_give_up
+    timing.on_answered()
+    assert (timing.is_cluster_silent, timing.should_give_up) == (False, False)
+
+
+def test_a_shutdown_lasts_from_the_last_cancellation_and_leaves_nothing_to_the_next():
+    timing = ShutdownTiming()
+    timing.on_cancelled(0.0)
+    timing.on_cancelled(10.0)
+    timing.on_unanswered(TICK_S)
+    assert not timing.has_timed_out(9.0 + SHUTDOWN_MAX_S)
+    assert timing.has_timed_out(10.0 + SHUTDOWN_MAX_S)
+    timing.on_timed_out()
+    timing.on_cancelled(100.0)
+    assert not timing.is_cluster_silent
+    assert timing.should_restart(Demand.OPEN_BLOCK, 100.0 + TICK_S)
