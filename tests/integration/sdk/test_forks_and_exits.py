@@ -65,6 +65,32 @@ def test_a_waiting_thread_can_catch_the_error(run, ending):
     assert (len(errors), set(errors)) == (6, {"Closed", "LockLost"})  # a waiter that has a lease loses it first
 
 
+OLDER_EXIT_FUNCTION = """
+import atexit
+
+@atexit.register
+def late():
+    print(state.current.name, held.held)
+    clone.put("other", "")
+    print(state.current.name, clone.state.current.name, client.stats().calls)
+    with watch, lock:
+        client.put("key", "watched", guards=[lock])
+        print(watch.get(timeout=60).item.text)
+
+import raftkv
+client = raftkv.Client(URL)
+clone = client.with_options(timeout=60)
+state = client.state
+watch = client.watch("key")
+lock = client.lock("lock")
+held = client.lock("held").acquire()
+"""
+
+
+def test_an_older_exit_function_can_use_the_objects_that_a_client_has_returned(run):
+    assert run(OLDER_EXIT_FUNCTION).splitlines() == ["LOST False", "CONNECTED CONNECTED 1", "watched"]
+
+
 GENERATOR = """
 import asyncio, raftkv
 
