@@ -36,6 +36,7 @@ from raftkv.client.connections.credentials import credentials_from, user_and_pas
 from raftkv.client.connections.events import Hook, Hooks
 from raftkv.client.connections.local_cluster import find_local_nodes
 from raftkv.client.connections.pool import ClientStats, ConnectionState, Pool
+from raftkv.client.connections.pool_slot import PoolSlot
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.tls import TLS, tls_from_environment
@@ -90,15 +91,15 @@ class Connectivity:
     closed, has never connected, or has been disconnected for longer than its `lost_after_s` setting.
     """
 
-    __slots__ = ("_pool",)
+    __slots__ = ("_pool_slot",)
 
-    def __init__(self, pool: Pool) -> None:
-        self._pool = pool
+    def __init__(self, pool_slot: PoolSlot) -> None:
+        self._pool_slot = pool_slot
 
     @property
     def current(self) -> ConnectionState:
         """The current state."""
-        return self._pool.state
+        return self._pool_slot.pool.state
 
     def on_change(self, listener: Callable[[ConnectionState], None]) -> Callable[[], None]:
         """Call `listener` with each new state, in the client's event loop. It must be quick, and must not block.
@@ -106,7 +107,7 @@ class Connectivity:
         Returns:
             A function that removes the listener.
         """
-        return self._pool.on_state_change(listener)
+        return self._pool_slot.pool.on_state_change(listener)
 
 
 class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
@@ -230,11 +231,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         }
         timeouts = timeout_from(timeout, DEFAULT_TIMEOUT)
         tracer = None if trace_ratio is None else CallTracer(trace_ratio)
-        self._set_context(
-            ClientContext(
-                pool, timeouts, retry, Namespace(to_bytes(namespace, "namespace")), consistency, tracer=tracer
-            )
-        )
+        key_space = Namespace(to_bytes(namespace, "namespace"))
+        self._set_context(ClientContext(PoolSlot(pool), timeouts, retry, key_space, consistency, tracer=tracer))
 
     def _set_context(self, context: ClientContext) -> None:
         self._context = context
@@ -242,7 +240,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         self.maintenance = Maintenance(context)
         self.auth = Auth(context)
         self.quotas = Quotas(context)
-        self.state = Connectivity(context.pool)
+        self.state = Connectivity(context.pool_slot)
 
     @classmethod
     def from_url(cls, url: str, **settings: Any) -> Self:

@@ -170,9 +170,9 @@ class _Past:
         request = watch_pb2.WatchCreateRequest(
             key=b"\0", range_end=b"\0", start_revision=first, fragment=True, watch_id=WATCH_ID
         )
-        stream = _FilteredStream(context.pool, context.namespace, request, retry=context.retry)
+        stream = _FilteredStream(context.pool_slot, context.namespace, request, retry=context.retry)
         stream.wanted_key = context.namespace.prefixed_key(self.key)
-        return Watch(context.pool, stream, self.timeout.total, progress=True)
+        return Watch(context.pool_slot, stream, self.timeout.total, progress=True)
 
     async def _collect(self, watch: Watch, last: int, limit: int | None) -> Sequence[Event]:
         events: deque[Event] = deque(maxlen=limit)

@@ -68,9 +68,9 @@ async def show_events(
     request.watch_id = WATCH_ID  # a constant id suffices, because each SDK stream carries only one watch
     async with create_client(settings) as client:
         context = client._context  # the SDK's internals: its connection pool and its key prefix (`namespace`)
-        stream = _MessageStream(context.pool, context.namespace, request)
+        stream = _MessageStream(context.pool_slot, context.namespace, request)
         try:
-            async with Watch(context.pool, stream, settings.timeout_s, show_progress) as watch:
+            async with Watch(context.pool_slot, stream, settings.timeout_s, show_progress) as watch:
                 async for batch in watch.batches():
                     assert isinstance(batch, _MessageBatch), "_MessageStream must produce only _MessageBatch objects"
                     show(batch.messages, batch.header, settings, revision=batch.revision)

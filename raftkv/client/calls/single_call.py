@@ -12,6 +12,7 @@ from raftkv.client.connections.addresses import resolve_endpoints
 from raftkv.client.connections.credentials import credentials_from
 from raftkv.client.connections.events import Hooks
 from raftkv.client.connections.pool import Pool
+from raftkv.client.connections.pool_slot import PoolSlot
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.tls import TLS
@@ -40,7 +41,7 @@ async def call_once(
         hooks=Hooks(None),
         authenticate=None if credentials is None else partial(authenticate, credentials),
     )
-    caller = RpcCaller(pool, timeout_from(timeout_s, Timeout()), Retry())
+    caller = RpcCaller(PoolSlot(pool), timeout_from(timeout_s, Timeout()), Retry())
     try:
         return await caller.call(method, request, purpose, DEFAULT)
     finally:

@@ -32,9 +32,10 @@ TokenMetadata: TypeAlias = tuple[tuple[str, str], ...]
 class LoginPool(Protocol):
     """What `Login` uses of the pool."""
 
-    closed: bool
     tasks: Tasks
 
+    @property
+    def closed(self) -> bool: ...
     def ensure_open(self) -> object: ...
 
 

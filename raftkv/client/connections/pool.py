@@ -342,15 +342,10 @@ class Pool:
             self.shutdown.is_client_in_block = False
         await self._shut_down(grace_s)
 
-    def reopen(self) -> None:
-        """Make a closed pool as good as new, with its settings and addresses. Nothing else carries over."""
-        Pool.__init__(
-            self,
-            self.addresses,
-            self.settings,
-            hooks=self.hooks,
-            authenticate=self._authenticate,
-            is_default=self.is_default,
+    def unopened_copy(self) -> Pool:
+        """Return a new pool with the settings and the present addresses of this one. Nothing else carries over."""
+        return Pool(
+            self.addresses, self.settings, hooks=self.hooks, authenticate=self._authenticate, is_default=self.is_default
         )
 
     async def _shut_down(self, grace_s: float) -> None:

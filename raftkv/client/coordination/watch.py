@@ -27,7 +27,7 @@ from raftkv.common import time_limits
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
-    from raftkv.client.connections.pool import Pool
+    from raftkv.client.connections.pool_slot import PoolSlot
 
 __all__ = ["FILTERS", "WATCH_ID", "Filter", "Watch", "WatchCalls", "WatchStream"]
 
@@ -100,26 +100,24 @@ class WatchCalls:
         except ValueError as error:
             raise encoding_error(error) from None  # an InvalidRequest, e.g. for a number that does not fit its field
         timeout_s = timeout_from(timeout, context.timeout).total  # the limit for all attempts together
-        pool, namespace = context.pool, context.namespace
         # A watch group holds the watches of this client that request the same events.
-        stream = WatchStream(
-            pool, namespace, request, find_watch_group(pool, namespace, request, context.retry), context.retry
-        )
-        return Watch(pool, stream, limit_s=timeout_s, progress=progress)
+        group = find_watch_group(context.pool, context.namespace, request, context.retry)
+        stream = WatchStream(context.pool_slot, context.namespace, request, group, context.retry)
+        return Watch(context.pool_slot, stream, limit_s=timeout_s, progress=progress)
 
 
 class Watch:
     """The result of `client.watch`. Enter it with `async with`, then iterate over it for events, or use `batches()`."""
 
-    def __init__(self, pool: Pool, feed: WatchStream, limit_s: float | None, progress: bool) -> None:
+    def __init__(self, pool_slot: PoolSlot, feed: WatchStream, limit_s: float | None, progress: bool) -> None:
         """
         Args:
-            pool: the client's connections to the nodes.
+            pool_slot: holds the client's connections to the nodes.
             feed: the stream that will deliver the events. It must be new, because the watch starts it.
             limit_s: seconds to wait for a node to create the watch. None waits forever.
             progress: whether `batches` also yields batches without events.
         """
-        self._pool = pool
+        self._pool_slot = pool_slot
         self._queue = WatchQueue(feed)
         self._key = feed.key
         self._create_timeout_s = limit_s
@@ -145,7 +143,7 @@ class Watch:
 
     def _start(self) -> None:
         if not self._started:
-            loop, queue = self._pool.ensure_open(), self._queue
+            loop, queue = self._pool_slot.pool.ensure_open(), self._queue
             self._started = True
             queue.begin()
 
@@ -158,13 +156,14 @@ class Watch:
     @cancel_on_caller_deadline  # obeys the caller's `with deadline(...)` block, if any
     async def __aenter__(self) -> Self:
         self._start()
+        pool = self._pool_slot.pool
         queue = self._queue
         try:
-            async with self._pool.shutdown, time_limits.timeout(self._create_timeout_s):
+            async with pool.shutdown, time_limits.timeout(self._create_timeout_s):
                 await queue.ready.wait()  # until a node has created the watch, or the watch has ended
         except TimeoutError:
             await self.aclose()
-            text = self._pool.outages.cause() or f"no node created the watch in time: {', '.join(self._pool.addresses)}"
+            text = pool.outages.cause() or f"no node created the watch in time: {', '.join(pool.addresses)}"
             raise DeadlineExceeded(text, code="UNREACHABLE") from None
         except BaseException:
             await self.aclose()
@@ -199,7 +198,7 @@ class Watch:
     async def aclose(self) -> None:
         """Close the watch, like `stop`."""
         self.stop()
-        await self._pool.shutdown.settle()
+        await self._pool_slot.pool.shutdown.settle()
 
     def __aiter__(self) -> Self:
         return self

@@ -60,6 +60,7 @@ from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
+    from raftkv.client.connections.pool_slot import PoolSlot
 
     _Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
 
@@ -244,9 +245,13 @@ class WatchStream:
         failure: why the stream ended.
     """
 
+    # `start` sets these two, because the client may replace its pool before a watch begins.
+    _pool: Pool
+    _retries: Retries  # since a node last created the watch
+
     def __init__(
         self,
-        pool: Pool,
+        pool_slot: PoolSlot,
         namespace: Namespace,
         request: watch_pb2.WatchCreateRequest,
         group: WatchGroup | None = None,
@@ -257,7 +262,7 @@ class WatchStream:
         self.key: Final = request.key.removeprefix(namespace.prefix)
         self.address = ""
         self.failure: RaftkvError | None = None
-        self._pool = pool
+        self._pool_slot = pool_slot
         self._namespace = namespace
         self._request = request
         self._queues: dict[WatchQueue, None] = {}  # used as an ordered set
@@ -266,7 +271,7 @@ class WatchStream:
         self._progress_write: asyncio.Task[None] | None = None  # gRPC allows one write at a time
         self._probes = WatchProbes()
         self._fragments: list[common_pb2.Event] = []  # the events received so far from a fragmented response
-        self._retries = Retries(pool, retry)  # since a node last created the watch
+        self._retry = retry
         # The cluster's revision when the watch was created. The stream has caught up once it passes this revision.
         # If the stream blocks on a full queue, this value becomes None and the stream no longer counts as caught up,
         # because the cluster may move further ahead meanwhile.
@@ -279,7 +284,7 @@ class WatchStream:
         request = watch_pb2.WatchCreateRequest()
         request.CopyFrom(self._request)
         request.start_revision = next_revision
-        stream = type(self)(self._pool, self._namespace, request, self.group, self._retries.policy)
+        stream = type(self)(self._pool_slot, self._namespace, request, self.group, self._retry)
         stream.history, stream.known_revision = self.history, self.known_revision
         return stream
 
@@ -288,6 +293,8 @@ class WatchStream:
 
         Raise Closed if the client is closed.
         """
+        self._pool = self._pool_slot.pool
+        self._retries = Retries(self._pool, self._retry)
         self._pool.ensure_open()
         if not is_background.get():
             self._pool.shutdown.streams.add(self)
@@ -555,7 +562,7 @@ class WatchStream:
                     request,
                     purpose=RoutingPurpose.READ,
                     timeout=Timeout(),
-                    retry=self._retries.policy,
+                    retry=self._retry,
                 )
             except Unavailable:
                 return False
