@@ -25,8 +25,8 @@ two members are later promoted together. Until then, an entry commits only when 
 
 1. The cluster was formed by an older version and has no records. The leader first waits until every member has reported
    its store. Older versions report no store, so a report proves that the member supports store records.
-2. The leader was elected in a *reunion*: a unanimous election after the cluster was copied to new disks.
-   See `raftkv.raft.stores`.
+2. The leader was elected in a *cloned-cluster election*: a unanimous election after the cluster was copied to new
+   disks. See `raftkv.raft.stores`.
 3. The commit index has advanced by `config.store_record_interval_entries` since the records were last updated.
    Each record includes the store's last log index, which lets any later leader detect that the store has lost entries.
 
@@ -62,7 +62,7 @@ def tick(raft: Raft) -> None:
     elif conf.joint:
         leave_joint_conf(raft)
     else:
-        needs_store_records = not conf.stores or raft.reunion
+        needs_store_records = not conf.stores or raft.cloned_election
         if needs_store_records and _record_stores(raft):
             return  # only one conf change may be pending, so the other changes must wait
         _promote_learners(raft, previous_commit)
@@ -108,17 +108,17 @@ def _propose_founding(raft: Raft) -> None:
 def _record_stores(raft: Raft) -> bool:
     """Propose store records for all voters, if the required stores are known. Return whether they were proposed.
 
-    Normally every member, including each learner, must be responsive and have reported its store. After a reunion,
-    only the voters must.
+    Normally every member, including each learner, must be responsive and have reported its store. After a
+    cloned-cluster election, only the voters must.
     """
     active_records = [stores.current_record(raft, member) for member in raft.conf.members() if _is_active(raft, member)]
     records_by_node: dict[NodeId, StoreRecord] = {
         record.node: record for record in active_records if record is not None
     }
-    required_members = raft.conf.voters if raft.reunion else raft.conf.members()
+    required_members = raft.conf.voters if raft.cloned_election else raft.conf.members()
     if not records_by_node.keys() >= set(required_members):
         return False
-    context = raft.reunion_context() if raft.reunion else b""
+    context = raft.cloned_election_context() if raft.cloned_election else b""
     if context is None:
         return False
     records = tuple([records_by_node[voter] for voter in raft.conf.voters])

@@ -136,11 +136,13 @@ class Raft:
         # The term and index of the newest entry that a connected peer has reported as committed. A majority has that
         # entry unless a disk was rolled back, so a candidate that lacks it must not win.
         self.commit_floor: tuple[Term, Index] = (0, 0)
-        # Whether this leader won a *reunion*: an election in which too few stores were on record for a majority,
-        # because the cluster was copied to new disks. Copies may vote in a reunion, but the vote must be unanimous.
-        self.reunion = False
-        # Returns the `context` of the conf change that ends a reunion, or None to be asked again at the next heartbeat.
-        self.reunion_context: Callable[[], bytes | None] = lambda: b""
+        # Whether this leader won a *cloned-cluster election*: one in which too few stores were on record for a
+        # majority, because the cluster was copied to new disks. Copies may then vote, but the vote must be unanimous.
+        # The flag is cleared once the new stores are on record.
+        self.cloned_election = False
+        # Returns the `context` of the conf change that clears `cloned_election`, or None to be asked again at the next
+        # heartbeat.
+        self.cloned_election_context: Callable[[], bytes | None] = lambda: b""
 
         # Used in every role but leader.
         self.election_elapsed = 0  # ticks since the leader's last message or the start of the last campaign
@@ -196,13 +198,14 @@ class Raft:
         """Return whether a proposal is currently allowed.
 
         A new cluster is *being formed* until its first conf change, and must take no proposals until then. Neither
-        must a cluster in a reunion. `propose` checks neither, so call this method before each `propose`.
+        must a cloned cluster until its new stores are on record. `propose` checks neither, so call this method before
+        each `propose`.
         """
         return (
             self.role is Role.LEADER
             and not self.lead_transferee
             and not self.conf.founders  # the members that are forming the cluster; empty once it is formed
-            and not self.reunion  # `reunion_context` must come before any new write
+            and not self.cloned_election  # `cloned_election_context` must come before any new write
             and self.uncommitted_bytes < self.config.uncommitted_bytes_max
         )
 
@@ -625,7 +628,7 @@ class Raft:
             self.uncommitted.clear()
             self.uncommitted_bytes = 0
             self.lead_transferee = 0
-            self.reunion = False
+            self.cloned_election = False
             self.append_due = self.heartbeat_due = False
         if old_role is not Role.FOLLOWER:
             self.event("stepped_down", detail=why)
@@ -646,10 +649,14 @@ class Raft:
         self.candidacy.campaign_delay = -1  # cancel any scheduled campaign
         self._reset_election_timer()
 
-    def become_candidate(self, *, reunion: bool = False) -> None:
-        """Start an election in a later term, and vote for this node. `reunion`: it depends on the votes of copies."""
+    def become_candidate(self, *, cloned_election: bool = False) -> None:
+        """Start an election in a later term, and vote for this node.
+
+        Args:
+            cloned_election: whether the election depends on the votes of copied stores.
+        """
         assert self.role is not Role.LEADER
-        self.candidacy.skipped_terms = reunion or not self.on_record
+        self.candidacy.skipped_terms = cloned_election or not self.on_record
         self.term += TERM_INCREMENT_FOR_COPY if self.candidacy.skipped_terms else 1
         self.vote = self.node_id
         self.verified_index = 0

@@ -14,8 +14,8 @@ the election timeout. They campaign one after another, and a voter's position in
 A vote counts only once it is durable. This also applies to a candidate's vote for itself.
 
 Normally, only votes from stores on record count. A copy of a store gets a new id, so the copy is not on record. A vote
-from a copy counts only in a *reunion*: an election in which all voters vote for the same candidate (see the `stores`
-module). While a message is being handled, `raft.sender_store` is the store of its sender.
+from a copy counts only in a *cloned-cluster election*: an election in which all voters vote for the same candidate (see
+the `stores` module). While a message is being handled, `raft.sender_store` is the store of its sender.
 
 A follower's *learned timeout* is an election timeout that adapts to the gaps between the leader's messages.
 
@@ -169,18 +169,18 @@ def _other_voters(raft: Raft) -> list[NodeId]:
 
 def _decide_pre_vote(raft: Raft) -> bool:
     """Start the election if the pre-vote is won, or step down if it is lost. Return whether it was won."""
-    result, reunion = stores.vote_result(raft)
+    result, cloned_election = stores.vote_result(raft)
     if result is VoteResult.WON:
-        _start_election(raft, reunion=reunion)
+        _start_election(raft, cloned_election=cloned_election)
         return True
     if result is VoteResult.LOST:
         raft.become_follower(raft.term, leader=0, why="pre-vote refused")
     return False
 
 
-def _start_election(raft: Raft, *, reunion: bool = False) -> None:
+def _start_election(raft: Raft, *, cloned_election: bool = False) -> None:
     """Raise the term and request votes; the requests are sent once our own vote is durable."""
-    raft.become_candidate(reunion=reunion)
+    raft.become_candidate(cloned_election=cloned_election)
     # A split vote elects nobody, so retry sooner than after a full election timeout. The wait doubles with each
     # attempt, so that voters with slow disks have time to answer.
     doublings = min(raft.candidacy.attempts, 16)  # more would exceed any election timeout
@@ -201,12 +201,14 @@ def own_vote_durable(raft: Raft) -> None:
 
 def _decide_vote(raft: Raft) -> None:
     """Become leader if the election is won, or step down if it is lost."""
-    result, reunion = stores.vote_result(raft)  # `reunion` is True if the win depends on copied stores
+    # `cloned_election` is True if the win depends on copied stores.
+    result, cloned_election = stores.vote_result(raft)
     if result is VoteResult.WON and raft.node_id in raft.candidacy.votes:  # our own vote is durable
-        if reunion and not raft.candidacy.skipped_terms:  # the originals may have elected another leader in this term
-            _start_election(raft, reunion=True)
+        # The originals may have elected another leader in this term.
+        if cloned_election and not raft.candidacy.skipped_terms:
+            _start_election(raft, cloned_election=True)
             return
-        raft.reunion = reunion
+        raft.cloned_election = cloned_election
         raft.become_leader()
     elif result is VoteResult.LOST:
         raft.become_follower(raft.term, leader=0, why="election lost")

@@ -43,7 +43,8 @@ def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
         raise ConfChangePending("no entry has been committed in this term yet")
     if raft.conf.founders:  # the members that must agree to form a new cluster; empty once it is formed
         raise ConfChangePending("the cluster is still being formed")
-    if raft.reunion:  # only the change that carries `reunion_context` may end it
+    # After a cloned-cluster election, the change that carries `cloned_election_context` must come first.
+    if raft.cloned_election:
         raise ConfChangePending("the copied data directories are not registered yet")
     if raft.conf.stores and change.changes:
         # The change adds or removes members. Attach up-to-date records of the voters' stores to it.
@@ -155,9 +156,9 @@ def switch_to_conf(raft: Raft, conf: ConfState) -> None:
     sync_progress(raft)
     if raft.lead_transferee and not conf.is_voter(raft.lead_transferee):
         transfer.abort(raft)
-    if not conf.is_voter(raft.node_id) or not (raft.on_record or raft.reunion):
-        # A leader must be a voter (Ongaro 4.2.2). It must also be on record, unless it won a *reunion*: a unanimous
-        # election after the whole cluster was copied to new disks.
+    if not conf.is_voter(raft.node_id) or not (raft.on_record or raft.cloned_election):
+        # A leader must be a voter (Ongaro 4.2.2). It must also be on record, unless it won a *cloned-cluster election*:
+        # a unanimous election after the whole cluster was copied to new disks.
         transfer.hand_over(raft, "removed from the voters")
         return
     replication.maybe_commit(raft)  # the new majority may be smaller

@@ -20,11 +20,11 @@ may have outdated records. A check of requests could make it reject a legitimate
 
 A node that finds its store to be a copy gives the store a new id. So when a whole cluster is copied to new disks, too
 few stores are on record to form a majority. The voters may then still elect a leader, on two conditions: the vote is
-unanimous, and each voter uses its recorded store or a copy of that store. Such an election is called a *reunion*. Since
-every voter takes part, the leader has every entry that still exists on any voter's disk. The leader records the new
-stores in an entry that all voters must acknowledge. Until then, `Raft.reunion` is True on the leader,
-which takes no proposals. The copies may be older than the originals, so the entry also carries `Raft.reunion_context`,
-with which the state machine skips the numbers that the originals may have used.
+unanimous, and each voter uses its recorded store or a copy of that store. Such an election is called a *cloned-cluster
+election*. Since every voter takes part, the leader has every entry that still exists on any voter's disk. The leader
+records the new stores in an entry that all voters must acknowledge. Until then, `Raft.cloned_election` is True on the
+leader, which takes no proposals. The copies may be older than the originals, so the entry also carries
+`Raft.cloned_election_context`, with which the state machine skips the numbers that the originals may have used.
 
 `docs/internals/membership.md` has the full argument, including how a cluster is formed.
 """
@@ -81,8 +81,8 @@ def conf_changed(raft: Raft) -> None:
     raft.store_records = {record.node: record for record in raft.conf.stores}
     raft.on_record = is_on_record(raft, raft.node_id, raft.store)
     if raft.on_record:
-        # The reunion ends when the stores of all voters are on record.
-        raft.reunion = raft.reunion and not all(
+        # A cloned cluster returns to the usual rules when the stores of all voters are on record.
+        raft.cloned_election = raft.cloned_election and not all(
             is_on_record(raft, peer, progress.store)
             for peer, progress in raft.progress.items()
             if raft.conf.is_voter(peer)
@@ -125,7 +125,7 @@ def reset_progress(raft: Raft, peer: NodeId, store: Store) -> Progress:
 def value_reached_by_quorum(raft: Raft, own: int, values: Mapping[NodeId, int]) -> int:
     """Return the greatest value that a quorum has reached, counting only stores that are on record.
 
-    In a reunion, copied stores count too, but only for a value that every voter has reached.
+    After a cloned-cluster election, copied stores count too, but only for a value that every voter has reached.
 
     The values can be match indexes, heartbeat rounds, or activity flags (1 if the node responded recently).
 
@@ -137,7 +137,7 @@ def value_reached_by_quorum(raft: Raft, own: int, values: Mapping[NodeId, int]) 
     if raft.on_record:
         counted_values[raft.node_id] = own
     quorum_value = quorum.value_reached_by_quorum(raft.conf, counted_values)
-    if raft.reunion:
+    if raft.cloned_election:
         voter_values = [
             value if is_recorded_or_copy(raft, peer, raft.progress[peer].store) else 0
             for peer, value in values.items()
@@ -148,24 +148,25 @@ def value_reached_by_quorum(raft: Raft, own: int, values: Mapping[NodeId, int]) 
 
 
 def vote_result(raft: Raft) -> tuple[VoteResult, bool]:
-    """Return the current result of the election, and whether it was won as a reunion."""
+    """Return the current result of the election, and whether it was won as a cloned-cluster election."""
     candidacy = raft.candidacy
     if raft.store_records:
-        result, reunion = _result_on_record(raft, raft.conf, on_record=raft.on_record)
+        result, cloned_election = _result_on_record(raft, raft.conf, on_record=raft.on_record)
     else:
-        result, reunion = quorum.vote_result(raft.conf, candidacy.votes), False
+        result, cloned_election = quorum.vote_result(raft.conf, candidacy.votes), False
     if candidacy.uncommitted_conf is not None:  # the candidate must win under both conf states; see `uncommitted_conf`
         # `on_record=True` allows a win by majority. Each vote is still checked against that conf state's records.
         uncommitted_result, _ = _result_on_record(raft, candidacy.uncommitted_conf, on_record=True)
         result = quorum.joint_result(result, uncommitted_result)
-    return result, reunion
+    return result, cloned_election
 
 
 def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[VoteResult, bool]:
-    """Return the election result under the store records of `conf`, and whether it was won as a reunion.
+    """Return the result under the store records of `conf`, and whether it is the win of a cloned-cluster election.
 
     Args:
-        on_record: whether this node's store is the recorded one. If not, only a reunion can elect this node.
+        on_record: whether this node's store is the recorded one. If not, only a cloned-cluster election can elect this
+            node.
     """
     votes, voter_stores = raft.candidacy.votes, raft.candidacy.stores
     records = {record.node: record.store for record in conf.stores}

@@ -138,8 +138,8 @@ class ThriftyReplication:
         # - `outgoing`: the configuration is joint.
         # - `founders`: the cluster is new, and all its founding members must have each entry.
         # - `copies_needed`: the cluster is new and has a single voter, so learners must have each entry too.
-        # - `reunion`: some voters' data directories were replaced by copies, so all voters must have each entry.
-        if raft.conf.outgoing or raft.conf.founders or raft.conf.copies_needed or raft.reunion:
+        # - `cloned_election`: some voters run on copied data directories, so all voters must have each entry.
+        if raft.conf.outgoing or raft.conf.founders or raft.conf.copies_needed or raft.cloned_election:
             return False
         commit, voters = raft.log.commit, raft.conf.voters
         if len(self._preferred) + 1 != quorum.quorum_size(len(voters)) or raft.node_id not in voters:

@@ -66,8 +66,8 @@ class SimLeaseHost:
         return self._node.raft.term
 
     @property
-    def reunion(self) -> bool:
-        return self._node.raft.reunion
+    def cloned_election(self) -> bool:
+        return self._node.raft.cloned_election
 
     def send(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
         raise AssertionError("no client has asked about a lease")

@@ -31,7 +31,14 @@ def test_operator_seeds(part: int) -> None:
     counts: Counter[str] = Counter()
     for seed in range(FIRST + part, FIRST + SEEDS, 2):
         counts.update(play(seed, operator=True).faults)
-    reached = ("restore_some", "reunion", "store lost", "other_history", "cluster_lacks_writes", "original survives")
+    reached = (
+        "restore_some",
+        "cloned_election",
+        "store lost",
+        "other_history",
+        "cluster_lacks_writes",
+        "original survives",
+    )
     assert not [name for name in reached if not counts[name]]
 
 

@@ -34,7 +34,7 @@ RIVAL_REDIALS = 10
 """A refused peer keeps dialing. One that misses this many attempts is taken to have stopped."""
 PATIENCE_ELECTIONS = 5
 """After this many election timeouts without a leader, a node gives advice that needs none."""
-REUNION_WAIT_TICKS = 1000
+CLONED_ELECTION_WAIT_TICKS = 1000
 """How long a cluster that starts from copies waits for its learners to state their feature level."""
 
 _NO_GREETING = Greeting()
@@ -172,7 +172,7 @@ class Gate:
         address: str,
         redial_ticks: int,
         rejoins: bool,
-        reunion_wait_ticks: int = REUNION_WAIT_TICKS,
+        cloned_election_wait_ticks: int = CLONED_ELECTION_WAIT_TICKS,
     ) -> None:
         """
         Args:
@@ -188,11 +188,11 @@ class Gate:
         self._address = address
         self._redial_ticks = redial_ticks
         self._rejoins = rejoins
-        self._reunion_wait_ticks = reunion_wait_ticks
+        self._cloned_election_wait_ticks = cloned_election_wait_ticks
         self._evidence = Evidence(raft, host.term_starts)
         # A group without commands, which makes the entry unique.
         raft.term_start_data = encode_batch([Group(origin=0, incarnation=incarnation, commands=())])
-        raft.reunion_context = self._reunion_context
+        raft.cloned_election_context = self._cloned_election_context
         self._snapshot_term_starts: Sequence[TermStart] = ()  # those of the snapshot that is being received
         self._forked_at: dict[StoreId, int] = {}  # the peers' stores whose logs have forked, and when they last dialed
         self.history = history
@@ -552,12 +552,12 @@ class Gate:
         # A cluster without founders was set up by an older version, which may still run on other members.
         self._bind(replace(self.history, id=history_id, began_s=now_s) if self._raft.conf.founders else LEGACY)
 
-    def _reunion_context(self) -> bytes | None:
+    def _cloned_election_context(self) -> bytes | None:
         """Return the command that makes the revision jump when the cluster starts from copies, if all understand it."""
         if self.feature_level >= ROLLBACK_LEVEL or self._host.machine.has_had_rollback:
             return JUMP_CONTEXT
         # Every voter has stated its level, because all have voted. A learner may still be starting.
-        if not self.feature_level and self._raft.now - self._raft.leader_since < self._reunion_wait_ticks:
+        if not self.feature_level and self._raft.now - self._raft.leader_since < self._cloned_election_wait_ticks:
             return None
         self._host.report_revision_not_raised()
         return b""
@@ -700,7 +700,7 @@ class Gate:
     def _is_off_record(self) -> bool:
         raft = self._raft
         if raft.store_records:
-            return not raft.on_record and raft.conf.is_voter(raft.node_id) and not raft.reunion
+            return not raft.on_record and raft.conf.is_voter(raft.node_id) and not raft.cloned_election
         return self._is_unrecorded or (self._is_latecomer and self._is_stuck() and not self._is_formed)
 
     def _is_stranded(self) -> bool:

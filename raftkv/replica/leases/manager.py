@@ -82,7 +82,7 @@ class LeaseHost(Protocol):
     def term(self) -> int: ...
 
     @property
-    def reunion(self) -> bool:
+    def cloned_election(self) -> bool:
         """Whether this node leads a cluster that starts from copies, and takes no proposals yet."""
         ...
 
@@ -194,8 +194,9 @@ class LeaseManager:
         if self.lessor.term == host.term:
             self.lessor.update_timers(lease_events, session_events)
         # A new leader knows all leases and sessions once it has applied an entry of its own term.
-        # Expiries and checkpoints from a reunion would commit after the jump that gives each lease its full TTL again.
-        elif host.leader == host.node_id and machine.applied_term == host.term and not host.reunion:
+        # Expiries and checkpoints from before a cloned cluster is on record would commit after the jump that gives
+        # each lease its full TTL again.
+        elif host.leader == host.node_id and machine.applied_term == host.term and not host.cloned_election:
             self.lessor.promote(host.term, machine.leases, machine.sessions)
         self._lookahead = None
         if self._is_due_work_postponed:
@@ -206,7 +207,7 @@ class LeaseManager:
         host, confirmed_round = self._host, replica.confirmed_read_round
         if not self._rounds or self._rounds[0].read_round > confirmed_round:
             return
-        if host.leader != host.node_id or host.reunion:
+        if host.leader != host.node_id or host.cloned_election:
             return
         if self._lookahead is None or self._lookahead.term != host.term:
             self._lookahead = Lookahead(host.machine, replica.raft.log, host.term)

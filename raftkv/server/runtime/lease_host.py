@@ -45,8 +45,8 @@ class NodeLeaseHost:
         return self._raft.term
 
     @property
-    def reunion(self) -> bool:
-        return self._raft.reunion
+    def cloned_election(self) -> bool:
+        return self._raft.cloned_election
 
     def send(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
         self._peers.send(peer, message)

@@ -100,7 +100,7 @@ class OperatedNode(SimNode):
             address=str(self.id),
             redial_ticks=self._redial_ticks + self.options.raft_ticks_per_tick,
             rejoins=self.rejoins,
-            reunion_wait_ticks=4 * self._redial_ticks,
+            cloned_election_wait_ticks=4 * self._redial_ticks,
         )
         self.comparison = CorruptionCheck(
             _ComparisonHost(self), lambda: self.world.now_ticks * _COMPARISON_TICK_S, self._random.getrandbits(32)

@@ -72,7 +72,7 @@ class World:
         """(leader, term, store) for each rollback that a running leader can know of."""
         self._lineages = 0
         self._leaders: dict[tuple[int, Term], tuple[NodeId, int]] = {}
-        self._reunions: Counter[int] = Counter()
+        self._cloned_elections: Counter[int] = Counter()
         self._in_place: set[int] = set()  # the lineages in which a store was rolled back under its id
         self._not_raised: set[int] = set()  # the lineages that started from copies without the jump, and said so
         self._corrupt_stores: set[StoreId] = set()  # lost already, although their nodes take some time to stop
@@ -129,7 +129,7 @@ class World:
 
     def _repeats_nothing(self, lineage: int) -> bool:
         """Return whether terms and revisions must be unique in a lineage. Copies may be used once."""
-        return lineage not in self._in_place and self._reunions[lineage] <= 1
+        return lineage not in self._in_place and self._cloned_elections[lineage] <= 1
 
     # Checks that the nodes call.
 
@@ -305,10 +305,10 @@ class World:
         if founders and lineage in self.confs and all(founder.lineage != lineage for founder in founders):
             self.forked.add(lineage)  # all founders have lost their disks, and this node missed the forming
             self._in_place.add(lineage)
-        if node.raft.reunion:
-            self.counts["reunion"] += 1
+        if node.raft.cloned_election:
+            self.counts["cloned_election"] += 1
             self.forked.add(lineage)
-            self._reunions[lineage] += 1
+            self._cloned_elections[lineage] += 1
         if self._leaders.setdefault((lineage, event.term), leader) != leader:
             if self._repeats_nothing(lineage) and not node.raft.conf.founders:
                 raise InvariantViolation("R1", f"term {event.term} has a second leader, node {node.id}")

@@ -129,7 +129,7 @@ class Node:
         self.writes: list[Write] = []
         self.unapplied: Entries = ()
         self.raft = Raft(self.id, setup.config, disk, len(self.state), Dice(self.process), self.store)  # type: ignore[arg-type]
-        self.raft.reunion_context = bytes
+        self.raft.cloned_election_context = bytes
         self.gate: Gate | None = None
         if setup.has_gates:
             history = history_at_start(disk.history, disk, state_hash=0)

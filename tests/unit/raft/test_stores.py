@@ -340,7 +340,7 @@ class TestSetBack:
         assert not falls_short(cluster, 3, of=1)
 
 
-class TestReunion:
+class TestClonedElection:
     """All disks were copied. Then all voters together may continue."""
 
     def test_all_voters_together_continue_and_record_the_copies(self) -> None:
@@ -370,14 +370,14 @@ class TestReunion:
         cluster = recorded()
         for node in cluster:
             node.put_back(node.copy_disk())
-            node.raft.reunion_context = lambda: None
+            node.raft.cloned_election_context = lambda: None
         raft = cluster.wait_leader().raft
         cluster.tick(5)
         assert not raft.accepts_proposals()
         with pytest.raises(ConfChangePending):
             raft.propose_conf_change(ConfChange(((ConfChangeKind.ADD_LEARNER, 9),)))
         last = raft.log.last
-        raft.reunion_context = lambda: b"jump"
+        raft.cloned_election_context = lambda: b"jump"
         cluster.tick(5)
         assert ConfChange.decode(raft.log.slice(last + 1, last + 2, bytes_max=1 << 20)[0].data).context == b"jump"
         assert raft.accepts_proposals()

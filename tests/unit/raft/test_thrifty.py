@@ -318,11 +318,11 @@ def test_nobody_is_skipped_if_a_preferred_follower_may_not_answer_in_time(fault:
 
 
 @pytest.mark.parametrize(
-    "change", [{"outgoing": (1, 4, 5)}, {"founders": (1, 4, 5)}, {}], ids=["joint", "new", "reunion"]
+    "change", [{"outgoing": (1, 4, 5)}, {"founders": (1, 4, 5)}, {}], ids=["joint", "new", "cloned_election"]
 )
 def test_nobody_is_skipped_while_a_majority_is_not_enough(change: dict[str, object]) -> None:
     raft = thrifty()[1].raft
-    raft.conf, raft.reunion = replace(raft.conf, **change), not change
+    raft.conf, raft.cloned_election = replace(raft.conf, **change), not change
     assert raft.thrifty.heartbeat_targets() is None
 
 

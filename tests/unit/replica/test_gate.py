@@ -199,7 +199,15 @@ def leading(levels: dict[int, int]):
     cluster, host = recorded(), Host()
     raft = cluster[1].raft
     gate = Gate(
-        raft, OURS, host, cluster_id=5, incarnation=1, address="", redial_ticks=30, rejoins=False, reunion_wait_ticks=50
+        raft,
+        OURS,
+        host,
+        cluster_id=5,
+        incarnation=1,
+        address="",
+        redial_ticks=30,
+        rejoins=False,
+        cloned_election_wait_ticks=50,
     )
     for peer, level in levels.items():
         gate.admit(peer, hello(cluster[peer].store.id, level=level, last=raft.log.last, yours=Promise()))
@@ -381,11 +389,13 @@ def test_what_a_node_knows_of_its_peers() -> None:
     ],
     ids=["all understand", "all must understand", "one may be starting", "one stays away", "one is too old"],
 )
-def test_the_revision_jumps_after_a_reunion_if_all_members_understand_it(levels, has_had_rollback, waited, context):
+def test_the_revision_jumps_after_a_cloned_election_if_all_members_understand_it(
+    levels, has_had_rollback, waited, context
+):
     _, raft, host = leading(levels)
     host.machine.has_had_rollback = has_had_rollback
     raft.leader_since, raft.now = 700, 700 + waited
-    assert raft.reunion_context() == context
+    assert raft.cloned_election_context() == context
     assert ("report_revision_not_raised" in host.calls) == (context == b"")
 
 

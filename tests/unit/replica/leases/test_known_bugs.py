@@ -119,7 +119,7 @@ class Node:
         self.machine = StateMachine(MemoryStore())
         self.leader = 0
         self.term = 0
-        self.reunion = False
+        self.cloned_election = False
         self.deaf_until = 0.0
         self._world = world
         self._waiting: list[tuple[int, Then]] = []  # by index, in the order of the log

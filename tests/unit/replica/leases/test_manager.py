@@ -42,7 +42,7 @@ class Node:
         self.machine = StateMachine(MemoryStore())
         self.leader = 0
         self.term = 1
-        self.reunion = False
+        self.cloned_election = False
         self.now = 100.0
         self.sent: list[tuple[int, LeaseRequest | LeaseReply]] = []
         self.commands: list[tuple[CommandKind, bytes, Callable[[Result | None], None]]] = []
@@ -498,14 +498,14 @@ def test_a_keepalive_that_waits_for_its_round_needs_no_commit() -> None:
     assert node.sent == [(2, LeaseReply(1, 1, (LeaseTimeLeft(7, 2000, 2000),)))]
 
 
-def test_lease_time_does_not_run_during_a_reunion() -> None:
+def test_lease_time_does_not_run_until_a_cloned_cluster_is_on_record() -> None:
     node = Node()
     node.grant(7, ttl_s=10)
-    node.reunion = True
+    node.cloned_election = True
     node.lead(term=2)
     node.work(20)
     assert node.commands == []
-    node.reunion = False
+    node.cloned_election = False
     node.apply(CommandKind.REVISION_JUMP, b"")
     node.work(10)
     node.commit()
@@ -738,7 +738,7 @@ def test_during_a_long_apply_a_checkpoint_is_not_cleared_by_an_entry_that_an_ala
     assert (busy.ask(1), busy.node.commands) == (answers, [])
 
 
-@pytest.mark.parametrize("change", [{"leader": 2}, {"term": 3}, {"reunion": True}], ids=str)
+@pytest.mark.parametrize("change", [{"leader": 2}, {"term": 3}, {"cloned_election": True}], ids=str)
 def test_during_a_long_apply_only_the_leader_of_the_requests_term_answers(change: dict[str, int]) -> None:
     busy = Busy(2)
     busy.node.leasing.on_request(2, LeaseRequest(2, 9, (1,), ()))
