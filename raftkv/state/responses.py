@@ -1,9 +1,9 @@
 """The responses to requests that read keys, which may be far larger than the request.
 
-A small response is filled in while its command is applied, by a `Filler`. If it grows too large, or if no caller of
-this node waits for it, the command's result is an `Outline` instead: the response without its keys, and the moment at
-which each read took place. The node that answers turns the outline into bytes later, in a thread, from a view of the
-state. So the size of a response never decides whether a replica can apply an entry.
+A small response is filled in while its command is applied, by a `ResponseBuilder`. If it grows too large, or if no
+caller of this node waits for it, the command's result is a `LazyResponse` instead: the response without its keys, and
+the moment at which each read took place. The node that answers turns the lazy response into bytes later, in a thread,
+from a view of the state. So the size of a response never decides whether a replica can apply an entry.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftkv.state.index.pages import Pair
 from raftkv.state.keys import CHANGE_ID
 from raftkv.state.mvcc import Reader
 from raftkv.state.ranges import LISTED_KEYS_PER_COST, Output, TooLarge, fill_range
-from raftkv.state.results import Outline, Read, ReadResponse
+from raftkv.state.results import LazyResponse, Read, ReadResponse
 from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps
 
 PART_BYTES = 1 << 20
@@ -38,7 +38,7 @@ PART_BYTES = 1 << 20
 _meta_of = itemgetter(1)
 
 
-class Filler:
+class ResponseBuilder:
     """Fills in the keys of one response, as long as they fit into `bytes_max`. With 0 it reads nothing."""
 
     __slots__ = ("_responses", "is_complete", "output", "reads")
@@ -72,12 +72,12 @@ class Filler:
             except TooLarge:
                 self.is_complete = False
 
-    def outline(self, response: ReadResponse) -> Outline:
-        """Return the outline of the response that this object has been filling."""
+    def to_lazy(self, response: ReadResponse) -> LazyResponse:
+        """Return a lazy response in place of the response that this object has been filling."""
         for each in self._responses:
             each.ClearField(_KEYS_FIELD[type(each)])  # type: ignore[arg-type]  # the field is that of the type
         # Protobuf frees the memory of a cleared field only together with the whole message.
-        return Outline(type(response).FromString(response.SerializeToString()), self.reads)
+        return LazyResponse(type(response).FromString(response.SerializeToString()), self.reads)
 
 
 _KEYS_FIELD = {PutResponse: "prev_kv", DeleteRangeResponse: "prev_kvs", RangeResponse: "kvs"}
@@ -108,7 +108,7 @@ def keys_in(response: ReadResponse) -> Iterator[bytes]:
 
 
 class Encoder(Output):
-    """Encodes an outline with its keys, as a list of pieces that protobuf reads as one message.
+    """Encodes a lazy response with its keys, as a list of pieces that protobuf reads as one message.
 
     Beyond `kept_bytes_max`, it drops what it has encoded and only measures the rest. The caller then knows how much
     memory the response needs, and can encode it again once that much is free.
@@ -124,13 +124,13 @@ class Encoder(Output):
         self._parts: list[bytes] = []  # the keys of the current read
         self._keys_tag = b""  # precedes each of them
 
-    def encode(self, reader: Reader, outline: Outline) -> Steps[list[bytes] | None]:
+    def encode(self, reader: Reader, lazy_response: LazyResponse) -> Steps[list[bytes] | None]:
         """Return the pieces, or None if the response was only measured.
 
         Raises:
             TooLarge: the response exceeds `bytes_max`.
         """
-        parts = yield from self._encode(reader, outline.response, iter(outline.reads))
+        parts = yield from self._encode(reader, lazy_response.response, iter(lazy_response.reads))
         return parts if self.keeps_values else None
 
     def _encode(self, reader: Reader, response: ReadResponse, reads: Iterator[Read | None]) -> Steps[list[bytes]]:

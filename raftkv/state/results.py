@@ -150,7 +150,7 @@ class Read(NamedTuple):
 
 
 @dataclass(slots=True)
-class Outline:
+class LazyResponse:
     """The result of a command that was executed, but whose keys are still to be read; see `raftkv.state.responses`."""
 
     response: ReadResponse
@@ -171,7 +171,7 @@ class Withheld:
 
 Result = (
     PutDone
-    | Outline
+    | LazyResponse
     | Withheld
     | PutResponse
     | DeleteRangeResponse

@@ -6,7 +6,7 @@ As in etcd, a transaction has three phases:
 3. Run the operations. Each operation sees the writes of earlier operations.
 
 Nothing is refused in phase 3, so a refused transaction has no effect. The work is done in steps (`raftkv.state.steps`),
-and a `Filler` adds the keys that the operations read to the response.
+and a `ResponseBuilder` adds the keys that the operations read to the response.
 A `Refusal` is a result that says why a request was refused. `Refused` is the exception that carries one.
 
 Writes go to an `Overlay`, which buffers changes to the store. All writes of a request belong to one *open* revision,
@@ -42,7 +42,7 @@ from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META, RECORD_PREFI
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
-from raftkv.state.responses import Filler
+from raftkv.state.responses import ResponseBuilder
 from raftkv.state.results import PutDone, Refusal, RefusalCode, Refused
 from raftkv.state.steps import BYTES_PER_COST, Steps
 
@@ -110,7 +110,7 @@ def apply_put(
     compact_revision: int,
     lease_exists: LeaseExists,
     quotas: PrefixQuotas,
-    filler: Filler,
+    builder: ResponseBuilder,
 ) -> Steps[PutDone | PutResponse | Refusal]:
     """Apply a put outside of a transaction. The caller must then call `overlay.close_revision`.
 
@@ -129,21 +129,21 @@ def apply_put(
         yield _put(overlay, request, compact_revision)
         return PutDone(overlay.revision + 1)
     response = PutResponse()
-    yield from filler.read(overlay.reader(compact_revision), request, response)
+    yield from builder.read(overlay.reader(compact_revision), request, response)
     yield _put(overlay, request, compact_revision)
     response.header.revision = overlay.revision + 1
     return response
 
 
 def apply_delete(
-    overlay: Overlay, request: DeleteRangeRequest, compact_revision: int, filler: Filler
+    overlay: Overlay, request: DeleteRangeRequest, compact_revision: int, builder: ResponseBuilder
 ) -> Steps[DeleteRangeResponse | Refusal]:
     """Apply a delete outside of a transaction. The caller must then call `overlay.close_revision`."""
     if request.guards and not guards_hold(overlay.reader(compact_revision), request.guards):
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
     overlay.operations.add(request.prev_kv, 0, 1)
     response = DeleteRangeResponse()
-    yield from _delete(overlay, request, compact_revision, response, filler)
+    yield from _delete(overlay, request, compact_revision, response, builder)
     return response
 
 
@@ -153,7 +153,7 @@ def apply_txn(
     compact_revision: int,
     lease_exists: LeaseExists,
     quotas: PrefixQuotas,
-    filler: Filler,
+    builder: ResponseBuilder,
 ) -> Steps[TxnResponse | Refusal]:
     """Apply a transaction. The caller must then call `overlay.close_revision`."""
     reader = overlay.reader(compact_revision)
@@ -169,13 +169,13 @@ def apply_txn(
         # Sessions store this refusal. Older versions notice it after the delete, so they name that delete's revision.
         return Refusal(RefusalCode.KEY_NOT_FOUND, overlay.revision + 1, compact_revision)
     response = TxnResponse()
-    yield from _run_branch(overlay, branch, compact_revision, response, filler)
+    yield from _run_branch(overlay, branch, compact_revision, response, builder)
     response.header.revision = overlay.read_revision  # this revision includes the transaction's writes
     overlay.operations.add_txn(request, response, is_read_only=False)
     return response
 
 
-def read_txn(reader: Reader, request: TxnRequest, filler: Filler) -> Steps[TxnResponse]:
+def read_txn(reader: Reader, request: TxnRequest, builder: ResponseBuilder) -> Steps[TxnResponse]:
     """Run a read-only transaction.
 
     Raises:
@@ -191,7 +191,7 @@ def read_txn(reader: Reader, request: TxnRequest, filler: Filler) -> Steps[TxnRe
     if refusal is not None:
         raise Refused(refusal)
     response = TxnResponse()
-    yield from _run_reads(reader, branch, response, filler)
+    yield from _run_reads(reader, branch, response, builder)
     response.header.revision = reader.revision
     return response
 
@@ -405,12 +405,16 @@ def _put(overlay: Overlay, request: PutRequest, compact_revision: int) -> int:
 
 
 def _delete(
-    overlay: Overlay, request: DeleteRangeRequest, compact_revision: int, response: DeleteRangeResponse, filler: Filler
+    overlay: Overlay,
+    request: DeleteRangeRequest,
+    compact_revision: int,
+    response: DeleteRangeResponse,
+    builder: ResponseBuilder,
 ) -> Steps[None]:
     if request.prev_kv:
-        yield from filler.read(overlay.reader(compact_revision), request, response)
+        yield from builder.read(overlay.reader(compact_revision), request, response)
     else:
-        filler.reads.append(None)
+        builder.reads.append(None)
     if request.range_end:
         response.deleted = yield from overlay.delete_range(*key_interval(request.key, request.range_end))
     elif (key_meta := overlay.live(request.key)) is not None:
@@ -421,7 +425,7 @@ def _delete(
 
 
 def _run_branch(
-    overlay: Overlay, branch: Branch, compact_revision: int, response: TxnResponse, filler: Filler
+    overlay: Overlay, branch: Branch, compact_revision: int, response: TxnResponse, builder: ResponseBuilder
 ) -> Steps[None]:
     response.succeeded = branch.succeeded
     for op, nested_branch in branch.ops:
@@ -429,33 +433,33 @@ def _run_branch(
         kind = op.WhichOneof("request")
         if nested_branch is not None:
             op_response.response_txn.header.SetInParent()
-            yield from _run_branch(overlay, nested_branch, compact_revision, op_response.response_txn, filler)
+            yield from _run_branch(overlay, nested_branch, compact_revision, op_response.response_txn, builder)
         elif kind == "request_put":
             put, put_response = op.request_put, op_response.response_put
             put_response.header.revision = overlay.revision + 1
             if put.prev_kv:
-                yield from filler.read(overlay.reader(compact_revision), put, put_response)
+                yield from builder.read(overlay.reader(compact_revision), put, put_response)
             else:
-                filler.reads.append(None)
+                builder.reads.append(None)
             yield _put(overlay, put, compact_revision)
         elif kind == "request_range":
-            yield from _read(overlay.reader(compact_revision), op.request_range, op_response.response_range, filler)
+            yield from _read(overlay.reader(compact_revision), op.request_range, op_response.response_range, builder)
         elif kind == "request_delete_range":
             delete_response = op_response.response_delete_range
-            yield from _delete(overlay, op.request_delete_range, compact_revision, delete_response, filler)
+            yield from _delete(overlay, op.request_delete_range, compact_revision, delete_response, builder)
 
 
-def _run_reads(reader: Reader, branch: Branch, response: TxnResponse, filler: Filler) -> Steps[None]:
+def _run_reads(reader: Reader, branch: Branch, response: TxnResponse, builder: ResponseBuilder) -> Steps[None]:
     response.succeeded = branch.succeeded
     for op, nested_branch in branch.ops:
         op_response = response.responses.add()
         if nested_branch is not None:
             op_response.response_txn.header.SetInParent()
-            yield from _run_reads(reader, nested_branch, op_response.response_txn, filler)
+            yield from _run_reads(reader, nested_branch, op_response.response_txn, builder)
         elif op.HasField("request_range"):
-            yield from _read(reader, op.request_range, op_response.response_range, filler)
+            yield from _read(reader, op.request_range, op_response.response_range, builder)
 
 
-def _read(reader: Reader, request: RangeRequest, response: RangeResponse, filler: Filler) -> Steps[None]:
+def _read(reader: Reader, request: RangeRequest, response: RangeResponse, builder: ResponseBuilder) -> Steps[None]:
     response.header.revision = reader.revision
-    return filler.read(reader, request, response)
+    return builder.read(reader, request, response)

@@ -42,8 +42,8 @@ from raftkv.state.keys import key_interval
 from raftkv.state.leases import keys_of
 from raftkv.state.mvcc import Reader
 from raftkv.state.ranges import TooLarge
-from raftkv.state.responses import Encoder, Filler, field_header
-from raftkv.state.results import HashKVResult, Outline, Read, Refused
+from raftkv.state.responses import Encoder, ResponseBuilder, field_header
+from raftkv.state.results import HashKVResult, LazyResponse, Read, Refused
 from raftkv.state.steps import Steps, TooMuchWork, finish
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal
@@ -111,19 +111,19 @@ class BackgroundReads:
         node, reader = self._node, self._node.machine.reader()
         read = Read(request, reader.cutoff(reader.check_revision(request.revision)))
 
-        def outline() -> Outline:
+        def lazy_response() -> LazyResponse:
             response = RangeResponse(age_us=request.max_staleness_us)
             response.header.revision = reader.revision
             fill_header(node, response.header)
-            return Outline(response, [read], reader)
+            return LazyResponse(response, [read], reader)
 
         try:
-            parts = finish(Encoder(LOOP_BYTES_MAX, LOOP_BYTES_MAX).encode(reader, outline()), LOOP_COST_MAX)
+            parts = finish(Encoder(LOOP_BYTES_MAX, LOOP_BYTES_MAX).encode(reader, lazy_response()), LOOP_COST_MAX)
             assert parts is not None, "all that is allowed is kept"
             return self._if_it_fits(b"".join(parts), context)
         except (TooMuchWork, TooLarge):
             reader = self._view_reader()
-        return await self._build(outline(), context)
+        return await self._build(lazy_response(), context)
 
     def _if_it_fits(self, response: bytes, context: Context | None) -> bytes:
         if len(response) > SMALL_BYTES_MAX and not self._room.fits(len(response), context):
@@ -165,36 +165,38 @@ class BackgroundReads:
         else:
             node.measures.operations.add_txn(request, response, is_read_only=True)
             return encoded
-        reader, filler = self._view_reader(), Filler(0)
+        reader, builder = self._view_reader(), ResponseBuilder(0)
         await self._check_work(request, reader)
-        outline = filler.outline(await self._run(txn.read_txn(reader, request, filler)))
-        node.measures.operations.add_txn(request, cast("TxnResponse", outline.response), is_read_only=True)
-        outline.reader = reader
-        return await self._build(outline, context)
+        lazy_response = builder.to_lazy(await self._run(txn.read_txn(reader, request, builder)))
+        node.measures.operations.add_txn(request, cast("TxnResponse", lazy_response.response), is_read_only=True)
+        lazy_response.reader = reader
+        return await self._build(lazy_response, context)
 
-    async def finish_write(self, outline: Outline, context: Context | None = None) -> Payload:
+    async def finish_write(self, lazy_response: LazyResponse, context: Context | None = None) -> Payload:
         """Build the response of a write that has been applied. Every error says that it may have been."""
         try:
-            return await self._build(outline, context)
+            return await self._build(lazy_response, context)
         except ResponseTooLarge as error:
             raise ResultWithheld(f"the write was applied, but {error}", executed="unknown") from None
         except RequestError as error:
             error.executed = "unknown"
             raise
 
-    def finish_write_later(self, outline: Outline, context: Context) -> Callable[[], Coroutine[Any, Any, Payload]]:
+    def finish_write_later(
+        self, lazy_response: LazyResponse, context: Context
+    ) -> Callable[[], Coroutine[Any, Any, Payload]]:
         """Return a function that calls `finish_write`, for a response that waits until the client reads again."""
 
         def give_way(_: NoRoom) -> None:
-            outline.reader = None
+            lazy_response.reader = None
 
         async def finish_now() -> Payload:
             long_reads.remove(waiting)
-            if outline.reader is None:
+            if lazy_response.reader is None:
                 error = TooManyRequests("max_response_bytes", RETRY_AFTER_S)
                 error.executed = "unknown"
                 raise error
-            return await self.finish_write(outline, context)
+            return await self.finish_write(lazy_response, context)
 
         long_reads = self._node.disk_budget.long_reads
         waiting = long_reads.add("waiting for a client to read", give_way)
@@ -245,14 +247,14 @@ class BackgroundReads:
         async with self._room.reserve(size, context) if size > SMALL_BYTES_MAX else contextlib.nullcontext():
             return await asyncio.wrap_future(self._submit(encode))
 
-    async def _build(self, outline: Outline, context: Context | None) -> Payload:
-        reader = outline.reader
+    async def _build(self, lazy_response: LazyResponse, context: Context | None) -> Payload:
+        reader = lazy_response.reader
         assert reader is not None, "only the node that answers builds a response"
-        fill_header(self._node, outline.response.header)  # the node must not be accessed from the thread
+        fill_header(self._node, lazy_response.response.header)  # the node must not be accessed from the thread
 
         def encode(bytes_max: int, kept_bytes_max: int) -> Steps[tuple[list[bytes] | None, int]]:
             encoder = Encoder(bytes_max, kept_bytes_max)
-            return (yield from encoder.encode(reader, outline)), encoder.bytes
+            return (yield from encoder.encode(reader, lazy_response)), encoder.bytes
 
         return payload_of(await self._within_budget(encode, context))
 

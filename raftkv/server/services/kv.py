@@ -42,7 +42,7 @@ from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.services.quota import StorageQuota
 from raftkv.state.commands import CommandKind
-from raftkv.state.results import Outline, PutDone, Refusal, Refused, Result, Withheld
+from raftkv.state.results import LazyResponse, PutDone, Refusal, Refused, Result, Withheld
 from raftkv.state.txn import is_read_only, is_serializable, needs_space
 from raftkv.state.validate import check_delete, check_put, check_range, check_size, check_txn
 
@@ -139,7 +139,9 @@ class KVService:
     async def _write(self, kind: CommandKind, raw: bytes, context: Context) -> Payload:
         result = await self._access.caller(context).propose(kind, raw, deadline_of(context))
         return (
-            await self._reads.finish_write(result, context) if type(result) is Outline else self.encode_result(result)
+            await self._reads.finish_write(result, context)
+            if type(result) is LazyResponse
+            else self.encode_result(result)
         )
 
     async def compact(self, raw: bytes, context: Context) -> bytes:

@@ -68,7 +68,7 @@ from raftkv.server.watch.buffers import HistoryGone, Listener
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
 from raftkv.state.keys import prefix_end
-from raftkv.state.results import Outline, Refusal, RefusalCode, Refused
+from raftkv.state.results import LazyResponse, Refusal, RefusalCode, Refused
 from raftkv.state.steps import TooMuchWork
 from raftkv.state.validate import check_size, check_txn
 
@@ -523,7 +523,7 @@ class LockQueue:
         result = await caller.propose(CommandKind.TXN, request.SerializeToString(), deadline)
         if isinstance(result, Refusal):
             raise Refused(result)
-        if isinstance(result, Outline):
+        if isinstance(result, LazyResponse):
             return TxnResponse.FromString(bytes(await self._reads.finish_write(result)))
         assert isinstance(result, TxnResponse)
         return result

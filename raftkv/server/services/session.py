@@ -36,7 +36,7 @@ from raftkv.server.services.methods import REQUEST_TYPES, MethodCounts, Service,
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session_stream import Read, RequestHandler, Route, SessionStreamHandler, StreamRequest
 from raftkv.state.commands import CommandKind, encode_session_call
-from raftkv.state.results import Done, Outline, Refusal, RefusalCode, Refused, Result
+from raftkv.state.results import Done, LazyResponse, Refusal, RefusalCode, Refused, Result
 from raftkv.state.txn import is_read_only, is_serializable, needs_space
 from raftkv.state.validate import check_session_call, check_session_open
 
@@ -324,7 +324,7 @@ class SessionService:
                 self._grant_and_lock(request, kind, payload, lock)
             return
 
-        async def wait_and_propose() -> bytes | Outline:
+        async def wait_and_propose() -> bytes | LazyResponse:
             try:
                 if unchecked is not None:
                     await self._kv.check_work(request.stream.caller, unchecked, request.deadline)
@@ -338,7 +338,7 @@ class SessionService:
                     error.executed = "unknown"
                 raise
             result = await self._node.propose(kind, payload, request.deadline)
-            return result if isinstance(result, Outline) else encode_result(result)
+            return result if isinstance(result, LazyResponse) else encode_result(result)
 
         request.stream.respond_in_task(request, wait_and_propose())
 

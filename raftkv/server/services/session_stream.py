@@ -58,7 +58,7 @@ from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.budgets import MESSAGE_COST
 from raftkv.server.services.methods import DEADLINE_MARGIN_S, MethodCounts, Stream
 from raftkv.state.responses import field_header
-from raftkv.state.results import Outline, Result
+from raftkv.state.results import LazyResponse, Result
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal
 
@@ -434,7 +434,7 @@ class SessionStreamHandler:
         future.add_done_callback(on_done)
 
     def respond_in_task(
-        self, request: StreamRequest, call: Coroutine[Any, Any, Payload | Outline | Read]
+        self, request: StreamRequest, call: Coroutine[Any, Any, Payload | LazyResponse | Read]
     ) -> asyncio.Task[None]:
         """Run `call` in a task and respond with its result. Cancelling the request cancels the returned task.
 
@@ -447,7 +447,7 @@ class SessionStreamHandler:
             except Exception as error:  # noqa: BLE001 - as in `_start`
                 self.fail(request, error)
             else:
-                if isinstance(payload, Outline):
+                if isinstance(payload, LazyResponse):
                     self.finish(request, payload)
                 elif callable(payload) or isinstance(payload, RangeRequest):
                     self.on_read_confirmed(request, payload)
@@ -481,7 +481,7 @@ class SessionStreamHandler:
 
     def finish(self, request: StreamRequest, result: Any) -> None:
         """Respond with `result`, encoded by `request.encode_result`."""
-        if type(result) is Outline:
+        if type(result) is LazyResponse:
             self.on_read_confirmed(request, self._reads.finish_write_later(result, self.context))
             return
         self._remove(request)

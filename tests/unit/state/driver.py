@@ -30,7 +30,7 @@ from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LEASE_DATA_END, LEASE_END, L
 from raftkv.state.leases import LeaseRecord
 from raftkv.state.machine import StateMachine
 from raftkv.state.responses import Encoder
-from raftkv.state.results import Outline, PutDone, Refusal, Refused, Result
+from raftkv.state.results import LazyResponse, PutDone, Refusal, Refused, Result
 from raftkv.state.steps import finish
 from raftkv.state.store import KeyValueStore, MemoryStore
 from raftkv.state.txn import is_read_only
@@ -90,7 +90,7 @@ def group(*requests: Any) -> Group:
 
 def answer(result: Result) -> Any:
     """The response that a client would get for a result."""
-    if isinstance(result, Outline):
+    if isinstance(result, LazyResponse):
         parts = finish(Encoder(1 << 30, 1 << 30).encode(result.reader, result))
         return type(result.response).FromString(b"".join(parts))
     if not isinstance(result, PutDone):

@@ -19,7 +19,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 from raftkv.state.ranges import read_range
 from raftkv.state.responses import Encoder
-from raftkv.state.results import Outline, Read
+from raftkv.state.results import LazyResponse, Read
 from raftkv.state.steps import finish
 from raftkv.state.store import MemoryStore
 from raftkv.state.txn import rehearse
@@ -33,7 +33,7 @@ def listed(reader: Reader, request: RangeRequest) -> RangeResponse:
     response = RangeResponse(header={"revision": reader.revision})
     read = Read(request, reader.cutoff(reader.check_revision(request.revision)))
     return RangeResponse.FromString(
-        b"".join(finish(Encoder(1 << 30, 1 << 30).encode(reader, Outline(response, [read]))))
+        b"".join(finish(Encoder(1 << 30, 1 << 30).encode(reader, LazyResponse(response, [read]))))
     )
 
 

@@ -21,7 +21,7 @@ from raftkv.state.index.past import Pasts
 from raftkv.state.keys import STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.responses import PART_BYTES, Encoder
-from raftkv.state.results import Outline, Read, Withheld
+from raftkv.state.results import LazyResponse, Read, Withheld
 from raftkv.state.steps import STEP_COST, finish
 from raftkv.state.store import MemoryStore
 from tests.unit.state.driver import AsUser, Driver, K, SessionCall, answer, filled, group, op
@@ -51,7 +51,7 @@ def apply_in_steps(machine: StateMachine, entries, at_pause) -> list:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
-def test_pauses_spills_outlines_and_crashes_change_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pauses_spills_lazy_responses_and_crashes_change_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     whole, stepped, bystander = Driver(), StateMachine(MemoryStore()), StateMachine(MemoryStore())
     stepped.step_cost = stepped.spill_changes = 1
     bystander.answers_for = (2, 2)
@@ -157,19 +157,19 @@ def test_only_the_node_that_answers_reads_for_a_response() -> None:
     kv.machine.apply(1000, 1, [group(request)])
     assert kv.store.reads < 3
     kv.machine.answers_for = (1, 1)
-    [[outline]] = kv.machine.apply(1001, 1, [group(request)])
-    assert isinstance(outline, Outline)
+    [[lazy_response]] = kv.machine.apply(1001, 1, [group(request)])
+    assert isinstance(lazy_response, LazyResponse)
     assert kv.store.reads < 30
     with pytest.raises(ranges.TooLarge):
-        finish(Encoder(64 << 20, 1 << 20).encode(outline.reader, outline))
+        finish(Encoder(64 << 20, 1 << 20).encode(lazy_response.reader, lazy_response))
 
 
-@pytest.mark.parametrize(("size", "is_outline"), [(60_000, False), (70_000, True)])
-def test_a_result_that_may_have_to_wait_for_its_client_is_an_outline(size: int, is_outline: bool) -> None:
+@pytest.mark.parametrize(("size", "is_lazy"), [(60_000, False), (70_000, True)])
+def test_a_result_that_may_have_to_wait_for_its_client_is_a_lazy_response(size: int, is_lazy: bool) -> None:
     kv = filled(1, bytes(size))
     request = TxnRequest(success=[op(RangeRequest(**K))])
     [results] = kv.machine.apply(1000, 1, [group(request, in_session(kv.call(SessionOpen()).session, 1, request))])
-    assert [isinstance(result, Outline) for result in results] == [is_outline] * 2
+    assert [isinstance(result, LazyResponse) for result in results] == [is_lazy] * 2
     assert [len(answer(result).responses[0].response_range.kvs[0].value) for result in results] == [size] * 2
 
 
@@ -180,7 +180,7 @@ def test_many_large_results_of_one_entry_do_not_stay_in_memory(monkeypatch: pyte
     calls = [in_session(each, 1, TxnRequest(success=[op(RangeRequest(**K))])) for each in sessions]
     [first] = kv.machine.apply(1000, 1, [group(*calls)])
     [again] = kv.machine.apply(1001, 1, [group(*calls)])
-    assert [isinstance(result, Outline) for result in first] == [False] * 19 + [True] * 21
+    assert [isinstance(result, LazyResponse) for result in first] == [False] * 19 + [True] * 21
     assert [isinstance(result, Withheld) for result in again] == [False] * 19 + [True] * 21
     assert answer(first[-1]) == first[0]
     assert kv.store.largest_write < 100
@@ -256,7 +256,7 @@ def test_keys_are_encoded_as_protobuf_encodes_them(keys_only: bool) -> None:
     for number, size in enumerate((0, 1, 127, 128, 16_383, 16_384, PART_BYTES, 5)):
         kv.apply(PutRequest(key=b"k/%d" % number + bytes(size % 200), value=bytes(size), lease=leases[number % 5]))
     request, reader = RangeRequest(**K, keys_only=keys_only), kv.machine.reader()
-    parts = finish(Encoder(1 << 30, 1 << 30).encode(reader, Outline(RangeResponse(), [Read(request, reader.now)])))
+    parts = finish(Encoder(1 << 30, 1 << 30).encode(reader, LazyResponse(RangeResponse(), [Read(request, reader.now)])))
     found = kv.machine.range(request).kvs
     assert {each.lease for each in found} == set(leases)
     assert b"".join(parts[1:]) == RangeResponse(kvs=found).SerializeToString()
@@ -322,7 +322,7 @@ def test_results_outside_of_sessions_are_complete_while_the_batch_has_room(monke
     kv.put(b"k", bytes(10_000))
     read = TxnRequest(success=[op(RangeRequest(key=b"k")), op(PutRequest(key=b"other"))])
     (results,) = kv.machine.apply(kv.machine.applied_index + 1, 1, [group(*[read] * 5)])
-    assert [isinstance(result, Outline) for result in results] == [False] * 3 + [True] * 2
+    assert [isinstance(result, LazyResponse) for result in results] == [False] * 3 + [True] * 2
 
 
 def test_the_neighbouring_keys_of_a_lease_are_found_by_a_few_scans() -> None:
