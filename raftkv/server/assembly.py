@@ -67,7 +67,7 @@ from raftkv.server.services import Services
 from raftkv.server.services.activity import ActivityService
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.snapshots.backups import Backups
-from raftkv.server.tasks import Tasks, Turns
+from raftkv.server.tasks import Tasks, TurnScheduler
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refusal
 
@@ -122,7 +122,7 @@ class Node:
 
         # The disk, the peers, and the record of what happens.
         self.tasks = tasks = Tasks()
-        self.turns = turns = Turns(lambda: self.runtime.scheduled_turn())
+        self.turn_scheduler = turn_scheduler = TurnScheduler(lambda: self.runtime.scheduled_turn())
         measures, slow_log = Measures(), SlowLog(self._log)
         self._activity = activity = Activity(
             raft, incarnation, machine.revision, machine.applied_index, environment.machine_clock
@@ -149,7 +149,7 @@ class Node:
             storage=storage,
             requests=requests,
             tracer=tracer,
-            turns=turns,
+            turn_scheduler=turn_scheduler,
             tasks=tasks,
             clock=clock,
             tick_s=tick_s,
@@ -194,7 +194,7 @@ class Node:
             peers=peers,
             scrubber=self._scrubber,
             submit_as_leader=consensus.submit_as_leader,
-            notify_proposal=turns.schedule,
+            notify_proposal=turn_scheduler.schedule,
             on_corrupt_state=self._on_corrupt_state,
         )
         self._corruption_check = corruption_check = CorruptionCheck(corruption_host, clock, incarnation)
@@ -220,7 +220,7 @@ class Node:
             peers=peers,
             requests=requests,
             leader=lambda: consensus.leader,
-            schedule_turn=turns.schedule,
+            schedule_turn=turn_scheduler.schedule,
         )
 
         # Health, and what the services see.
@@ -251,7 +251,7 @@ class Node:
             serving_status=serving_status,
             read_probe=read_probe,
             measures=measures,
-            turns=turns,
+            turn_scheduler=turn_scheduler,
             tasks=tasks,
             conditions=lambda: self._conditions.active(),
         )
@@ -277,14 +277,14 @@ class Node:
             corruption_check=corruption_check,
             leader_probe=leader_probe,
             health=health,
-            turns=turns,
+            turn_scheduler=turn_scheduler,
             tasks=tasks,
         )
         self.runtime: Runtime = Runtime(
             node=api,
             storage=storage,
             replica=replica,
-            turns=turns,
+            turn_scheduler=turn_scheduler,
             tasks=tasks,
             log_writer=log_writer,
             peers=peers,
@@ -367,12 +367,12 @@ class Node:
 
     def _set_wants_commit_notices(self, wants_notices: bool) -> None:
         self.raft.set_wants_commit_notice(wants_notices)
-        self.turns.schedule()
+        self.turn_scheduler.schedule()
 
     def _on_snapshot_sent(self, peer: NodeId, index: Index, ok: bool) -> None:
         self.api.measures.snapshots["sent" if ok else "failed"] += 1
         self.raft.snapshot_sent(peer, index, ok)
-        self.turns.schedule()
+        self.turn_scheduler.schedule()
 
     def _on_corrupt_state(self, is_marked_for_replacement: bool) -> None:
         self.health.update()

@@ -34,7 +34,7 @@ from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.pending_requests import PendingRequests
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.snapshots.backups import Backups
-from raftkv.server.tasks import Tasks, Turns
+from raftkv.server.tasks import Tasks, TurnScheduler
 from raftkv.state.machine import StateMachine
 
 
@@ -129,13 +129,13 @@ class NodeApi:
         serving_status: ServingStatus,
         read_probe: ReadProbe,
         measures: Measures,
-        turns: Turns,
+        turn_scheduler: TurnScheduler,
         tasks: Tasks,
         conditions: Callable[[], Sequence[ActiveCondition]],
     ) -> None:
         self._storage, self._raft, self._gate, self._requests, self._leases = storage, raft, gate, requests, leases
         self._consensus, self._serving_status, self._read_probe = consensus, serving_status, read_probe
-        self._turns, self._tasks = turns, tasks
+        self._turn_scheduler, self._tasks = turn_scheduler, tasks
         self.config, self.environment, self.clock = config, environment, environment.clock
         self.node_id: int = storage.identity.node_id
         self.cluster_id: int = storage.identity.cluster_id
@@ -257,7 +257,7 @@ class NodeApi:
         """
         future = self._requests.create_future(deadline)
         self._leases.submit_request(lease, future, renew=renew)
-        self._turns.schedule()
+        self._turn_scheduler.schedule()
         return future  # type: ignore[return-value]  # a Future is not covariant
 
 

@@ -23,7 +23,7 @@ NewExecutor = Callable[[int, str], Executor]
 """Creates a pool from the number of its threads and their name."""
 
 
-class Turns:
+class TurnScheduler:
     """Schedules the turns of one node; see `Runtime`."""
 
     def __init__(self, run: Callable[[], None]) -> None:

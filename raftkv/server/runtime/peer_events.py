@@ -17,7 +17,7 @@ from raftkv.server.health.leader_probe import LeaderProbe
 from raftkv.server.peers.links import Peers
 from raftkv.server.runtime.health import NodeHealth
 from raftkv.server.settings.config import has_port
-from raftkv.server.tasks import Tasks, Turns
+from raftkv.server.tasks import Tasks, TurnScheduler
 
 
 class PeerEvents:
@@ -34,12 +34,12 @@ class PeerEvents:
         corruption_check: CorruptionCheck,
         leader_probe: LeaderProbe,
         health: NodeHealth,
-        turns: Turns,
+        turn_scheduler: TurnScheduler,
         tasks: Tasks,
     ) -> None:
         self._storage, self._replica, self._raft, self._peers, self._gate = storage, replica, replica.raft, peers, gate
         self._leases, self._corruption_check, self._leader_probe = leases, corruption_check, leader_probe
-        self._health, self._turns, self._tasks = health, turns, tasks
+        self._health, self._turn_scheduler, self._tasks = health, turn_scheduler, tasks
 
     def name_of(self, peer: NodeId) -> str:
         """Return the name of a member, or "" if it is unknown."""
@@ -57,7 +57,7 @@ class PeerEvents:
             if self._peers.has_link(caller.node):
                 self._peers.prefer(caller.node, address)
         self._health.update()
-        self._turns.schedule()
+        self._turn_scheduler.schedule()
 
     def on_refused(self, peer: NodeId, refusal: GreetingRefusal) -> None:
         """Handle a peer's rejection of this node's stream."""
@@ -70,7 +70,7 @@ class PeerEvents:
         self._replica.connected(peer)
         self._leases.connected(peer)
         self._corruption_check.connected()
-        self._turns.schedule()
+        self._turn_scheduler.schedule()
 
     def on_stream_lost(self, peer: NodeId) -> None:
         """Handle a broken stream to or from a peer, which may mean that the peer has crashed."""
@@ -78,7 +78,7 @@ class PeerEvents:
         self._leader_probe.probe_if_leader(peer)
         if peer not in self._raft.conf.members() and not self._tasks.stopping:
             self.update_links(self._raft.conf)
-        self._turns.schedule()
+        self._turn_scheduler.schedule()
 
     def on_raft_event(self, event: RaftEvent) -> None:
         """Check the connections when Raft notices a silence, because a firewall may have forgotten them."""

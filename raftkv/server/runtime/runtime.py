@@ -68,7 +68,7 @@ from raftkv.server.runtime.idleness import PROLONG_BEFORE_TICKS, Idleness
 from raftkv.server.runtime.peer_events import PeerEvents
 from raftkv.server.runtime.ticker import Ticker
 from raftkv.server.snapshots.sender import SnapshotSender
-from raftkv.server.tasks import Tasks, Turns
+from raftkv.server.tasks import Tasks, TurnScheduler
 from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, groups_in_context
 from raftkv.state.machine import Results, StateMachine
 from raftkv.state.store import StateDamaged
@@ -96,7 +96,7 @@ class Runtime:
         node: NodeApi,
         storage: NodeStorage,
         replica: Replica,
-        turns: Turns,
+        turn_scheduler: TurnScheduler,
         tasks: Tasks,
         log_writer: RaftLogWriter,
         peers: Peers,
@@ -117,7 +117,7 @@ class Runtime:
         slow_log: SlowLog,
     ) -> None:
         self._node, self._storage, self._replica, self._raft = node, storage, replica, replica.raft
-        self._turns, self._tasks, self._log_writer = turns, tasks, log_writer
+        self._turn_scheduler, self._tasks, self._log_writer = turn_scheduler, tasks, log_writer
         self._peers, self._incoming, self._peer_events, self._gate = peers, incoming, peer_events, gate
         self._requests, self._leases, self._members, self._commit_notices = requests, leases, members, commit_notices
         self._snapshot_sender, self._compaction, self._file_pins = snapshot_sender, compaction, file_pins
@@ -156,7 +156,7 @@ class Runtime:
     def start(self) -> None:
         """Start the clock."""
         self._ticker.start()
-        self._turns.schedule()
+        self._turn_scheduler.schedule()
 
     def stop(self) -> None:
         """Stop the clock."""
@@ -196,7 +196,7 @@ class Runtime:
                 self._tracer.receive(sender, message)
             else:
                 receive(sender, message, store)
-        self._turns.schedule()
+        self._turn_scheduler.schedule()
 
     def on_gone(self, peer: NodeId) -> None:
         """Handle proof from `LeaderProbe` that the process of `peer` has exited."""
@@ -219,13 +219,13 @@ class Runtime:
             self._state_to_install = state_name
         if unused:
             self._tasks.spawn(asyncio.to_thread(self._storage.remove_unused_state, unused), "snapshot-unused")
-        self._turns.schedule()
+        self._turn_scheduler.schedule()
 
     # Turns.
 
     def scheduled_turn(self) -> None:
-        """Run the turn that `Turns` has scheduled."""
-        self._turns.is_scheduled = False
+        """Run the turn that `TurnScheduler` has scheduled."""
+        self._turn_scheduler.is_scheduled = False
         self.turn(resumes_apply=True)  # only these turns do, so one loop iteration has one step of a large command
 
     def turn(self, *, resumes_apply: bool = False) -> None:
@@ -324,7 +324,7 @@ class Runtime:
         if now < self._pause_apply_at:
             return False
         self._pause_apply_at = 0.0
-        self._turns.schedule()
+        self._turn_scheduler.schedule()
         if not self._tasks.stopping:
             self._file_pins.on_written(START_BYTES)  # a short command may write a lot
         return True
@@ -372,7 +372,7 @@ class Runtime:
         """Return whether this turn has reached its deadline. If so, schedule another turn."""
         if self._loop.time() <= self._turn_deadline:
             return False
-        self._turns.schedule()
+        self._turn_scheduler.schedule()
         return True
 
     def _apply(self, applies: Sequence[Apply]) -> Generator[None, None, Results]:

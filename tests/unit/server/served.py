@@ -84,7 +84,7 @@ class Served:
 
     def release(self) -> None:
         del self.parts.runtime.driver.run
-        self.parts.turns.schedule()
+        self.parts.turn_scheduler.schedule()
 
     @contextlib.contextmanager
     def failing(self, fault: Exception, *, commands: bool = True) -> Iterator[None]:
