@@ -36,7 +36,7 @@ class TaskLock(BlockingLock):
         self._over: asyncio.Future[None] = real._loop_thread.loop.create_future()
 
     @property
-    def was_told(self) -> bool:
+    def was_notified(self) -> bool:
         """Whether the work has learned that it should end. Work that has not has run to completion."""
         return self._notice.was_seen
 

@@ -132,23 +132,23 @@ def log_failure(error: BaseException, text: str, *arguments: object) -> None:
 
 
 async def record_end(
-    recorder: Recorder, name: Text, error: BaseException | None, *, was_told: bool, held: bool
+    recorder: Recorder, name: Text, error: BaseException | None, *, was_notified: bool, held: bool
 ) -> None:
     """Record how a call of the user's function has ended.
 
     Args:
         error: what it raised.
-        was_told: whether it has learned that it should stop.
+        was_notified: whether it has learned that it should stop.
         held: whether this process still leads, as far as it knows.
     """
     if error is None:
-        recorder.end("interrupted" if was_told else "succeeded")
-    elif was_told and (isinstance(error, LockLost) or not isinstance(error, Exception)):
+        recorder.end("interrupted" if was_notified else "succeeded")
+    elif was_notified and (isinstance(error, LockLost) or not isinstance(error, Exception)):
         recorder.end("interrupted", error_text(error.__cause__) if isinstance(error.__cause__, JobFailed) else "")
     else:
         is_failure = isinstance(error, Exception) and not isinstance(error, LockLost)
         recorder.end("failed" if is_failure else "interrupted", error_text(error))
-    if held and await recorder.save() and isinstance(error, LockLost) and not was_told:
+    if held and await recorder.save() and isinstance(error, LockLost) and not was_notified:
         # The guarded write has succeeded, so this was no failover: the work has lost a lock of its own.
         log_failure(error, WORK_FAILED_LOG_FORMAT, name)
         recorder.end("failed", error_text(error))
@@ -156,7 +156,7 @@ async def record_end(
 
 
 async def record_end_of_leadership(
-    recorder: Recorder, name: Text, error: BaseException | None, *, was_told: bool, held: bool
+    recorder: Recorder, name: Text, error: BaseException | None, *, was_notified: bool, held: bool
 ) -> None:
     """Like `record_end` for a `LeaderTask`, to which an outage is no failure. Closes `recorder`."""
     try:
@@ -165,7 +165,7 @@ async def record_end_of_leadership(
             if held:
                 await recorder.save()
         else:
-            await record_end(recorder, name, error, was_told=was_told, held=held)
+            await record_end(recorder, name, error, was_notified=was_notified, held=held)
     except asyncio.CancelledError:  # it takes the place of `error`, which no caller will receive
         if isinstance(error, Exception) and not isinstance(error, LockLost):
             log_failure(error, WORK_FAILED_LOG_FORMAT, name)
@@ -394,5 +394,7 @@ class LeaderTask(Named, Generic[T]):
             raise
         finally:
             if not isinstance(error, GeneratorExit):  # the loop is gone
-                was_told = is_cancelled()
-                await record_end_of_leadership(recorder, self._name, error, was_told=was_told, held=leadership.held)
+                was_notified = is_cancelled()
+                await record_end_of_leadership(
+                    recorder, self._name, error, was_notified=was_notified, held=leadership.held
+                )

@@ -334,7 +334,7 @@ class Shift:
         self._recorder.end("failed", job_records.error_text(overrun))
         await self._recorder.save()
 
-    async def end_run(self, run: ScheduledRun, error: BaseException | None, *, was_told: bool, held: bool) -> bool:
+    async def end_run(self, run: ScheduledRun, error: BaseException | None, *, was_notified: bool, held: bool) -> bool:
         """Finish a run. Return False if the caller must raise `error`. The arguments are those of `record_end`."""
         if (limit := self._limit) is not None:
             self._limit = None
@@ -343,17 +343,17 @@ class Shift:
             self._overrun = None
             if held:
                 await self._end_overrun(run, overrun)
-            return not was_told and (error is None or isinstance(error, Exception | asyncio.CancelledError))
-        is_stray_cancellation = isinstance(error, asyncio.CancelledError) and not was_told
+            return not was_notified and (error is None or isinstance(error, Exception | asyncio.CancelledError))
+        is_stray_cancellation = isinstance(error, asyncio.CancelledError) and not was_notified
         is_failure = is_stray_cancellation or (isinstance(error, Exception) and not isinstance(error, LockLost))
         if error is not None and is_failure:
             log_failure(error, WORK_FAILED_LOG_FORMAT, self._schedule.name, run.time)
-        is_complete = not was_told and (error is None or is_failure)
+        is_complete = not was_notified and (error is None or is_failure)
         try:
             if is_complete and self._schedule.at_least_once:
                 await self._claim(run.time)
         finally:
-            await record_end(self._recorder, self._schedule.name, error, was_told=was_told, held=held)
+            await record_end(self._recorder, self._schedule.name, error, was_notified=was_notified, held=held)
         return is_complete
 
     async def close(self) -> None:
@@ -564,13 +564,13 @@ class ScheduledTask(Named):
                     raise
                 except BaseException as error:
                     # An error in the cleanup of `work` may have replaced a cancellation.
-                    if was_told := being_cancelled():
+                    if was_notified := being_cancelled():
                         run.lost.set()  # for threads that `work` has started
-                    if not await shift.end_run(run, error, was_told=was_told, held=leadership.held):
+                    if not await shift.end_run(run, error, was_notified=was_notified, held=leadership.held):
                         raise
                 else:
-                    was_told = being_cancelled()
-                    if not await shift.end_run(run, None, was_told=was_told, held=leadership.held):
+                    was_notified = being_cancelled()
+                    if not await shift.end_run(run, None, was_notified=was_notified, held=leadership.held):
                         raise asyncio.CancelledError  # `work` has swallowed it
                 finally:
                     self._after_run()
