@@ -41,7 +41,7 @@ from raftkv.server.http.metrics import Metrics
 from raftkv.server.http.ports import HttpPorts
 from raftkv.server.load.limits import stored_results_max
 from raftkv.server.logs.slow import SlowLog
-from raftkv.server.members.gate_host import NodeGateHost
+from raftkv.server.members.admission_host import NodeAdmissionHost
 from raftkv.server.members.join import ADD_PATH, MEMBERS_PATH, MemberListService, is_outdated
 from raftkv.server.members.members import Members
 from raftkv.server.members.rejoin import rejoin
@@ -198,7 +198,7 @@ class Node:
             on_corrupt_state=self._on_corrupt_state,
         )
         self._corruption_check = corruption_check = CorruptionCheck(corruption_host, clock, incarnation)
-        self._gate_host = gate_host = NodeGateHost(
+        self._admission_host = admission_host = NodeAdmissionHost(
             config=config,
             environment=environment,
             storage=storage,
@@ -209,14 +209,14 @@ class Node:
             write_log=log_writer.run,
             raise_alarm=corruption_host.propose_alarm,
             restart=lambda: self._on_corrupt_state(is_marked_for_replacement=True),
-            on_votes_ignored=lambda: tasks.spawn(rejoin(self.api, self.gate, storage), "rejoin"),
+            on_votes_ignored=lambda: tasks.spawn(rejoin(self.api, self.admission_check, storage), "rejoin"),
         )
-        self.gate = gate = gate_host.gate
+        self.admission_check = admission_check = admission_host.admission_check
         members = Members(
             config=config,
             storage=storage,
             raft=raft,
-            gate=gate,
+            admission_check=admission_check,
             peers=peers,
             requests=requests,
             leader=lambda: consensus.leader,
@@ -238,7 +238,7 @@ class Node:
             environment=environment,
             storage=storage,
             raft=raft,
-            gate=gate,
+            admission_check=admission_check,
             consensus=consensus,
             requests=requests,
             leases=leases,
@@ -261,7 +261,7 @@ class Node:
             driver=lambda: self.runtime.driver,
             log_writer=log_writer,
             requests=requests,
-            gate_host=gate_host,
+            admission_host=admission_host,
             leader_probe=leader_probe,
             serving_status=serving_status,
             read_probe=read_probe,
@@ -272,7 +272,7 @@ class Node:
             storage=storage,
             replica=replica,
             peers=peers,
-            gate=gate,
+            admission_check=admission_check,
             leases=leases,
             corruption_check=corruption_check,
             leader_probe=leader_probe,
@@ -290,7 +290,7 @@ class Node:
             peers=peers,
             incoming=incoming,
             peer_events=self.peer_events,
-            gate=gate,
+            admission_check=admission_check,
             requests=requests,
             leases=leases,
             members=members,
@@ -308,7 +308,9 @@ class Node:
     def _build_peer_server(
         self, config: NodeConfig, environment: Environment, storage: NodeStorage, tls: NodeTls
     ) -> None:
-        streams = PeerService(self.api.node_id, self.gate, self.peer_events, self.incoming, self.runtime.on_messages)
+        streams = PeerService(
+            self.api.node_id, self.admission_check, self.peer_events, self.incoming, self.runtime.on_messages
+        )
         snapshots = environment.snapshot_receiver(
             partial(streams.check_caller, is_snapshot=True), storage, self.raft, self.runtime.on_snapshot
         )
@@ -332,7 +334,7 @@ class Node:
         server.before_read = self.runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
         server.tls = tls.client_port
         self._conditions: NodeConditions = NodeConditions(
-            api, self.raft, self.gate, self._corruption_check, server, tls, self.storage
+            api, self.raft, self.admission_check, self._corruption_check, server, tls, self.storage
         )
         self.services = Services(
             server,

@@ -14,7 +14,7 @@ from raftkv._pb.common_pb2 import ResponseHeader
 from raftkv.raft.core import Raft
 from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChange, ConfState
-from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.replica.admission.history import LEGACY_ID
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
@@ -116,7 +116,7 @@ class NodeApi:
         environment: Environment,
         storage: NodeStorage,
         raft: Raft,
-        gate: Gate,
+        admission_check: AdmissionCheck,
         consensus: Consensus,
         requests: PendingRequests,
         leases: LeaseManager,
@@ -133,7 +133,11 @@ class NodeApi:
         tasks: Tasks,
         conditions: Callable[[], Sequence[ActiveCondition]],
     ) -> None:
-        self._storage, self._raft, self._gate, self._requests, self._leases = storage, raft, gate, requests, leases
+        self._storage = storage
+        self._raft = raft
+        self._admission_check = admission_check
+        self._requests = requests
+        self._leases = leases
         self._consensus, self._serving_status, self._read_probe = consensus, serving_status, read_probe
         self._turn_scheduler, self._tasks = turn_scheduler, tasks
         self.config, self.environment, self.clock = config, environment, environment.clock
@@ -220,7 +224,7 @@ class NodeApi:
     @property
     def feature_level(self) -> int:
         """The highest feature level (version of the log entry formats) that all members are known to support."""
-        return self._gate.feature_level
+        return self._admission_check.feature_level
 
     @property
     def last_scrub_time(self) -> float:
@@ -247,7 +251,7 @@ class NodeApi:
     @property
     def history_id(self) -> int:
         """Identifies the bootstrap, restore or recovery from which the node's data stems; 0 if that is unknown."""
-        return 0 if self._gate.history.id == LEGACY_ID else self._gate.history.id
+        return 0 if self._admission_check.history.id == LEGACY_ID else self._admission_check.history.id
 
     def ask_lease(self, lease: int, *, renew: bool, deadline: float | None) -> asyncio.Future[LeaseTimeLeft]:
         """Ask the leader for a lease's remaining time. If `renew` is set, the leader renews the lease first.

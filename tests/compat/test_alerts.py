@@ -29,7 +29,7 @@ from raftkv.common.conditions import CONDITIONS
 from raftkv.local.certificates import Authority
 from raftkv.raft.messages import Append
 from raftkv.replica import scrub
-from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.server.disk import growth
 from tests.support.alerts import ALERT_OF, RULES_FILE
 from tests.support.nodes import Nodes, http, metric, wait_voters
@@ -483,7 +483,7 @@ def test_a_disk_is_rolled_back(virtual, fires, name, operator):
             [successor] = virtual.leaders()
 
             async def report():
-                successor.node._gate_host.report_lost_writes(leader.node.api.node_id)
+                successor.node._admission_host.report_lost_writes(leader.node.api.node_id)
 
             async with virtual.client(successor) as client:
                 await client.cluster.remove(leader.node.api.node_id)
@@ -577,12 +577,12 @@ def test_a_disk_fills(virtual, fires, name):
 
 @tries("mixed_versions")
 def test_one_member_is_not_upgraded(virtual, fires, monkeypatch, name, operator):
-    def greeting(gate, *arguments, original=Gate.greeting, **options):
-        own = original(gate, *arguments, **options)
+    def greeting(admission_check, *arguments, original=AdmissionCheck.greeting, **options):
+        own = original(admission_check, *arguments, **options)
         return replace(own, level=own.level - 1) if own.address in outdated else own
 
     outdated = {"127.0.0.3:2380"}
-    monkeypatch.setattr(Gate, "greeting", greeting)
+    monkeypatch.setattr(AdmissionCheck, "greeting", greeting)
     fires(start(virtual))
     operator.find(name)
     operator.run("endpoint status")

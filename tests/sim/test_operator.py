@@ -14,8 +14,8 @@ import pytest
 from raftkv.raft import core, replication
 from raftkv.raft.types import INDEX_MAX, Promise
 from raftkv.replica import recovery
-from raftkv.replica.admission import evidence, gate
-from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission import check, evidence
+from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.replica.admission.history import History
 from tests.simulator.operator import node
 from tests.support.mutants import find_by_seed, named
@@ -71,26 +71,26 @@ def backups_are_not_told_apart(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_second_cluster_goes_on(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Gate, "_was_begun_beside", lambda self, rival, greeting: False)
+    patch.setattr(AdmissionCheck, "_was_begun_beside", lambda self, rival, greeting: False)
 
 
 def the_surviving_cluster_gives_way(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Gate, "_was_begun_beside", lambda self, rival, greeting: True)
+    patch.setattr(AdmissionCheck, "_was_begun_beside", lambda self, rival, greeting: True)
 
 
 def stale_membership_refuses_peers(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Gate, "_is_removed", lambda self, peer, greeting: not self._raft.may_be_member(peer))
+    patch.setattr(AdmissionCheck, "_is_removed", lambda self, peer, greeting: not self._raft.may_be_member(peer))
 
 
 def a_late_greeting_is_proof(patch: pytest.MonkeyPatch) -> None:
-    original = Gate._objection_to_store
+    original = AdmissionCheck._objection_to_store
 
     def objection(self, sender, greeting):
         if refusal := original(self, sender, greeting):
             self._raft.promises[greeting.store.id] = Promise(greeting.store.id, 0, INDEX_MAX)
         return refusal
 
-    patch.setattr(Gate, "_objection_to_store", objection)
+    patch.setattr(AdmissionCheck, "_objection_to_store", objection)
 
 
 def greetings_never_reveal_lost_entries(patch: pytest.MonkeyPatch) -> None:
@@ -111,7 +111,7 @@ def a_snapshot_hides_lost_writes(patch: pytest.MonkeyPatch) -> None:
 
 
 def leaders_of_one_term_look_alike(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(gate, "encode_batch", lambda groups: b"")
+    patch.setattr(check, "encode_batch", lambda groups: b"")
 
 
 def the_term_of_a_copy_rises_by_one(patch: pytest.MonkeyPatch) -> None:
@@ -119,7 +119,7 @@ def the_term_of_a_copy_rises_by_one(patch: pytest.MonkeyPatch) -> None:
 
 
 def copies_repeat_revisions(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(gate, "JUMP_CONTEXT", b"")
+    patch.setattr(check, "JUMP_CONTEXT", b"")
 
 
 def recover_counts_every_directory(patch: pytest.MonkeyPatch) -> None:

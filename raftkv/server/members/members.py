@@ -9,7 +9,7 @@ from raftkv.common import time_limits
 from raftkv.raft.core import Raft
 from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChange, Entry, NodeId
-from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import RequestTimeout
 from raftkv.server.members import relay
@@ -28,13 +28,13 @@ class Members:
         config: NodeConfig,
         storage: NodeStorage,
         raft: Raft,
-        gate: Gate,
+        admission_check: AdmissionCheck,
         peers: Peers,
         requests: PendingRequests,
         leader: Callable[[], NodeId],
         schedule_turn: Callable[[], None],
     ) -> None:
-        self._config, self._storage, self._raft, self._gate = config, storage, raft, gate
+        self._config, self._storage, self._raft, self._admission_check = config, storage, raft, admission_check
         self._peers, self._requests, self._leader, self._schedule_turn = peers, requests, leader, schedule_turn
         self.peer_urls_lock = asyncio.Lock()
         self._conf_changes: list[tuple[int, int, asyncio.Future[bool]]] = []
@@ -49,7 +49,7 @@ class Members:
         for member, addresses in sorted(self._storage.peer_addresses(conf).items()):
             attributes = attributes_by_member.get(member)
             # As in etcd, a member that has never been started has no name.
-            configured_name = self._storage.name_of(member) if self._gate.has_started(member) else ""
+            configured_name = self._storage.name_of(member) if self._admission_check.has_started(member) else ""
             member_infos.append(
                 MemberInfo(
                     member_id=member,
@@ -59,7 +59,7 @@ class Members:
                     else tuple(map(self._config.peer_url, addresses[:1])),
                     client_urls=tuple(attributes.client_urls) if attributes else (),
                     is_learner=not conf.is_voter(member),
-                    standing=self._gate.reason_votes_ignored(member),  # "" if the member's votes count
+                    standing=self._admission_check.reason_votes_ignored(member),  # "" if the member's votes count
                 )
             )
         return member_infos
@@ -70,7 +70,7 @@ class Members:
 
     def invite(self, member: NodeId) -> None:
         """If `member` runs in another history, tell it to preserve its data and join this one."""
-        self._gate.invite(member)
+        self._admission_check.invite(member)
 
     async def change_conf(self, change: ConfChange, deadline: float | None) -> None:
         """Propose a membership change, and wait until this node has applied it. This node must be the leader.

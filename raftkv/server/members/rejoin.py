@@ -13,7 +13,7 @@ import asyncio
 import structlog
 
 from raftkv._pb.cluster_pb2 import MemberReplaceRequest
-from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.replica.admission.standing import NOT_ON_RECORD
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import RequestError
@@ -29,21 +29,21 @@ REQUEST_TIMEOUT_S = 10.0
 """The timeout for one request."""
 
 
-async def rejoin(node: NodeApi, gate: Gate, storage: NodeStorage) -> None:
+async def rejoin(node: NodeApi, admission_check: AdmissionCheck, storage: NodeStorage) -> None:
     """Send MemberReplace requests for this node until the cluster has readmitted it, unless that is up to an operator.
 
     The node rejoins as a learner, and is promoted after catching up.
 
     Args:
         node: this node.
-        gate: reports whether this node is on record.
+        admission_check: reports whether this node is on record.
         storage: reports whether its store has taken the place of data that was set aside.
     """
     request = MemberReplaceRequest(ID=node.node_id).SerializeToString()
     log = structlog.get_logger()
     failures = RateLimitedLog(log, "rejoin_refused")  # `add` logs the event "rejoin_refused", at a limited rate
     was_accepted = False
-    while gate.standing.reason == NOT_ON_RECORD and (node.config.rejoin or storage.awaits_readmission):
+    while admission_check.standing.reason == NOT_ON_RECORD and (node.config.rejoin or storage.awaits_readmission):
         if node.leader and (node.config.rejoin or await _is_past_repair(node)):
             try:
                 deadline = asyncio.get_running_loop().time() + REQUEST_TIMEOUT_S

@@ -11,7 +11,7 @@ import structlog
 from raftkv._pb import raft_pb2
 from raftkv.raft.messages import Heartbeat
 from raftkv.raft.types import NodeId
-from raftkv.replica.admission.gate import Gate, PeerCaller
+from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.server.logs.repeated import RateLimitedLog
@@ -24,7 +24,7 @@ class IncomingHandler(Protocol):
     """The callbacks through which the peers' streams reach the local node."""
 
     def on_greeted(self, caller: PeerCaller | None) -> None:
-        """React to a greeting that the gate has judged. `caller` is None unless a stream was admitted."""
+        """React to a greeting that the admission check has judged. `caller` is None unless a stream was admitted."""
 
     def on_stream_lost(self, peer: NodeId) -> None:
         """Handle the loss of a stream from `peer`."""
@@ -90,7 +90,7 @@ class PeerService:
     def __init__(
         self,
         node_id: NodeId,
-        gate: Gate,
+        admission_check: AdmissionCheck,
         handler: IncomingHandler,
         streams: IncomingStreams,
         on_messages: Callable[[PeerCaller, list[PeerMessage]], None],
@@ -98,12 +98,12 @@ class PeerService:
         """
         Args:
             node_id: id of this node.
-            gate: judges each caller by its greeting.
+            admission_check: judges each caller by its greeting.
             handler: is notified when a stream opens or closes.
             streams: records each stream and message.
         """
         self._node_id = node_id
-        self._gate = gate
+        self._admission_check = admission_check
         self._handler = handler
         self._on_messages = on_messages
         self._streams = streams
@@ -114,7 +114,7 @@ class PeerService:
         """Serve one peer's stream until it ends."""
         try:
             sender, greeting = self._identify(call.headers)
-            caller = self._gate.admit(sender, greeting)
+            caller = self._admission_check.admit(sender, greeting)
             if isinstance(caller, GreetingRefusal):
                 self._handler.on_greeted(None)
                 raise to_status(caller)
@@ -149,7 +149,7 @@ class PeerService:
                 handle_messages(caller, messages)
             elif batch.greeting:
                 _, greeting = self._identify(batch.greeting)
-                refusal = self._gate.greeted(caller, greeting)
+                refusal = self._admission_check.greeted(caller, greeting)
                 self._handler.on_greeted(None if refusal else caller)
                 if refusal:
                     call.cancel()
@@ -162,7 +162,7 @@ class PeerService:
             # All messages now go to `on_message`, so this `read` only waits for the end of the stream.
             await call.read()
         finally:
-            self._gate.closed(caller)
+            self._admission_check.closed(caller)
             self._streams.closed(caller)
             self._handler.on_stream_lost(sender)
         call.send(raft_pb2.PeerClosed().SerializeToString())
@@ -174,7 +174,7 @@ class PeerService:
             CallStatus: it may not.
         """
         sender, greeting = self._identify(call.headers)
-        refusal = self._gate.check_call(sender, greeting, is_snapshot=is_snapshot)
+        refusal = self._admission_check.check_call(sender, greeting, is_snapshot=is_snapshot)
         self._handler.on_greeted(None)
         if refusal:
             raise to_status(refusal)
@@ -191,6 +191,8 @@ class PeerService:
         except ValueError as error:
             raise CallStatus(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from None
         if receiver != self._node_id:
-            reason = self._gate.cluster_mismatch(greeting) or f"this is node {self._node_id:x}, not {receiver:x}"
+            reason = (
+                self._admission_check.cluster_mismatch(greeting) or f"this is node {self._node_id:x}, not {receiver:x}"
+            )
             raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, reason)
         return sender, greeting

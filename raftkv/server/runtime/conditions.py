@@ -10,7 +10,7 @@ from raftkv._pb.maintenance_pb2 import AlarmType
 from raftkv.common.conditions import BY_ALARM, BY_REASON
 from raftkv.raft.core import Raft
 from raftkv.replica.admission import standing
-from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.replica.corruption_check import CorruptionCheck
 from raftkv.replica.levels import FEATURE_LEVEL
 from raftkv.rpc.peer_certificates import PeerCertificate
@@ -33,13 +33,17 @@ class NodeConditions:
         self,
         node: NodeApi,
         raft: Raft,
-        gate: Gate,
+        admission_check: AdmissionCheck,
         corruption_check: CorruptionCheck,
         client_server: Server,
         tls: NodeTls,
         storage: NodeStorage,
     ) -> None:
-        self._node, self._raft, self._gate, self._server, self._tls = node, raft, gate, client_server, tls
+        self._node = node
+        self._raft = raft
+        self._admission_check = admission_check
+        self._server = client_server
+        self._tls = tls
         self._corruption_check, self._storage = corruption_check, storage
 
     def active(self) -> list[ActiveCondition]:
@@ -59,7 +63,7 @@ class NodeConditions:
                 yield ActiveCondition(BY_ALARM[alarm].name)
 
     def _health(self) -> Iterator[ActiveCondition]:
-        own = self._gate.standing
+        own = self._admission_check.standing
         for reason in sorted({*self._node.not_serving_reasons, own.reason} - {"", DISK_FULL}):  # see `_resources`
             yield ActiveCondition(BY_REASON[reason].name, own.detail if reason == own.reason else "")
         if own == standing.WITHHOLDS_VOTE:
@@ -99,7 +103,9 @@ class NodeConditions:
                 yield self._about("member_unreachable", peer, "does not reply")
             elif not progress.is_left_out and (progress.pending_snapshot or lag > node.config.apply_lag_max):
                 yield self._about("follower_behind", peer, f"lacks {lag} entries")
-        for peer, level in sorted({caller.node: caller.greeting.level for caller in self._gate.callers}.items()):
+        for peer, level in sorted(
+            {caller.node: caller.greeting.level for caller in self._admission_check.callers}.items()
+        ):
             if level != FEATURE_LEVEL:
                 age = "an older" if level < FEATURE_LEVEL else "a newer"
                 yield self._about("mixed_versions", peer, f"runs {age} version than {node.config.name}")

@@ -22,7 +22,7 @@ from raftkv.server.health.serving_status import ServingStatus
 from raftkv.server.health.verdict import NO_STATE, Facts, judge
 from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.logs.slow import SlowLog
-from raftkv.server.members.gate_host import NodeGateHost
+from raftkv.server.members.admission_host import NodeAdmissionHost
 from raftkv.server.node_api import NodeApi
 from raftkv.server.observe.activity import Activity
 from raftkv.server.pending_requests import PendingRequests
@@ -43,7 +43,7 @@ class NodeHealth:
         driver: Callable[[], Driver],
         log_writer: RaftLogWriter,
         requests: PendingRequests,
-        gate_host: NodeGateHost,
+        admission_host: NodeAdmissionHost,
         leader_probe: LeaderProbe,
         serving_status: ServingStatus,
         read_probe: ReadProbe,
@@ -51,14 +51,16 @@ class NodeHealth:
         slow_log: SlowLog,
     ) -> None:
         self._node, self._replica, self._raft, self._driver = node, replica, replica.raft, driver
-        self._log_writer, self._requests, self._gate_host = log_writer, requests, gate_host
+        self._log_writer, self._requests, self._admission_host = log_writer, requests, admission_host
         self._leader_probe, self._serving_status, self._read_probe = leader_probe, serving_status, read_probe
         self._activity, self._slow_log = activity, slow_log
         self._log = structlog.get_logger().bind(node=node.config.name)
         self._first_state = FirstState(replica, node.machine.applied_index, self.update)
         self._commit_watch = CommitWatch(node.config)
         # Clients may arrive before the first `update`.
-        first = judge(Facts(standing=gate_host.gate.standing, lacks_state=self._first_state.is_lacking()))
+        first = judge(
+            Facts(standing=admission_host.admission_check.standing, lacks_state=self._first_state.is_lacking())
+        )
         serving_status.verdict = replace(first, reasons=serving_status.verdict.reasons)
         self.last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
         self._repeated_event_logs = {
@@ -82,7 +84,7 @@ class NodeHealth:
 
     def _gather_facts(self) -> Facts:
         node, raft, probe, status = self._node, self._raft, self._read_probe, self._serving_status
-        standing = self._gate_host.update()
+        standing = self._admission_host.update()
         machine, leader, awaited = node.machine, node.leader, self._replica.awaited_index
         has_backlog = raft.commit - machine.applied_index > node.config.apply_lag_max and not probe.is_excused
         probe.update(
@@ -110,7 +112,7 @@ class NodeHealth:
         node = self._node
         node.measures.events[event.kind] += 1
         self._activity.on_event(event)
-        self._gate_host.gate.on_event(event)
+        self._admission_host.admission_check.on_event(event)
         fields: dict[str, object] = {"term": event.term}
         if event.leader:
             fields["leader"] = f"{event.leader:x}"

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from raftkv.raft import election
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, NodeId
-from raftkv.replica.admission.gate import Gate, PeerCaller
+from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.replica.corruption_check import CorruptionCheck
 from raftkv.replica.leases.manager import LeaseManager
@@ -29,7 +29,7 @@ class PeerEvents:
         storage: NodeStorage,
         replica: Replica,
         peers: Peers,
-        gate: Gate,
+        admission_check: AdmissionCheck,
         leases: LeaseManager,
         corruption_check: CorruptionCheck,
         leader_probe: LeaderProbe,
@@ -37,7 +37,11 @@ class PeerEvents:
         turn_scheduler: TurnScheduler,
         tasks: Tasks,
     ) -> None:
-        self._storage, self._replica, self._raft, self._peers, self._gate = storage, replica, replica.raft, peers, gate
+        self._storage = storage
+        self._replica = replica
+        self._raft = replica.raft
+        self._peers = peers
+        self._admission_check = admission_check
         self._leases, self._corruption_check, self._leader_probe = leases, corruption_check, leader_probe
         self._health, self._turn_scheduler, self._tasks = health, turn_scheduler, tasks
 
@@ -47,7 +51,7 @@ class PeerEvents:
 
     def greeting(self, peer: NodeId, *, with_snapshot: bool) -> Greeting:
         """Return the handshake metadata that this node sends when it opens a stream to `peer`."""
-        return self._gate.greeting(peer, with_snapshot=with_snapshot)
+        return self._admission_check.greeting(peer, with_snapshot=with_snapshot)
 
     def on_greeted(self, caller: PeerCaller | None) -> None:
         """React to a greeting. An admitted `caller` may be a new member that this node does not know yet."""
@@ -61,12 +65,12 @@ class PeerEvents:
 
     def on_refused(self, peer: NodeId, refusal: GreetingRefusal) -> None:
         """Handle a peer's rejection of this node's stream."""
-        self._gate.refused_by(peer, refusal)
+        self._admission_check.refused_by(peer, refusal)
         self.on_greeted(None)
 
     def on_connected(self, peer: NodeId) -> None:
         """Handle a newly opened stream to a peer."""
-        self._gate.accepted_by(peer)
+        self._admission_check.accepted_by(peer)
         self._replica.connected(peer)
         self._leases.connected(peer)
         self._corruption_check.connected()
@@ -90,7 +94,7 @@ class PeerEvents:
         """Maintain a stream to each member of `conf`, and to each other peer that has an admitted stream open."""
         callers: dict[NodeId, Sequence[str]] = {
             caller.node: (caller.greeting.address,)
-            for caller in self._gate.callers
+            for caller in self._admission_check.callers
             if has_port(caller.greeting.address)
         }
         members = {node: addresses for node, addresses in self._storage.peer_addresses(conf).items() if addresses}

@@ -40,7 +40,7 @@ from raftkv.raft.types import (
     Role,
     SnapshotMeta,
 )
-from raftkv.replica.admission.gate import Gate, PeerCaller
+from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.corruption_check import CheckMessage, CorruptionCheck
 from raftkv.replica.driver import Applying, Driver
 from raftkv.replica.effects import Answers, Apply, Persist
@@ -102,7 +102,7 @@ class Runtime:
         peers: Peers,
         incoming: IncomingStreams,
         peer_events: PeerEvents,
-        gate: Gate,
+        admission_check: AdmissionCheck,
         requests: PendingRequests,
         leases: LeaseManager,
         members: Members,
@@ -118,7 +118,10 @@ class Runtime:
     ) -> None:
         self._node, self._storage, self._replica, self._raft = node, storage, replica, replica.raft
         self._turn_scheduler, self._tasks, self._log_writer = turn_scheduler, tasks, log_writer
-        self._peers, self._incoming, self._peer_events, self._gate = peers, incoming, peer_events, gate
+        self._peers = peers
+        self._incoming = incoming
+        self._peer_events = peer_events
+        self._admission_check = admission_check
         self._requests, self._leases, self._members, self._commit_notices = requests, leases, members, commit_notices
         self._snapshot_sender, self._compaction, self._file_pins = snapshot_sender, compaction, file_pins
         self._corruption_check, self._health, self._activity = corruption_check, health, activity
@@ -174,8 +177,8 @@ class Runtime:
     def on_messages(self, caller: PeerCaller, messages: list[PeerMessage]) -> None:
         """Handle a batch of messages from a peer."""
         sender, store = caller.node, caller.greeting.store
-        if not self._gate.trusts(caller):
-            messages = [message for message in messages if self._gate.screen(caller, message)]
+        if not self._admission_check.trusts(caller):
+            messages = [message for message in messages if self._admission_check.screen(caller, message)]
         if self._ticker.skipped_ticks:
             if len(messages) == 1 and self._receive_heartbeat_asleep(sender, messages):
                 return
@@ -264,8 +267,8 @@ class Runtime:
         If a synchronous write would be faster, return False instead. The driver then calls `write`.
         """
         if self._raft.role is Role.LEADER:
-            if not self._gate.history.id:
-                self._gate.begin_history()
+            if not self._admission_check.history.id:
+                self._admission_check.begin_history()
             self._commit_notices.appended()
             if self._tracer.timings:
                 self._tracer.proposed(persist.entries)

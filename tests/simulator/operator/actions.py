@@ -67,7 +67,7 @@ class Operator:
         return self._random.sample(nodes, min(count, len(nodes)))
 
     def _leader(self) -> OperatedNode | None:
-        leaders = [node for node in self.machines if node.leads and node.gate.standing.serves]
+        leaders = [node for node in self.machines if node.leads and node.admission_check.standing.serves]
         return self._random.choice(leaders) if leaders else None
 
     def _swap_directories(self, nodes: Sequence[OperatedNode], swap: Callable[[OperatedNode], None]) -> None:
@@ -89,7 +89,7 @@ class Operator:
         """Put a new key through `node`."""
         self._writes += 1
         operation = SimOperation(self._writes, OperationKind.PUT, b"k%d" % self._writes, node=node.id)
-        if node.up and node.gate.standing.serves:
+        if node.up and node.admission_check.standing.serves:
             node.post_event(lambda: node.receive_operation(operation))
         return operation
 
@@ -100,12 +100,14 @@ class Operator:
             return
         node = self._random.choice(running)
         self.write(node)
-        if self._random.random() < 0.1 and node.gate.standing.serves and node.machine.applied_index:
+        if self._random.random() < 0.1 and node.admission_check.standing.serves and node.machine.applied_index:
             self._backups.append(node.directory().image.state)
         if self._random.random() < 0.1:
             self._copies.append({node.id: node.directory() for node in self.machines})
         for node in running:
-            if (node.rejoins or node.asks_readmission) and node.gate.standing.reason == standing.NOT_ON_RECORD:
+            if (
+                node.rejoins or node.asks_readmission
+            ) and node.admission_check.standing.reason == standing.NOT_ON_RECORD:
                 leader = self._world.nodes.get(node.raft.leader)
                 if leader is not None and leader.leads and leader.lineage == node.lineage:
                     self.replace(leader, node.id)
@@ -290,14 +292,14 @@ class Operator:
     def replace_some(self) -> None:
         if (leader := self._leader()) is not None:
             for member in leader.raft.conf.members():
-                if leader.gate.reason_votes_ignored(member):
+                if leader.admission_check.reason_votes_ignored(member):
                     self.replace(leader, member)
 
     def replace(self, leader: OperatedNode, member: NodeId) -> None:
         """Run `raftkv member replace`."""
         conf = leader.raft.conf
         if member in conf.learners or (member in conf.voters and self.change(leader, ConfChangeKind.JOIN, member)):
-            leader.gate.invite(member)
+            leader.admission_check.invite(member)
 
     def change(self, leader: OperatedNode, kind: ConfChangeKind, member: NodeId) -> bool:
         """Propose a membership change, and return whether the leader takes it."""

@@ -1,4 +1,4 @@
-"""A simulated node with all that an operator's actions concern: its gate, and the comparison and repair of replicas."""
+"""A simulated node with all that an operator's actions concern: admission, and comparing and repairing replicas."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store, TermStart
-from raftkv.replica.admission.gate import Gate, PeerCaller
+from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
 from raftkv.replica.admission.standing import Standing
@@ -48,7 +48,7 @@ class Directory:
 
 
 class OperatedNode(SimNode):
-    """Implements `GateHost`."""
+    """Implements `AdmissionHost`."""
 
     def __init__(self, node_id: NodeId, conf: ConfState, options: NodeOptions, random: Random, world: World) -> None:
         super().__init__(node_id, conf, options, world.scheduler, random, world, clock_rate=1.0)
@@ -60,7 +60,7 @@ class OperatedNode(SimNode):
         self.asks_readmission = False  # after it has preserved its data
         self.known_peers: tuple[NodeId, ...] = ()  # whom to dial while it knows no members
         self._redial_ticks = REDIAL_TICKS * options.raft_ticks_per_tick  # in Raft's ticks
-        self.gate: Gate
+        self.admission_check: AdmissionCheck
         self.comparison: CorruptionCheck
 
     def directory(self) -> Directory:
@@ -91,7 +91,7 @@ class OperatedNode(SimNode):
         history = history_at_start(log.history, log, self.machine.rolling_hash)
         if log.last_index() <= max(self.base, history.base):  # a backup's state may have come as a snapshot
             self.lineage = 0
-        self.gate = Gate(
+        self.admission_check = AdmissionCheck(
             self.raft,
             history,
             self,
@@ -116,16 +116,16 @@ class OperatedNode(SimNode):
         super()._handle_tick()
         if self._ticks % self._redial_ticks:
             return
-        self.gate.update()
+        self.admission_check.update()
         self.comparison.work()
-        callers = [caller.node for caller in self.gate.callers]
+        callers = [caller.node for caller in self.admission_check.callers]
         for peer in sorted({*(self.raft.conf.members() or self.known_peers), *callers} - {self.id}):
             self.world.streams.dial(self, peer)
         self.world.check_standing(self)
 
     def handle(self, caller: PeerCaller, message: object, lineage: int) -> None:
         """Handle a message on an admitted stream. `lineage` is the sender's."""
-        if not (self.gate.trusts(caller) or self.gate.screen(caller, message)):
+        if not (self.admission_check.trusts(caller) or self.admission_check.screen(caller, message)):
             return
         self.world.check_message(self, caller, message, lineage)
         if isinstance(message, CheckMessage):
@@ -138,8 +138,8 @@ class OperatedNode(SimNode):
         self.comparison.connected()
 
     def begin_write(self, persist: Persist) -> bool:
-        if self.raft.role is Role.LEADER and not self.gate.history.id:
-            self.gate.begin_history()
+        if self.raft.role is Role.LEADER and not self.admission_check.history.id:
+            self.admission_check.begin_history()
         return super().begin_write(persist)
 
     def applied(self) -> None:
@@ -153,14 +153,14 @@ class OperatedNode(SimNode):
 
     def report(self, event: RaftEvent) -> None:
         super().report(event)
-        self.gate.on_event(event)
+        self.admission_check.on_event(event)
         self.schedule_turn()
 
     def take_snapshot(self, sender: NodeId, message: InstallSnapshot, state: MemoryStore) -> None:
         """Hand a fully received snapshot to Raft."""
         self.receive_snapshot(sender, max(message.term, self.raft.term), message.meta, state)
 
-    # `GateHost`.
+    # `AdmissionHost`.
 
     def save_history(self, history: History) -> None:
         self.disk.write(lambda log: setattr(log, "history", history.encode()), lambda: None)

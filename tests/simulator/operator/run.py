@@ -7,7 +7,7 @@ from itertools import permutations
 from random import Random
 
 from raftkv.raft.types import ConfChangeKind
-from raftkv.replica.admission.gate import STATES
+from raftkv.replica.admission.check import STATES
 from raftkv.replica.admission.standing import OTHER_HISTORY, Remedy
 from raftkv.sim.cluster import describe_node
 from raftkv.sim.config import PRODUCTION, SimConfig
@@ -61,7 +61,7 @@ def run_operator_seed(
 
 
 def _describe(node: OperatedNode) -> str:
-    conf, states = node.raft.conf, ", ".join(state.name for state in STATES if state.holds(node.gate))
+    conf, states = node.raft.conf, ", ".join(state.name for state in STATES if state.holds(node.admission_check))
     return (
         f"node {node.id}: lineage {node.lineage} of cluster {node.cluster_id}, {states or 'good'}, "
         f"{describe_node(node)} voters={conf.voters} learners={conf.learners} founders={conf.founders}"
@@ -139,7 +139,9 @@ def _is_healthy(leader: OperatedNode, members: list[OperatedNode]) -> bool:
         not conf.joint
         and not conf.joining
         and not leader.machine.diverged_members
-        and all(node.up and node.lineage == leader.lineage and not node.gate.standing.reason for node in members)
+        and all(
+            node.up and node.lineage == leader.lineage and not node.admission_check.standing.reason for node in members
+        )
         and len({(node.machine.applied_index, node.machine.rolling_hash) for node in members}) == 1
     )
 
@@ -147,8 +149,8 @@ def _is_healthy(leader: OperatedNode, members: list[OperatedNode]) -> bool:
 def _apply_remedy(world: World, operator: Operator, leader: OperatedNode, node: OperatedNode) -> None:
     if node not in operator.machines:
         operator.change(leader, ConfChangeKind.REMOVE, node.id)
-    elif node.gate.standing.remedy in (Remedy.REPLACE, Remedy.GIVE_WAY) or (
-        leader.gate.reason_votes_ignored(node.id) == OTHER_HISTORY
+    elif node.admission_check.standing.remedy in (Remedy.REPLACE, Remedy.GIVE_WAY) or (
+        leader.admission_check.reason_votes_ignored(node.id) == OTHER_HISTORY
     ):
         operator.replace(leader, node.id)
     elif not node.up:

@@ -8,7 +8,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from raftkv.raft.types import NodeId
-from raftkv.replica.admission.gate import PeerCaller
+from raftkv.replica.admission.check import PeerCaller
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 
@@ -57,7 +57,7 @@ class Streams:
         link = (sender.id, peer)
         if link in self._dialed or not self.reaches(*link):
             return
-        stream, greeting = Stream(sender, self._nodes[peer]), sender.gate.greeting(peer)
+        stream, greeting = Stream(sender, self._nodes[peer]), sender.admission_check.greeting(peer)
         if self._random.random() < self.late_chance:
             start_count = stream.receiver.start_count
             delay = self._random.randint(1, 40 * UNITS_PER_TICK)
@@ -70,7 +70,7 @@ class Streams:
         return self._dialed.get((stream.sender.id, stream.receiver.id)) is stream
 
     def _admit(self, stream: Stream, greeting: Greeting) -> GreetingRefusal | None:
-        answer = stream.receiver.gate.admit(stream.sender.id, greeting)
+        answer = stream.receiver.admission_check.admit(stream.sender.id, greeting)
         stream.receiver.schedule_turn()
         if isinstance(answer, GreetingRefusal):
             return answer
@@ -94,12 +94,12 @@ class Streams:
         sender, peer = stream.sender, stream.receiver.id
         if refusal is not None:
             self.end(stream)
-            sender.post_event(lambda: sender.gate.refused_by(peer, refusal))
+            sender.post_event(lambda: sender.admission_check.refused_by(peer, refusal))
             return
         stream.is_open = True
         if stream.is_greeting_outdated:
-            self.send(sender, peer, sender.gate.greeting(peer))
-        sender.gate.accepted_by(peer)
+            self.send(sender, peer, sender.admission_check.greeting(peer))
+        sender.admission_check.accepted_by(peer)
         sender.post_event(lambda: sender.connected(peer))
 
     def send(self, sender: OperatedNode, peer: NodeId, message: object) -> None:
@@ -116,7 +116,7 @@ class Streams:
             return
         if not isinstance(message, Greeting):
             receiver.post_event(lambda: receiver.handle(caller, message, lineage))
-        elif receiver.gate.greeted(caller, message):
+        elif receiver.admission_check.greeted(caller, message):
             self.end(stream)
         receiver.schedule_turn()
 
@@ -125,7 +125,7 @@ class Streams:
         for (node, peer), stream in self._dialed.items():
             if node == sender.id:
                 stream.is_greeting_outdated = True
-                self.send(sender, peer, sender.gate.greeting(peer))
+                self.send(sender, peer, sender.admission_check.greeting(peer))
 
     def end(self, stream: Stream) -> None:
         """End a stream. Its messages in flight are lost."""
@@ -135,7 +135,7 @@ class Streams:
             if stream.is_open:
                 sender.post_event(lambda: sender.replica.disconnected(receiver.id))
         if stream.caller is not None:
-            receiver.gate.closed(stream.caller)
+            receiver.admission_check.closed(stream.caller)
             stream.caller = None
             self._admitted.remove(stream)
 

@@ -16,7 +16,7 @@ from raftkv.raft.messages import Append, AppendReply, InstallSnapshot
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, EntryKind, Index, NodeId, Role, SnapshotMeta, StoreId, Term
 from raftkv.replica.admission import standing
-from raftkv.replica.admission.gate import PeerCaller
+from raftkv.replica.admission.check import PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.effects import Apply, PeerMessage, Persist
@@ -95,7 +95,7 @@ class World:
         """Start a node, unless it runs."""
         if not node.up:
             node.start()
-            self.add_to_trace(f"{node.id} starts, lineage {node.lineage}, {node.gate.history}")
+            self.add_to_trace(f"{node.id} starts, lineage {node.lineage}, {node.admission_check.history}")
 
     def stop(self, node: OperatedNode) -> None:
         """Cut the power of a node, unless it is down."""
@@ -134,7 +134,7 @@ class World:
     # Checks that the nodes call.
 
     def check_message(self, node: OperatedNode, caller: PeerCaller, message: object, lineage: int) -> None:
-        """Check a message that has passed the gate. `lineage` is the sender's."""
+        """Check a message that has passed the admission check. `lineage` is the sender's."""
         if node.lineage and lineage and node.lineage != lineage:
             raise InvariantViolation("H1", f"node {node.id} takes {message} from node {caller.node} of another history")
         if isinstance(message, Append) and message.entries and message.term >= node.raft.term:
@@ -156,9 +156,9 @@ class World:
         """Check that a node is not told to give up data that its cluster needs."""
         _, conf = self.confs.get(node.lineage, (0, NO_MEMBERS))
         is_needed = any(record.store == node.store.id for record in conf.stores) and node.lineage not in self.forked
-        if node.gate.standing == standing.REMOVED and is_needed:
+        if node.admission_check.standing == standing.REMOVED and is_needed:
             raise InvariantViolation("H5", f"node {node.id} is a voter, but is told that it is no member")
-        if node.gate.history.is_superseded and node.lineage == self.original and self.original_survives:
+        if node.admission_check.history.is_superseded and node.lineage == self.original and self.original_survives:
             raise InvariantViolation("H2", f"node {node.id} gives way, although its cluster survives")
 
     def check_store_lost(self, node: OperatedNode, witness: NodeId) -> None:
@@ -247,8 +247,8 @@ class World:
         sender, target = self.nodes[node.id], self.nodes[receiver]
         message, lineage = InstallSnapshot(sender.raft.term, meta), sender.lineage
         raft, target_starts = sender.raft, target.start_count
-        greeting = sender.gate.greeting(receiver, with_snapshot=True)
-        is_taken = self.streams.reaches(sender.id, receiver) and not target.gate.check_call(
+        greeting = sender.admission_check.greeting(receiver, with_snapshot=True)
+        is_taken = self.streams.reaches(sender.id, receiver) and not target.admission_check.check_call(
             sender.id, greeting, is_snapshot=True
         )
 

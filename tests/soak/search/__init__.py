@@ -1,4 +1,4 @@
-"""Exhaustive search of the real Raft core and admission gate, within the small bounds in `searches`.
+"""Exhaustive search of the real Raft core and admission check, within the small bounds in `searches`.
 
 Each state is checked for election safety, log matching, leader completeness, state machine safety, durability of
 committed entries on a majority, and stale reads. Any exception in the core is a failure too.

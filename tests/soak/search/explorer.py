@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId
-from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.sim.disk import SimLog
 from tests.soak.search.facts import Committed, Decided, Fact, begins_with, contradiction
 from tests.soak.search.frozen import Freezer, Frozen
@@ -87,7 +87,7 @@ def _each(bits: int) -> Iterator[int]:
 class Explorer:
     def __init__(self, search: Search) -> None:
         self._search = search
-        self._freezer = Freezer(shared=(Node, Raft, Gate, SimLog))
+        self._freezer = Freezer(shared=(Node, Raft, AdmissionCheck, SimLog))
         self._locals: dict[Frozen, Local] = {}
         self._bits: dict[object, int] = {}
         self._meanings: dict[int, Any] = {}

@@ -1,4 +1,4 @@
-"""One node of a search: the real `Raft`, and the real `Gate` if asked for, driven as `raftkv.raft.ready` specifies.
+"""One node of a search: the real `Raft` and, if asked for, `AdmissionCheck`, driven as `raftkv.raft.ready` specifies.
 
 The clock stands still. Instead, each timer is an action, which may happen at any moment.
 """
@@ -32,7 +32,7 @@ from raftkv.raft.types import (
     Store,
     TermStart,
 )
-from raftkv.replica.admission.gate import Gate, PeerCaller
+from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.replica.admission.history import History, history_at_start
 from raftkv.replica.admission.standing import Standing
@@ -54,7 +54,7 @@ class Setup:
     """On these nodes, the end of a write is an event of its own."""
     slow_applies: tuple[NodeId, ...] = ()
     """On these nodes, applying a conf change is an event of its own."""
-    has_gates: bool = False
+    has_admission_checks: bool = False
     has_reads: bool = False
 
     def __hash__(self) -> int:
@@ -104,7 +104,7 @@ class Dice:
 
 
 class Node:
-    """Implements `GateHost`. Its state machine is the sequence of the applied entries."""
+    """Implements `AdmissionHost`. Its state machine is the sequence of the applied entries."""
 
     machine: Any = SimpleNamespace(has_had_restrictions=False, has_had_rollback=False)
 
@@ -124,16 +124,16 @@ class Node:
     def restart(self) -> None:
         """Crash and start again. Unsynced writes are lost, and the state machine falls back to the compacted index."""
         setup, disk = self.setup, self.disk
-        self.process += setup.has_gates or setup.has_reads  # nothing else tells two processes apart
+        self.process += setup.has_admission_checks or setup.has_reads  # nothing else tells two processes apart
         self.state, self.received = self.state[: disk.first_index() - 1], ()
         self.writes: list[Write] = []
         self.unapplied: Entries = ()
         self.raft = Raft(self.id, setup.config, disk, len(self.state), Dice(self.process), self.store)  # type: ignore[arg-type]
         self.raft.cloned_election_context = bytes
-        self.gate: Gate | None = None
-        if setup.has_gates:
+        self.admission_check: AdmissionCheck | None = None
+        if setup.has_admission_checks:
             history = history_at_start(disk.history, disk, state_hash=0)
-            self.gate = Gate(
+            self.admission_check = AdmissionCheck(
                 self.raft,
                 history,
                 self,
@@ -166,7 +166,9 @@ class Node:
 
     def time_out(self) -> None:
         """The election timeout expires. That takes longer than running peers need to connect."""
-        if self.raft.role is not Role.LEADER and not (self.gate and self.gate._is_waiting_for_greetings()):
+        if self.raft.role is not Role.LEADER and not (
+            self.admission_check and self.admission_check._is_waiting_for_greetings()
+        ):
             self.raft.election_elapsed = 2 * self.setup.config.election_ticks
             self.raft.tick()
 
@@ -255,29 +257,31 @@ class Node:
                 self.apply()
             else:
                 break
-        if self.gate:
-            self.gate.update()
+        if self.admission_check:
+            self.admission_check.update()
         self._normalize()
         output, self.output = self.output, []
         return output
 
     def _receive(self, envelope: Envelope) -> None:
-        gate, sender, message = self.gate, envelope.sender, envelope.message
-        if gate:
-            caller = next((caller for caller in gate.callers if caller.node == sender), None)
+        admission_check, sender, message = self.admission_check, envelope.sender, envelope.message
+        if admission_check:
+            caller = next((caller for caller in admission_check.callers if caller.node == sender), None)
             is_connected = caller and _stream(caller.greeting) == (envelope.store, *envelope.stream)
             if isinstance(message, GreetingRefusal):
-                gate.refused_by(sender, message)
+                admission_check.refused_by(sender, message)
                 return
             if isinstance(message, Greeting):
                 if caller and is_connected and caller.greeting.is_formed == message.is_formed:
                     return  # a node has no other reason to greet again
                 if caller:
-                    gate.closed(caller)
-                if isinstance(answer := gate.admit(sender, message), GreetingRefusal):
+                    admission_check.closed(caller)
+                if isinstance(answer := admission_check.admit(sender, message), GreetingRefusal):
                     self.output.append(self._envelope(sender, answer))
                 return
-            if not (caller and is_connected and (gate.trusts(caller) or gate.screen(caller, message))):
+            if not (
+                caller and is_connected and (admission_check.trusts(caller) or admission_check.screen(caller, message))
+            ):
                 return
         self.raft.step(sender, message, envelope.store)
         if self.raft.log.snapshot_to_install:
@@ -286,8 +290,8 @@ class Node:
     def _execute(self, ready: Ready) -> None:
         raft = self.raft
         if raft.role is Role.LEADER and ready.entries:
-            if self.gate and not self.gate.history.id:
-                self.gate.begin_history()
+            if self.admission_check and not self.admission_check.history.id:
+                self.admission_check.begin_history()
             if _has_change(ready.entries):
                 assert raft.log.term(raft.commit) == raft.term, "a change precedes the term's first commit (C2)"
                 assert not _has_change(self.log()[len(self.state) : ready.entries[0].index - 1]), (
@@ -308,11 +312,11 @@ class Node:
             self.output.append(self._envelope(peer, InstallSnapshot(raft.term, self._snapshot_meta()), self.state))
         for event in ready.events:
             assert event.kind not in ("commit_conflict", "message_ignored"), event
-            if self.gate:
-                self.gate.on_event(event)
+            if self.admission_check:
+                self.admission_check.on_event(event)
 
     def _envelope(self, peer: NodeId, message: object, state: Entries = ()) -> Envelope:
-        stream = (str(self.process), self.gate.history.id) if self.gate else ("", 0)
+        stream = (str(self.process), self.admission_check.history.id) if self.admission_check else ("", 0)
         return Envelope(self.id, peer, self.store, stream, message, state)
 
     def _snapshot_meta(self) -> SnapshotMeta:
@@ -363,10 +367,12 @@ class Node:
                 progress.acked_token = 0
             # These two only hold back a message. Without them it is sent, and may be lost.
             progress.commit_sent, progress.acked_since_heartbeat = 0, False
-        raft.promises = dict(sorted(raft.promises.items())) if self.gate else {}
-        if self.gate:
-            self.gate.callers = dict.fromkeys(sorted(self.gate.callers, key=lambda caller: caller.node))
-            self.gate._greetings = dict(sorted(self.gate._greetings.items()))
+        raft.promises = dict(sorted(raft.promises.items())) if self.admission_check else {}
+        if self.admission_check:
+            self.admission_check.callers = dict.fromkeys(
+                sorted(self.admission_check.callers, key=lambda caller: caller.node)
+            )
+            self.admission_check._greetings = dict(sorted(self.admission_check._greetings.items()))
 
     # What the search sees.
 
@@ -392,8 +398,12 @@ class Node:
 
     def greetings(self) -> list[Envelope]:
         """Return what this node would say if it opened a stream now."""
-        gate = self.gate
-        return [self._envelope(peer, gate.greeting(peer)) for peer in self.setup.nodes if gate and peer != self.id]
+        admission_check = self.admission_check
+        return [
+            self._envelope(peer, admission_check.greeting(peer))
+            for peer in self.setup.nodes
+            if admission_check and peer != self.id
+        ]
 
     def __str__(self) -> str:
         raft = self.raft
@@ -402,7 +412,7 @@ class Node:
         unsynced = f", unsynced writes {len(self.writes)}" if self.writes else ""
         return f"{raft.role.value} in term {raft.term}, log [{terms}], commit {raft.commit}, voters {voters}{unsynced}"
 
-    # `GateHost`. The streams follow from the greetings, so they need no upkeep.
+    # `AdmissionHost`. The streams follow from the greetings, so they need no upkeep.
 
     def save_history(self, history: History) -> None:
         self.disk.history = history.encode()

@@ -55,7 +55,7 @@ DEMOTED = (
 )
 
 PLAIN = Setup()
-GATED = Setup(has_gates=True)
+WITH_ADMISSION = Setup(has_admission_checks=True)
 WITH_READS = Setup(has_reads=True)
 WITH_FOUR = Setup(nodes=FOUR)
 ONE_ENTRY_AT_A_TIME = Setup(config=replace(PLAIN.config, append_bytes_max=1))
@@ -91,12 +91,12 @@ QUICK = (
         rounds_max=4,
     ),
     Search(
-        "a lost disk without gates",
+        "a lost disk without admission checks",
         PLAIN,
         FORMED,
         (allow(1, "propose", (1,)), allow(1, "wipe", (2,)), allow(1, "time_out", (3,))),
     ),
-    Search("a rolled-back disk", GATED, ROLLED_BACK, (allow(1, "time_out", (2, 3)),)),
+    Search("a rolled-back disk", WITH_ADMISSION, ROLLED_BACK, (allow(1, "time_out", (2, 3)),)),
     Search(
         "two removals",
         Setup(slow_applies=(1,)),
@@ -121,7 +121,7 @@ QUICK = (
 
 SEARCHES = (
     *QUICK,
-    Search("a bootstrap", GATED, (Settle(ALL),), (allow(1, "time_out", (1,)), allow(1, "restart", (2,)))),
+    Search("a bootstrap", WITH_ADMISSION, (Settle(ALL),), (allow(1, "time_out", (1,)), allow(1, "restart", (2,)))),
     Search("two elections and a write", PLAIN, FORMED, (allow(2, "time_out", ALL), allow(1, "propose", ALL))),
     Search("three elections", PLAIN, FORMED, (allow(3, "time_out", (2, 3)),)),
     Search("Figure 8", ONE_ENTRY_AT_A_TIME, DIVERGED, (allow(1, "time_out", (1,)), allow(1, "time_out", (3,)))),
@@ -177,10 +177,10 @@ SEARCHES = (
     ),
     Search(
         "a lost disk",
-        GATED,
+        WITH_ADMISSION,
         (*FORMED, *BARELY_COMMITTED),
         (allow(1, "wipe", (1, 2)), allow(1, "time_out", (2, 3))),
     ),
-    Search("two copied disks", GATED, COPIED, (allow(1, "time_out", (1, 2)),)),
-    Search("a readmission", GATED, DEMOTED, (allow(1, "heartbeat", (1,)), allow(1, "time_out", (2, 3)))),
+    Search("two copied disks", WITH_ADMISSION, COPIED, (allow(1, "time_out", (1, 2)),)),
+    Search("a readmission", WITH_ADMISSION, DEMOTED, (allow(1, "heartbeat", (1,)), allow(1, "time_out", (2, 3)))),
 )

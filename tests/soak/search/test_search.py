@@ -12,7 +12,7 @@ from raftkv.raft.core import Raft
 from raftkv.raft.log import Log
 from raftkv.raft.reads import ReadIndexQueue
 from raftkv.raft.types import HardState, Promise
-from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.check import AdmissionCheck
 from tests.soak.search.explorer import Explorer, Violation
 from tests.soak.search.node import Dice
 from tests.soak.search.searches import QUICK
@@ -95,17 +95,17 @@ def counts_the_vote_of_an_emptied_disk(patch):
 
 def believes_no_witness_of_a_rollback(patch):
     patch.setattr(Promise, "is_broken_by", lambda self, store, term, last: False)
-    patch.setattr(Gate, "_set_commit_floor", lambda self: None)
+    patch.setattr(AdmissionCheck, "_set_commit_floor", lambda self: None)
 
 
 def votes_before_its_peers_have_connected(patch):
-    patch.setattr(Gate, "_is_waiting_for_greetings", lambda self: False)
+    patch.setattr(AdmissionCheck, "_is_waiting_for_greetings", lambda self: False)
 
 
 MUTANTS = [
     (commits_an_older_term_by_counting, "the end of Figure 8", "leader completeness"),
     (does_not_persist_its_vote, "two candidates", "election safety"),
-    (votes_for_any_log, "a lost disk without gates", "leader completeness"),
+    (votes_for_any_log, "a lost disk without admission checks", "leader completeness"),
     (acknowledges_before_the_sync, "unsynced writes", "durability"),
     (reads_before_its_term_has_committed, "a read across an election", "stale read"),
     (reads_without_a_quorum, "a read across an election", "stale read"),
@@ -113,7 +113,7 @@ MUTANTS = [
     (changes_before_its_term_has_committed, "a new leader's change", "the term's first commit"),
     (allows_two_changes_at_once, "two removals", "two changes"),
     (ignores_the_old_voters, "a joint change", "durability"),
-    (counts_the_vote_of_an_emptied_disk, "a lost disk without gates", "leader completeness"),
+    (counts_the_vote_of_an_emptied_disk, "a lost disk without admission checks", "leader completeness"),
     (believes_no_witness_of_a_rollback, "a rolled-back disk", "leader completeness"),
     (votes_before_its_peers_have_connected, "a rolled-back disk", "leader completeness"),
 ]

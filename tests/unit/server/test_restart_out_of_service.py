@@ -7,8 +7,8 @@ from dataclasses import replace
 def test_a_superseded_node_is_out_of_service_before_its_first_tick(virtual):
     async def restart():
         (member,) = await virtual.start(1)
-        gate = member.node.health._gate_host.gate
-        gate._save(replace(gate.history, is_superseded=True))
+        admission_check = member.node.health._admission_host.admission_check
+        admission_check._save(replace(admission_check.history, is_superseded=True))
         await asyncio.sleep(1)
         await member.crash()
         member.start()

@@ -1,7 +1,7 @@
 """What peers send. A part is a batch of messages from node 2 or 3, a greeting (g), or a step of node 1 itself.
 
 Only decoding may refuse a batch, and what it accepts encodes back to the same. No message or greeting raises in the
-replica or the gate, changes a committed entry, or makes the node write or send what cannot be encoded.
+replica or the admission check, changes a committed entry, or makes the node write or send what cannot be encoded.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from google.protobuf.message import DecodeError
 from raftkv._pb import raft_pb2
 from raftkv.raft.messages import Append
 from raftkv.raft.types import ConfChange, ConfChangeKind, Entry, EntryKind, StoreRecord
-from raftkv.replica.admission.gate import PeerCaller
+from raftkv.replica.admission.check import PeerCaller
 from raftkv.replica.admission.greeting import GreetingRefusal
 from raftkv.replica.admission.history import LEGACY, History
 from raftkv.replica.effects import PeerMessage
 from raftkv.rpc.call import CallStatus
 from raftkv.server.peers import codec, greeting
 from raftkv.storage.log import keys
-from tests.unit.replica import gates
+from tests.unit.replica import admission_checks
 from tests.unit.replica.nodes import Node, Table
 from tests.unit.server.peers.greetings import FULL
 
@@ -37,7 +37,12 @@ _STEPS = {
     b"r": lambda node: node.replica.read("read"),
     b"k": lambda node: node.crash(),
 }
-_GATES = ((), (LEGACY,), (History(), gates.FORMING, 0), (gates.OTHER, gates.FORMED, 10, True))
+_CHECK_ARGUMENTS = (
+    (),
+    (LEGACY,),
+    (History(), admission_checks.FORMING, 0),
+    (admission_checks.OTHER, admission_checks.FORMED, 10, True),
+)
 
 
 def _batch(sender: int, *messages: Any) -> bytes:
@@ -77,32 +82,39 @@ def seeds(chance: Random) -> Iterator[list[bytes]]:
             if each.type == each.TYPE_UINT64
         }
         yield [b"3" + raft_pb2.PeerBatch(messages=[{field.name: numbers}]).SerializeToString()]
-    hellos = (FULL, gates.hello(), gates.hello(21, gates.OTHER, leader=2), gates.hello(history=None))
-    for number in range(len(_GATES)):
-        for hello in (*hellos, gates.hello(committed=FULL.committed, term_starts=FULL.term_starts)):
+    hellos = (
+        FULL,
+        admission_checks.hello(),
+        admission_checks.hello(21, admission_checks.OTHER, leader=2),
+        admission_checks.hello(history=None),
+    )
+    for number in range(len(_CHECK_ARGUMENTS)):
+        for hello in (*hellos, admission_checks.hello(committed=FULL.committed, term_starts=FULL.term_starts)):
             lines = [f"{name.removeprefix('raftkv-')} {value}" for name, value in greeting.to_headers(hello)]
             yield [b"g" + bytes([number]) + "\n".join(lines).encode(), b"t"]
 
 
-def _greet(gate: Any, sender: int, text: bytes) -> None:
+def _greet(admission_check: Any, sender: int, text: bytes) -> None:
     lines = [line.partition(" ") for line in text.decode(errors="backslashreplace").split("\n")]
     headers = {f"raftkv-{name}": value for name, _, value in lines}
-    gate.refused_by(sender, greeting.from_status(CallStatus(grpc.StatusCode.UNKNOWN, "", tuple(headers.items()))))
+    admission_check.refused_by(
+        sender, greeting.from_status(CallStatus(grpc.StatusCode.UNKNOWN, "", tuple(headers.items())))
+    )
     try:
         hello = greeting.from_headers(headers)
     except ValueError:
         return
     again = greeting.from_headers(dict(greeting.to_headers(hello)))
     assert greeting.to_headers(again) == greeting.to_headers(hello)
-    answer = gate.admit(sender, hello)
+    answer = admission_check.admit(sender, hello)
     if isinstance(answer, GreetingRefusal):
         assert greeting.from_status(greeting.to_status(answer)).verdict == answer.verdict
     else:
         assert isinstance(answer, PeerCaller)
-        gate.greeted(answer, hello)
-    gate.update()
-    gate.history.encode()
-    greeting.from_headers(dict(greeting.to_headers(gate.greeting(sender))))
+        admission_check.greeted(answer, hello)
+    admission_check.update()
+    admission_check.history.encode()
+    greeting.from_headers(dict(greeting.to_headers(admission_check.greeting(sender))))
 
 
 def _decode(data: bytes) -> list[Any]:
@@ -114,14 +126,14 @@ def _decode(data: bytes) -> list[Any]:
 
 
 def check(parts: list[bytes]) -> None:
-    node, gate = Node(1, (1, 2, 3)), None
+    node, admission_check = Node(1, (1, 2, 3)), None
     for part in parts:
         tag = part[:1]
         if tag == b"g" and len(part) > 1:
-            if gate is None:
-                gate, raft, host = gates.node(*_GATES[part[1] % len(_GATES)])
+            if admission_check is None:
+                admission_check, raft, host = admission_checks.node(*_CHECK_ARGUMENTS[part[1] % len(_CHECK_ARGUMENTS)])
                 host.renew_store = lambda _, raft=raft: raft.store.renewed(99)
-            _greet(gate, 2 + part[1] // len(_GATES) % 3, part[2:])
+            _greet(admission_check, 2 + part[1] // len(_CHECK_ARGUMENTS) % 3, part[2:])
         elif tag in _STEPS:
             _STEPS[tag](node)
         else:

@@ -17,7 +17,9 @@ async def test_a_node_is_restoring_while_its_state_is_too_far_behind(commit: int
     node.machine.applied_index, replica.raft.commit = 0, commit
     replica.awaited_index = replica.raft.log.stable = 0
     driver, probe = Mock(is_installing=False), Mock(is_excused=False)
-    others = {name: Mock() for name in ("log_writer", "requests", "gate_host", "leader_probe", "activity", "slow_log")}
+    others = {
+        name: Mock() for name in ("log_writer", "requests", "admission_host", "leader_probe", "activity", "slow_log")
+    }
     NodeHealth(
         node=node, replica=replica, driver=lambda: driver, serving_status=status, read_probe=probe, **others
     ).update()

@@ -101,7 +101,7 @@ async def test_another_disk_does_not_inherit_the_request(virtual, disk):
     member.disk = copy if disk == "a copy" else member.new_disk()
     member.start()
     assert not await votes_soon(member, 10)
-    assert member.node.gate.standing.reason == NOT_ON_RECORD
+    assert member.node.admission_check.standing.reason == NOT_ON_RECORD
 
 
 async def test_a_readmitted_disk_that_was_replaced_waits_when_it_is_put_back(virtual):
@@ -117,4 +117,4 @@ async def test_a_readmitted_disk_that_was_replaced_waits_when_it_is_put_back(vir
     member.disk, member.config = first, replace(member.config, rejoin=False)
     member.start()
     await asyncio.sleep(10)
-    assert member.node.gate.standing.reason == NOT_ON_RECORD
+    assert member.node.admission_check.standing.reason == NOT_ON_RECORD

@@ -17,7 +17,7 @@ from raftkv._pb.raft_pb2 import PeerBatch
 from raftkv.common.backoff import Backoff
 from raftkv.raft.messages import Append, Heartbeat
 from raftkv.raft.types import Entry, EntryKind
-from raftkv.replica.admission.gate import PeerCaller
+from raftkv.replica.admission.check import PeerCaller
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection

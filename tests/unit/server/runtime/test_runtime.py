@@ -20,7 +20,7 @@ from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.errors import InvalidTransferee
 from raftkv.raft.types import ConfChange, ConfChangeKind
-from raftkv.replica.admission.gate import PeerCaller
+from raftkv.replica.admission.check import PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.server.assembly import Node
 from raftkv.server.disk.node_storage import NodeStorage
@@ -171,7 +171,7 @@ async def test_a_malformed_address_of_a_peer_is_not_dialled(node: Node) -> None:
     assert "127.0.0.1:2381" in node.storage.peer_addresses(node.api.conf)[node.api.node_id]
     assert "127.0.0.1:2380?" not in node.storage.peer_addresses(node.api.conf)[node.api.node_id]
     caller = PeerCaller(7, Greeting(address="127.0.0.1:2380#"))
-    node.gate.callers[caller] = None
+    node.admission_check.callers[caller] = None
     node.peer_events.on_greeted(caller)
     assert not node.peers.has_link(7)
 

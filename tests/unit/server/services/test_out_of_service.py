@@ -19,7 +19,7 @@ WITHIN_SESSION_STREAM = {"raftkv.v1.Session/Open", "raftkv.v1.Session/Close"}
 
 
 def go_out_of_service(served: Served) -> None:
-    served.parts._gate_host.update = lambda: SimpleNamespace(serves=False, reason=REASON)
+    served.parts._admission_host.update = lambda: SimpleNamespace(serves=False, reason=REASON)
     served.parts.health.update()
 
 
@@ -41,7 +41,7 @@ async def test_every_method_is_refused_until_the_node_is_in_service_again(served
         await served.raw(f"/{name}", b"")
     assert await served.channel.unary_stream(f"/{ACTIVITY}")(b"").read()
     assert not served.proposed
-    del served.parts._gate_host.update
+    del served.parts._admission_host.update
     await eventually(lambda: not served.node.out_of_service)
     await served.kv.Put(kv_pb2.PutRequest(key=b"k"))
     await lock_now(served, b"l", await grant(served, 1))

@@ -1,4 +1,4 @@
-"""Carries out what `Gate` decides, with the node's disk and streams, and logs the node's standing."""
+"""Carries out what `AdmissionCheck` decides, with the node's disk and streams, and logs the node's standing."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId, Store, TermStart
 from raftkv.replica.admission import standing
-from raftkv.replica.admission.gate import Gate, PeerCaller
+from raftkv.replica.admission.check import AdmissionCheck, PeerCaller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
 from raftkv.replica.admission.standing import Standing
@@ -25,8 +25,8 @@ from raftkv.state.machine import StateMachine
 from raftkv.storage import set_aside
 
 
-class NodeGateHost:
-    """Implements `GateHost` for a real node, and owns the node's `gate`."""
+class NodeAdmissionHost:
+    """Implements `AdmissionHost` for a real node, and owns the node's `admission_check`."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class NodeGateHost:
         self._restart = restart
         self._on_votes_ignored = on_votes_ignored
         self._logged = standing.GOOD
-        self.gate = Gate(
+        self.admission_check = AdmissionCheck(
             raft,
             history_at_start(storage.log.history, storage.log, storage.machine.rolling_hash),
             self,
@@ -73,14 +73,14 @@ class NodeGateHost:
 
     def update(self) -> Standing:
         """Work out the node's standing, log any change, and return it."""
-        self.gate.update()
+        self.admission_check.update()
         if self._storage.awaits_readmission and self._raft.store_records and self._raft.on_record:
             self._storage.note_readmission()
         self._log_standing()
-        return self.gate.standing
+        return self.admission_check.standing
 
     def _log_standing(self) -> None:
-        previous, current = self._logged, self.gate.standing
+        previous, current = self._logged, self.admission_check.standing
         if current == previous:
             return
         self._logged = current
@@ -142,7 +142,7 @@ class NodeGateHost:
         directory = f"the preserved directory of the removed member {former_member:x}"
         detail = f"unknown revisions; export them with `raftkv lost-writes` from {directory}"
         structlog.get_logger().error("lost_writes", detail=detail)
-        if self.gate.feature_level >= ROLLBACK_LEVEL:
+        if self.admission_check.feature_level >= ROLLBACK_LEVEL:
             loss = LostWrites(directory=directory, detail=detail)
             self._raise_alarm(
                 AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=former_member, alarm=LOST_WRITES, lost_writes=loss)

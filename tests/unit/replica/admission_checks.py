@@ -1,4 +1,4 @@
-"""A node with an admission gate, and greetings for it."""
+"""A node with an admission check, and greetings for it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.raft.types import (
     Store,
     StoreRecord,
 )
-from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import History
 from raftkv.replica.levels import FEATURE_LEVEL
@@ -47,7 +47,7 @@ def node(history: History = OURS, conf: ConfState = FORMED, index: int = 10, rej
     """Node 1, with store 10."""
     raft, host = Raft(1, RaftConfig(), log_at(index, conf), index, random.Random(1), Store(10)), Host()
     return (
-        Gate(raft, history, host, cluster_id=5, incarnation=1, address="", redial_ticks=30, rejoins=rejoins),
+        AdmissionCheck(raft, history, host, cluster_id=5, incarnation=1, address="", redial_ticks=30, rejoins=rejoins),
         raft,
         host,
     )

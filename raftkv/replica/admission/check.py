@@ -1,4 +1,4 @@
-"""`Gate`: checks each peer before its terms, votes or entries count, and works out this node's own standing.
+"""`AdmissionCheck`: checks each peer before its terms, votes or entries count, and works out this node's standing.
 
 A peer of another history is a *rival*. Its streams are refused. `STATES` says what follows for this node.
 
@@ -58,7 +58,7 @@ class State(NamedTuple):
     name: str
     forbids: Act
     standing: Standing | None
-    holds: Callable[[Gate], object]
+    holds: Callable[[AdmissionCheck], object]
 
     @property
     def must_last(self) -> bool:
@@ -81,7 +81,7 @@ STATES: Final = (
     # The node serves nothing, but goes on with the peers of its own history, which may yet elect a leader.
     State("beside leader", Act.NONE, standing.BESIDE_RUNNING_CLUSTER,    lambda g: g._is_beside_leader()),
     State("beside data",   Act.NONE, standing.BESIDE_OTHER_DATA,         lambda g: g._is_beside_data()),
-    # Raft itself discounts or withholds the node's vote. The gate only tells the operator.
+    # Raft itself discounts or withholds the node's vote. The admission check only tells the operator.
     State("removed",       Act.NONE, standing.REMOVED,                   lambda g: g._knows_of_removal()),
     State("stranded",      Act.NONE, standing.UNRECORDED_WITHOUT_LEADER, lambda g: g._is_stranded()),
     State("unrecorded",    Act.NONE, standing.UNRECORDED,                lambda g: g._is_off_record()),
@@ -112,8 +112,8 @@ class _Rival(NamedTuple):
     """False for a cluster with another id that has never had a voter in common with this one. It is only refused."""
 
 
-class GateHost(Protocol):
-    """What `Gate` needs from its node."""
+class AdmissionHost(Protocol):
+    """What `AdmissionCheck` needs from its node."""
 
     def save_history(self, history: History) -> None:
         """Store the history, ahead of all later writes to the log."""
@@ -158,14 +158,14 @@ class GateHost(Protocol):
         """
 
 
-class Gate:
+class AdmissionCheck:
     """Admits the peers of one process of a node."""
 
     def __init__(
         self,
         raft: Raft,
         history: History,
-        host: GateHost,
+        host: AdmissionHost,
         *,
         cluster_id: int,
         incarnation: int,
