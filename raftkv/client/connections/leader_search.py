@@ -53,15 +53,17 @@ class LeaderSearch:
         self._requested = asyncio.Event()
 
     async def follow(self, endpoint: Endpoint) -> None:
-        """Ask a newly connected node for its status, and again on request or in doubt."""
-        view, doubts = self._pool.view, 0
+        """Ask a newly connected node for its status, and again on request or while the status is inconclusive."""
+        view, retries = self._pool.view, 0
         await self._pool.budget.spend(is_vital=True)
         while not endpoint.is_in_other_cluster:
             requested = self._requested
-            doubts = doubts + 1 if not await self._fetch_status(endpoint) or view.is_in_doubt(endpoint) else 0
-            pause_s = timing.status_pause_s(doubts, is_raftkv=view.is_raftkv)
+            retries = (
+                retries + 1 if not await self._fetch_status(endpoint) or view.is_status_inconclusive(endpoint) else 0
+            )
+            pause_s = timing.status_pause_s(retries, is_raftkv=view.is_raftkv)
             with contextlib.suppress(TimeoutError):
-                async with time_limits.timeout(pause_s if doubts else None):
+                async with time_limits.timeout(pause_s if retries else None):
                     await asyncio.sleep(timing.STATUS_BACKOFF.pause_s(0))  # one question serves a burst of requests
                     await requested.wait()
             await self._pool.budget.spend()

@@ -33,7 +33,7 @@ REDIAL_BACKOFF: Final = Backoff(0.3, 4.0, jitter=0.5)  # before a connection in 
 UNHURRIED_FACTOR: Final = 10  # that pause is so much longer while calls have another node to go to
 HEAD_START_STEPS: Final = 25  # the first handshake's time is slept in steps, whose lag shows how busy the machine is
 
-STATUS_BACKOFF: Final = Backoff(0.05, 2.0, factor=3, jitter=0.5)  # while a node's status leaves a doubt
+STATUS_BACKOFF: Final = Backoff(0.05, 2.0, factor=3, jitter=0.5)  # while a node's status is inconclusive
 MEMBERS_BACKOFF: Final = Backoff(1.0, 30.0, factor=3, jitter=0.5)  # between two member lists, since the last event
 MEMBERS_SPREAD_S: Final = 8.0  # the lists of many clients after one event are spread over this time, unless urgent
 FAILOVER_PAUSE_S: Final = 0.4  # even an urgent list waits this long, so as not to compete with the failover
@@ -101,6 +101,6 @@ def stagger_s(handshake_s: float) -> float:
     return min(handshake_s, SPARE_BACKOFF.max_s) * RANDOM.uniform(1, 6)
 
 
-def status_pause_s(doubts: int, *, is_raftkv: bool) -> float:
+def status_pause_s(retries: int, *, is_raftkv: bool) -> float:
     """Return the pause before a node is asked again. raftkv also reports its recovery through its health."""
-    return STATUS_BACKOFF.pause_s(doubts + 1 if is_raftkv else doubts - 1)
+    return STATUS_BACKOFF.pause_s(retries + 1 if is_raftkv else retries - 1)

@@ -137,7 +137,7 @@ class ClusterView(Generic[NodeT]):
         usable = [node for node in self.nodes if node.is_usable()]
         return bool(usable) and min(usable, key=lambda node: self._rank(node, None, tried)) not in tried
 
-    def is_in_doubt(self, node: NodeT) -> bool:
+    def is_status_inconclusive(self, node: NodeT) -> bool:
         """Return whether the node's status is worth asking for again."""
         has_leader = self.leader_id or self.is_leader_hidden
         return not has_leader or node.is_leaderless or node.is_learner or self._none_served or self.must_hold_writes()

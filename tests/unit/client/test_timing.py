@@ -26,8 +26,8 @@ def keep_all_slack(slack, took_s, round_trip_s, now):
     slack._seconds, slack._learned_at = min(max(2 * took_s, slack.seconds(now)), timing.PATIENCE_MAX_S), now
 
 
-def pause_as_for_etcd(doubts, *, is_raftkv):
-    return timing.STATUS_BACKOFF.pause_s(doubts - 1)
+def pause_as_for_etcd(retries, *, is_raftkv):
+    return timing.STATUS_BACKOFF.pause_s(retries - 1)
 
 
 def urgent_if_unhealthy(members):
