@@ -9,6 +9,9 @@ Time is counted in ticks of the Raft clock. Three adjustments apply:
   timeout counts twice. For example, if the minimum is 15 ticks, a silence of 20 ticks counts as 15 + 2 * 5 = 25.
 - The learned timeout never exceeds `TIMEOUTS_MAX` times the configured election timeout, `election_ticks`.
 
+A peer *doubts* the leader when it suspects that the leader has failed, which it shows by asking for or granting a
+pre-vote. If this node still hears from that leader, a peer's request causes the event `leader_doubted`.
+
 The follower measures in consecutive periods, each twice as long as the last: 1 s, 2 s, 4 s, up to about 4 minutes. Long
 periods are needed to catch rare delays. During the first period, the follower uses the configured election timeout. The
 longest silence is taken only from the current and the previous period, so a one-off pause is eventually forgotten.
