@@ -1,4 +1,8 @@
-"""One endpoint: the channel to a node, and the streams that are open on it."""
+"""One endpoint: the channel to a node, and the streams that are open on it.
+
+A *bypass* is a secondary connection to the same node, with an `Endpoint` of its own. Session streams and lease renewals
+use it so that they do not wait behind large messages on the first connection.
+"""
 
 from __future__ import annotations
 
