@@ -1,7 +1,8 @@
 """Raft's data types: entries, hard state, conf state, stores, and the interface to the durable log.
 
 The *conf state* is the cluster's membership, as in etcd. A new cluster is *being formed* until its first conf change.
-"Ongaro 3.5" means section 3.5 of Ongaro's Raft dissertation.
+Its *founders* are a fixed majority of the initial members. Until it is formed, every election and every commit needs
+all of them. "Ongaro 3.5" means section 3.5 of Ongaro's Raft dissertation.
 
 Indexes and terms start at 1; 0 means "none". All values are immutable and shared, never copied.
 """
