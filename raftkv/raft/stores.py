@@ -5,8 +5,9 @@ store. A node whose data directory was emptied, or replaced by an older copy, ha
 must not count. The conf state (the cluster membership) records the store of each voter; that store is *on record*.
 Votes and acknowledgements from any other store are ignored.
 
-A disk that is rolled back as a whole keeps its id. So each node remembers what it has seen a store promise
-(`Promise`), and tells that store's node when they connect. A store that falls short of a promise is *lost*. Its node is
+A disk that is rolled back as a whole keeps its id. So each node remembers the acknowledged position of each other
+store: the term and the log index that it has seen the store reach. That position is the store's *promise* (`Promise`).
+The node tells it to the store's node when they connect. A store that falls short of a promise is *lost*. Its node is
 not admitted until it has given the store a new id.
 
 To see why this is safe, treat each (node, store) pair as a separate server in Raft's safety proof. A lost store is then
