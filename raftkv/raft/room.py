@@ -1,6 +1,7 @@
 """Keeps a full disk from stopping the cluster while a majority has room.
 
-Followers report their `Space` in heartbeat replies, and the leader answers with a `Verdict` in its heartbeats.
+Followers report their `Space` in heartbeat replies, and the leader answers with a `Verdict` in its heartbeats. The
+*verdict* tells a follower whether enough disks have room for writes, and whether it still gets entries.
 
 - While a majority has room, the leader *leaves out* the short followers: it sends them neither entries nor snapshots.
   They still vote, confirm reads, and acknowledge what they have stored.

@@ -9,6 +9,9 @@ The leader runs a *round* periodically:
     3. After the last reply or a timeout, the leader judges the replies (`raftkv.replica.comparison`). It sends a
        StateHashVerdict to each wrong member, and asks for a pass of the scrub if one is due.
 
+A *verdict* is the result of that comparison for one member. Its *sentence* is the action that the member must take: to
+repair itself, to stop serving, or to serve again (see `Sentence`).
+
 A member that finds damage sends a reply of no round, so that the leader begins the next one at once.
 
 Late and repeated messages accuse nobody:

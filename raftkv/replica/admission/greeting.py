@@ -1,7 +1,8 @@
 """`Greeting`: what a node says of itself to one peer.
 
 A node sends a greeting when it opens a stream, and again on that stream when its history changes. A node that refuses a
-stream answers with its own greeting, so two nodes learn of each other even if only one of them dials.
+stream answers with its own greeting, so two nodes learn of each other even if only one of them dials. The
+refusal's *verdict* is its reason, as far as the refused node has to act on it.
 
 A greeting may arrive long after it was sent. So it never proves that its sender lacks something.
 """

@@ -1,5 +1,7 @@
 """The one verdict on whether a node serves. Dispatch, open streams, readiness and the node's status all read it.
 
+The *verdict* is the node's health status: the result of judging the `Facts` about it.
+
 Any reason makes a node *unready*: clients that watch its health leave, and it answers the others as well as it can.
 Two kinds of reason go further:
 
