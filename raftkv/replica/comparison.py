@@ -1,5 +1,8 @@
 """Decides from the members' replies which replicas are wrong, and whether that is certain enough for a repair.
 
+A replica is *unsound* if it is known to be corrupt: it has failed its own check, or was told that it is wrong. A
+replica that is *sound* is healthy as far as the checks can tell.
+
 A repair sets a member's data aside, so a healthy replica must never be taken for wrong:
 
 - Only values of the same index and format are compared. Rolling hashes and digests are functions of the committed
