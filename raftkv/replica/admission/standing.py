@@ -1,5 +1,8 @@
 """`Standing`: what is wrong with a node, and what the operator can do about it.
 
+A node's *standing* is its admission status, the result of the admission check. It says whether the node may serve its
+data, and if something is wrong, the reason and the remedy.
+
 In the texts, NAME stands for the node's name. The simulator plays each `Remedy`, and expects a healthy cluster.
 """
 
