@@ -1,5 +1,7 @@
 """Keeps a full disk from stopping the cluster while a majority has room.
 
+*Room* is free disk space. A node *has room* if its disk has enough of it for writes, and is *short* otherwise.
+
 Followers report their `Space` in heartbeat replies, and the leader answers with a `Verdict` in its heartbeats. The
 *verdict* tells a follower whether enough disks have room for writes, and whether it still gets entries.
 

@@ -4,6 +4,8 @@ Flow control bounds each connection, but not their sum, and it does not stop a h
 nobody reads. So a server counts what its calls hold. A large response waits until there is room for it, and stalled
 calls give way to it. If small ones exceed the limit, the calls that have waited longest are ended. A client that keeps
 up is rarely among them, and nobody has to be identified first.
+
+In this package, *room* means the spare capacity under these limits on memory.
 """
 
 from __future__ import annotations
