@@ -1,4 +1,8 @@
-"""Runs a node's work in turns, background tasks and threads."""
+"""Runs a node's work in turns, background tasks and threads.
+
+A *turn* is one pass of the node's driver, which executes all pending effects. It is not an iteration of the event loop:
+an iteration runs a turn only if one is due. `raftkv.server.runtime.runtime` describes the steps of a turn.
+"""
 
 from __future__ import annotations
 
