@@ -3,7 +3,7 @@
 A *store* is a data directory, identified by a random id. Votes and acknowledgements are promises that are saved in the
 store. A node whose data directory was emptied, or replaced by an older copy, has forgotten its promises, so its replies
 must not count. The conf state (the cluster membership) records the store of each voter; that store is *on record*.
-Votes and acknowledgements from any other store are ignored.
+The manual calls it a registered data directory. Votes and acknowledgements from any other store are ignored.
 
 A disk that is rolled back as a whole keeps its id. So each node remembers the acknowledged position of each other
 store: the term and the log index that it has seen the store reach. That position is the store's *promise* (`Promise`).

@@ -1,5 +1,7 @@
 """`History`: the identity of everything that follows from one bootstrap, restore or recovery.
 
+A *history* is a cluster's line of descent from such a beginning. The manual calls it a lineage.
+
 Two histories may have the same cluster id, member ids, terms and indexes, so Raft cannot tell their entries apart.
 
 The first leader of a history draws its id. Every other node is *bound* to a history by the first message that it takes
