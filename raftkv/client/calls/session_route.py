@@ -26,7 +26,8 @@ class SessionRoute:
         self._pool: Final = pool
         self._purpose: Final = purpose
         self._accepts_leader: Final = purpose is RoutingPurpose.SESSION  # with any `routing`
-        self._shunned: dict[Endpoint, float] = {}  # until when
+        # New streams avoid an ejected node until the given time.
+        self._ejected: dict[Endpoint, float] = {}
 
     async def choose(self, tried: Collection[Endpoint], *, sends_bulk: bool) -> Endpoint:
         """Return the connection for a new stream."""
@@ -34,10 +35,10 @@ class SessionRoute:
         if self.endpoint is not None and (self.endpoint.suspect or self.home.ignores_probe) and self.home.is_ready():
             # The path may lose only large packets, which no probe would show. A single hiccup is forgiven.
             now = self.home.clock()
-            is_likely = self.endpoint is not self.home or now < self._shunned.get(self.home, -math.inf) + SETTLED_S
-            self._shunned[self.home] = now + SETTLED_S * is_likely
+            is_likely = self.endpoint is not self.home or now < self._ejected.get(self.home, -math.inf) + SETTLED_S
+            self._ejected[self.home] = now + SETTLED_S * is_likely
         self.endpoint = None
-        home = self.home = await pool.pick(self._purpose, (*tried, *filter(self._is_shunned, self._shunned)))
+        home = self.home = await pool.pick(self._purpose, (*tried, *filter(self._is_ejected, self._ejected)))
         if sends_bulk or self._is_crowded():
             pool.monitor.open_bypass(home)
         if sends_bulk:
@@ -62,12 +63,12 @@ class SessionRoute:
         if self._accepts_leader and home.member_id == view.leader_id and not any(home.troubles()):
             return False  # a shortcut, because this runs before each message
         return view.has_better_node(home) or (
-            view.should_move(self._purpose, home) and not self._is_shunned(view.leader())
+            view.should_move(self._purpose, home) and not self._is_ejected(view.leader())
         )
 
     def _is_crowded(self) -> bool:
         connection = self.home.connection
         return connection is not None and (connection.carries_bulk or not connection.has_free_stream)
 
-    def _is_shunned(self, node: Endpoint | None) -> bool:
-        return node is not None and node in self._shunned and node.clock() < self._shunned[node]
+    def _is_ejected(self, node: Endpoint | None) -> bool:
+        return node is not None and node in self._ejected and node.clock() < self._ejected[node]
