@@ -60,7 +60,7 @@ class SessionRoute:
                 self._pool.monitor.open_bypass(home)
             if home.serving_bypass():
                 return True
-        if self._accepts_leader and home.member_id == view.leader_id and not any(home.troubles()):
+        if self._accepts_leader and home.member_id == view.leader_id and not any(home.unhealthy_flags()):
             return False  # a shortcut, because this runs before each message
         return view.has_better_node(home) or (
             view.should_move(self._purpose, home) and not self._is_ejected(view.leader())

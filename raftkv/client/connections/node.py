@@ -52,10 +52,10 @@ class Node(abc.ABC):
         """Return whether the node is connected and belongs to the client's cluster."""
         return not self.is_in_other_cluster and self.is_ready()
 
-    def troubles(self) -> tuple[bool, ...]:
+    def unhealthy_flags(self) -> tuple[bool, ...]:
         """Return what is wrong with the connection or its node, the worst first."""
         return self.suspect, self.is_learner, self.is_leaderless, self.health is Health.NOT_SERVING
 
     def is_healthy(self) -> bool:
         """Return whether nothing speaks against sending a request to the node."""
-        return self.is_usable() and not any(self.troubles()) and self.breaker.state is BreakerState.CLOSED
+        return self.is_usable() and not any(self.unhealthy_flags()) and self.breaker.state is BreakerState.CLOSED

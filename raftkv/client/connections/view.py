@@ -111,13 +111,13 @@ class ClusterView(Generic[NodeT]):
         return self.lacks_quorum and remaining_s <= UNSENT_WITHIN_S
 
     def has_better_node(self, node: NodeT) -> bool:
-        """Return whether a proven node has fewer troubles than this one."""
-        troubles = node.troubles()
-        return any(troubles) and self._any_proven(
+        """Return whether a proven node is healthier than this one."""
+        flags = node.unhealthy_flags()
+        return any(flags) and self._any_proven(
             [
                 each
                 for each in self.nodes
-                if each.troubles() < troubles
+                if each.unhealthy_flags() < flags
                 and each.is_usable()
                 and not each.suspect
                 and (node.suspect or each.breaker.would_admit())
@@ -125,12 +125,12 @@ class ClusterView(Generic[NodeT]):
         )
 
     def has_healthy_node(self) -> bool:
-        """Return whether a connected node has no troubles."""
-        return any(node.is_usable() and not any(node.troubles()) for node in self.nodes)
+        """Return whether a connected node has none of its `unhealthy_flags` set."""
+        return any(node.is_usable() and not any(node.unhealthy_flags()) for node in self.nodes)
 
     def lacks_spare(self) -> bool:
-        """Return whether one more failure would leave no connected node without troubles."""
-        return sum(node.is_usable() and not any(node.troubles()) for node in self.nodes) < 2
+        """Return whether one more failure would leave no connected node that is healthy."""
+        return sum(node.is_usable() and not any(node.unhealthy_flags()) for node in self.nodes) < 2
 
     def has_alternative(self, tried: Collection[NodeT]) -> bool:
         """Return whether a node that was not tried is as sound as any other."""
