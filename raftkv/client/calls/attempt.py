@@ -11,7 +11,7 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.pool import Pool
-from raftkv.client.connections.timing import PATIENCE_MAX_S
+from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S
 from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError, Unavailable
 
 
@@ -46,7 +46,8 @@ class Attempt:
         if self._channel is not endpoint.channel:  # the connection was replaced, and may have led to another node
             view.on_revision(0 if header is None else header.revision)
             return
-        endpoint.probe_at = endpoint.clock() + PATIENCE_MAX_S / 2  # a busy stream that stops is suspicious sooner
+        # A busy stream that stops is suspicious sooner.
+        endpoint.probe_at = endpoint.clock() + ADAPTIVE_TIMEOUT_MAX_S / 2
         view.on_response(endpoint, self._epoch)
         if header is not None:
             view.on_header(endpoint, header)

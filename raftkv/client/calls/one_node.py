@@ -11,7 +11,7 @@ from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_r
 from raftkv.client.calls.retry import Action, Decision, Retries
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.connections.timing import PATIENCE_MAX_S
+from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, next_within_deadline
 from raftkv.client.errors import RaftkvError
 from raftkv.client.methods import HASH_KV, MEMBER_LIST, STATUS, Method, RequestT, ResponseT
@@ -138,7 +138,9 @@ async def call_endpoint(
                     cancellations = cancellation_count()
                     if method.path in _READS and context.retry is not None:
                         endpoint.pinned_reads[sent] = True
-                    probe = asyncio.get_running_loop().call_later(PATIENCE_MAX_S / 4, pool.monitor.probe, endpoint)
+                    probe = asyncio.get_running_loop().call_later(
+                        ADAPTIVE_TIMEOUT_MAX_S / 4, pool.monitor.probe, endpoint
+                    )
                     try:
                         response = await endpoint.response_of(sent)
                     except grpc.aio.AioRpcError as error:

@@ -13,7 +13,7 @@ from typing import Final
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.connections.timing import PATIENCE_MAX_S, SETTLED_S
+from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S, SETTLED_S
 
 
 class SessionRoute:
@@ -42,7 +42,7 @@ class SessionRoute:
         if sends_bulk or self._is_crowded():
             pool.monitor.open_bypass(home)
         if sends_bulk:
-            left_s = home.bypass_dialed_at + PATIENCE_MAX_S / 4 + 5 * home.round_trip_s - home.clock()
+            left_s = home.bypass_dialed_at + ADAPTIVE_TIMEOUT_MAX_S / 4 + 5 * home.round_trip_s - home.clock()
             await pool.wait_until(lambda: home.bypass is None or home.serving_bypass(), max(0.0, left_s))
         self.endpoint = home.serving_bypass() or home
         return self.endpoint

@@ -24,7 +24,7 @@ from raftkv.client.calls.tracing import traceparent
 from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.connections.timing import PATIENCE_MIN_S
+from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MIN_S
 from raftkv.client.errors import DeadlineExceeded, NoLeaderInTime, RaftkvError
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import RepeatableTimeout, Timeout
@@ -134,8 +134,8 @@ def _read_timeout_s(
         )
     )
     attempt_s = timeout.attempt + endpoint.round_trip_s
-    if endpoint.lateness.patience.seconds > PATIENCE_MIN_S:  # a node that is steadily slow is not frozen
-        attempt_s = max(attempt_s, endpoint.lateness.patience.seconds)
+    if endpoint.lateness.timeout.seconds > ADAPTIVE_TIMEOUT_MIN_S:  # a node that is steadily slow is not frozen
+        attempt_s = max(attempt_s, endpoint.lateness.timeout.seconds)
     return attempt_timeout_s(retries.count, attempt_s=attempt_s, remaining_s=remaining_s, can_fail_over=can_fail_over)
 
 

@@ -18,7 +18,7 @@ from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerSta
 from raftkv.client.connections.node import Node
 from raftkv.client.connections.pacing import Lateness
 from raftkv.client.connections.settings import PoolSettings
-from raftkv.client.connections.timing import PATIENCE_MAX_S, SETTLED_S
+from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S, SETTLED_S
 from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import SESSION_STREAM, Method, RequestT, ResponseT, StreamedT, StreamMethod
 from raftkv.common.shield import shield
@@ -116,7 +116,7 @@ class Endpoint(Node):
         self.health_check: MultiCallable = channel.unary_unary(health.CHECK_PATH, *codec)
 
     def _report_late(self, on_late: Callable[[Endpoint, float], None], waited_s: float) -> bool:
-        on_late(self, self.lateness.patience.seconds)
+        on_late(self, self.lateness.timeout.seconds)
         return self.unary_calls_in_flight > 0
 
     @property
@@ -230,7 +230,7 @@ class Endpoint(Node):
             self.connect_error = cast("Channel", self.channel).connect_error
             return
         try:
-            await self.health_check(health.KV_SERVICE, timeout=PATIENCE_MAX_S)
+            await self.health_check(health.KV_SERVICE, timeout=ADAPTIVE_TIMEOUT_MAX_S)
         except rpc_errors() as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
                 self.connect_error = (error.details() or "").rpartition("last error: ")[2]

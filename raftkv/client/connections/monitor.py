@@ -82,9 +82,9 @@ class ClusterMonitor:
         self._cancels.pop(endpoint)()
         endpoint.cancel_streams()
 
-    def on_late(self, endpoint: Endpoint, patience_s: float) -> None:
+    def on_late(self, endpoint: Endpoint, timeout_s: float) -> None:
         """A response is late. Find out whether the connection works, and whether its node still leads."""
-        self.probe(endpoint, patience_s)
+        self.probe(endpoint, timeout_s)
         self.doubt_leader(endpoint)
 
     def doubt_leader(self, endpoint: Endpoint) -> None:
@@ -103,10 +103,10 @@ class ClusterMonitor:
 
     # --- effects ----------------------------------------------------------------------------------------------------
 
-    def probe(self, node: Endpoint, patience_s: float | None = None) -> None:
+    def probe(self, node: Endpoint, timeout_s: float | None = None) -> None:
         """Schedule a probe of this node, if it is connected."""
         if node in self._watchdogs and node.is_ready():
-            self._watchdogs[node].probe(patience_s)
+            self._watchdogs[node].probe(timeout_s)
 
     def find_leader(self) -> None:
         """Ask the nodes for their status."""

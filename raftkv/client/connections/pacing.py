@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.client.connections.node import Node
-from raftkv.client.connections.timing import PATIENCE_MAX_S, Patience
+from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S, AdaptiveTimeout
 from raftkv.common.randomness import RANDOM
 
 SAVINGS_S: Final = 6.0  # the budget holds at most what it gains in this time
@@ -37,11 +37,11 @@ class Budget:
 
 
 class Lateness:
-    """Notices when a response takes longer than the `patience` allows. A steadily slow cluster is never late."""
+    """Notices when a response takes longer than the adaptive `timeout`. A steadily slow cluster is never late."""
 
     def __init__(self, on_late: Callable[[float], bool]) -> None:
         """`on_late` gets the time waited. While it returns True, it is called again whenever that time has doubled."""
-        self.patience: Final = Patience()
+        self.timeout: Final = AdaptiveTimeout()
         self.is_late = False
         self._on_late, self._loop = on_late, asyncio.get_running_loop()
         self._node: Node | None = None  # from which a response is awaited
@@ -56,11 +56,11 @@ class Lateness:
 
     def asked(self, node: Node, term: int) -> None:
         """A request was sent."""
-        self.patience.on_term(term)
+        self.timeout.on_term(term)
         if self._node is None:
             self._node, self._since, self._is_round_trip = node, self._loop.time(), True
             if self._timer is None:  # one timer serves many quick requests
-                self._timer = self._loop.call_later(self.patience.seconds, self._check)
+                self._timer = self._loop.call_later(self.timeout.seconds, self._check)
 
     def answered(self, *, awaits_more: bool, in_vain: bool = False) -> None:
         """A response has arrived, or the wait has ended `in_vain`."""
@@ -69,7 +69,7 @@ class Lateness:
             return
         took_s = now - self._since
         if not in_vain:
-            self.patience.learn(took_s, now)
+            self.timeout.learn(took_s, now)
             if took_s < node.round_trip_s and self._is_round_trip:
                 node.round_trip_s = took_s
         self._node, self._since, self._is_round_trip = node if awaits_more else None, now, False
@@ -81,11 +81,11 @@ class Lateness:
         self._timer, self.is_late = None, False
         if self._node is not None:
             waited_s = self.waited_s
-            left_s = self.patience.seconds + self._node.round_trip_s - waited_s
+            left_s = self.timeout.seconds + self._node.round_trip_s - waited_s
             self.is_late = left_s < 0.001
             if self.is_late and not self._on_late(waited_s):
                 self._node, self.is_late = None, False
             else:
                 self._timer = self._loop.call_later(
-                    min(waited_s if self.is_late else left_s, PATIENCE_MAX_S), self._check
+                    min(waited_s if self.is_late else left_s, ADAPTIVE_TIMEOUT_MAX_S), self._check
                 )

@@ -13,8 +13,8 @@ from typing import Final
 from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 
-PATIENCE_MIN_S: Final = 0.075  # a third of the time in which a cluster replaces a silent leader
-PATIENCE_MAX_S: Final = 2.0  # also how long a connection with open streams may be silent
+ADAPTIVE_TIMEOUT_MIN_S: Final = 0.075  # a third of the time in which a cluster replaces a silent leader
+ADAPTIVE_TIMEOUT_MAX_S: Final = 2.0  # also how long a connection with open streams may be silent
 SETTLED_S: Final = 10.0  # after this long, a connection's earlier trouble is forgotten
 QUESTION_TIMEOUT_S: Final = 10.0  # for a call that no caller waits for
 
@@ -41,23 +41,23 @@ HOLD_WRITES_S: Final = 3.0  # writes wait at most this long for an etcd election
 HANDOVER_S: Final = 0.1  # they wait at least this long for a handover, during which etcd drops forwarded writes
 
 
-class Patience:
+class AdaptiveTimeout:
     """How long a response may take before it is late: twice as long as the slowest recent ones."""
 
     def __init__(self) -> None:
-        self.seconds = PATIENCE_MIN_S
+        self.seconds = ADAPTIVE_TIMEOUT_MIN_S
         self._term, self._learned_at = 0, 0.0
 
     def on_term(self, term: int) -> None:
         """Forget the delays of an earlier term, and of the failover that ended it."""
         if term != self._term:
-            self._term, self.seconds = term, PATIENCE_MIN_S
+            self._term, self.seconds = term, ADAPTIVE_TIMEOUT_MIN_S
 
     def learn(self, took_s: float, now: float) -> None:
         """Grow in steps, so that one outage teaches little. Shrink by the second, or quick reads hide slow writes."""
         if 2 * took_s > self.seconds or now > self._learned_at + 1:
-            wanted_s = max(2 * took_s, 0.9 * self.seconds, PATIENCE_MIN_S)
-            self.seconds, self._learned_at = min(wanted_s, 3 * self.seconds, PATIENCE_MAX_S), now
+            wanted_s = max(2 * took_s, 0.9 * self.seconds, ADAPTIVE_TIMEOUT_MIN_S)
+            self.seconds, self._learned_at = min(wanted_s, 3 * self.seconds, ADAPTIVE_TIMEOUT_MAX_S), now
 
 
 class Slack:
@@ -74,7 +74,7 @@ class Slack:
     def learn(self, took_s: float, round_trip_s: float, now: float) -> None:
         """Learn from a probe. After a freeze, `round_trip_s` is its length, and the next probe replaces the slack."""
         kept_s = before_s if (before_s := self.seconds(now)) > 2 * round_trip_s else 0.0
-        self._seconds, self._learned_at = min(max(2 * took_s, kept_s), PATIENCE_MAX_S), now
+        self._seconds, self._learned_at = min(max(2 * took_s, kept_s), ADAPTIVE_TIMEOUT_MAX_S), now
         if took_s > BUSY_PROBE_S:
             self._slow_at = now
 

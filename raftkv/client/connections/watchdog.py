@@ -61,7 +61,7 @@ class Watchdog:
         self._slack = timing.Slack()
         self._probe_requested = asyncio.Event()
         self._must_move_streams = self._is_draining = False
-        self._timer = asyncio.get_running_loop().call_later(timing.PATIENCE_MAX_S, self._check_streams)
+        self._timer = asyncio.get_running_loop().call_later(timing.ADAPTIVE_TIMEOUT_MAX_S, self._check_streams)
         self._remedy: asyncio.Task[None] | None = None
         self.replacement: Endpoint | None = None  # it belongs to the caller once it is set
         self.ended: Final = group.create_task(endpoint.wait_for_state_change(READY))
@@ -78,11 +78,11 @@ class Watchdog:
         for task in filter(None, (*self._tasks, self._remedy)):
             task.cancel()
 
-    def probe(self, patience_s: float | None = None) -> None:
+    def probe(self, timeout_s: float | None = None) -> None:
         """Request a probe. If a late response is the reason, the probe gets as much time as that had."""
-        if patience_s is not None:
+        if timeout_s is not None:
             self._endpoint.late_at = self._endpoint.clock()
-            self._probe_timeout_s = max(timing.PROBE_MIN_S, patience_s)
+            self._probe_timeout_s = max(timing.PROBE_MIN_S, timeout_s)
         self._probe_requested.set()
 
     def review(self) -> None:
@@ -125,11 +125,17 @@ class Watchdog:
 
     def _check_streams(self) -> None:
         endpoint = self._endpoint
-        left_s = endpoint.probe_at - endpoint.clock() if any(endpoint.open_streams.values()) else timing.PATIENCE_MAX_S
-        if left_s < timing.PATIENCE_MIN_S:
-            left_s = timing.PATIENCE_MAX_S
+        left_s = (
+            endpoint.probe_at - endpoint.clock()
+            if any(endpoint.open_streams.values())
+            else timing.ADAPTIVE_TIMEOUT_MAX_S
+        )
+        if left_s < timing.ADAPTIVE_TIMEOUT_MIN_S:
+            left_s = timing.ADAPTIVE_TIMEOUT_MAX_S
             self._probe_requested.set()
-        self._timer = asyncio.get_running_loop().call_later(min(left_s, timing.PATIENCE_MAX_S), self._check_streams)
+        self._timer = asyncio.get_running_loop().call_later(
+            min(left_s, timing.ADAPTIVE_TIMEOUT_MAX_S), self._check_streams
+        )
 
     async def _send_probes(self) -> None:
         while await self._probe_requested.wait():
@@ -177,7 +183,10 @@ class Watchdog:
             await asyncio.sleep(timing.SILENCE_S)
         else:
             self._probe_requested.clear()
-            self._probe_timeout_s, endpoint.probe_at = timing.SILENCE_S, endpoint.clock() + timing.PATIENCE_MAX_S
+            self._probe_timeout_s, endpoint.probe_at = (
+                timing.SILENCE_S,
+                endpoint.clock() + timing.ADAPTIVE_TIMEOUT_MAX_S,
+            )
             took_s = endpoint.clock() - self._probed_at
             self._slack.learn(took_s, endpoint.round_trip_s, endpoint.clock())
             view.on_probe_answered(endpoint, took_s, was_suspect=was_suspect)

@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 from raftkv.client.connections.endpoint import Cancellable, Endpoint
 from raftkv.client.connections.health import LIVENESS
 from raftkv.client.connections.pool import Pool
-from raftkv.client.connections.timing import PATIENCE_MAX_S, QUESTION_TIMEOUT_S, SILENCE_S
+from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S, QUESTION_TIMEOUT_S, SILENCE_S
 from raftkv.common.backoff import Backoff
 from raftkv.rpc.channel import StreamCall
 from raftkv.rpc.grpc_library import rpc_errors
@@ -34,7 +34,7 @@ CHECK_INTERVAL_S: Final = 1.0
 CHECKS_PER_S_MAX: Final = 100  # for one endpoint
 RARE_PROBE_INTERVAL_S: Final = 10.0
 # A call that stays late is reported to the watchdog again within this time.
-LATE_REPORT_S: Final = PATIENCE_MAX_S + SILENCE_S
+LATE_REPORT_S: Final = ADAPTIVE_TIMEOUT_MAX_S + SILENCE_S
 # A healthy node leaves some calls unanswered too, so the patience grows each time that a call is opened again.
 PATIENCE: Final = Backoff(2.0, 15.0)
 

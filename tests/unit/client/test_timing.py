@@ -14,16 +14,16 @@ def nothing(*_, **__):
     return 0
 
 
-def never_shrink(patience, took_s, now):
-    patience.seconds = max(patience.seconds, min(2 * took_s, 3 * patience.seconds, timing.PATIENCE_MAX_S))
+def never_shrink(timeout, took_s, now):
+    timeout.seconds = max(timeout.seconds, min(2 * took_s, 3 * timeout.seconds, timing.ADAPTIVE_TIMEOUT_MAX_S))
 
 
-def grow_at_once(patience, took_s, now):
-    patience.seconds = max(patience.seconds, min(2 * took_s, timing.PATIENCE_MAX_S))
+def grow_at_once(timeout, took_s, now):
+    timeout.seconds = max(timeout.seconds, min(2 * took_s, timing.ADAPTIVE_TIMEOUT_MAX_S))
 
 
 def keep_all_slack(slack, took_s, round_trip_s, now):
-    slack._seconds, slack._learned_at = min(max(2 * took_s, slack.seconds(now)), timing.PATIENCE_MAX_S), now
+    slack._seconds, slack._learned_at = min(max(2 * took_s, slack.seconds(now)), timing.ADAPTIVE_TIMEOUT_MAX_S), now
 
 
 def pause_as_for_etcd(retries, *, is_raftkv):
@@ -36,10 +36,10 @@ def urgent_if_unhealthy(members):
 
 # The scenario, a limit between its results with and without the rule, and the patch that removes the rule
 RULES = [
-    (scenarios.backlog_beside_slow_replication, 2, (timing.Patience, "learn", nothing)),
-    (scenarios.failure_after_a_slow_term, 0.5, (timing.Patience, "on_term", nothing)),
-    (scenarios.failure_long_after_a_slow_spell, 0.5, (timing.Patience, "learn", never_shrink)),
-    (scenarios.failure_after_one_slow_put, 1, (timing.Patience, "learn", grow_at_once)),
+    (scenarios.backlog_beside_slow_replication, 2, (timing.AdaptiveTimeout, "learn", nothing)),
+    (scenarios.failure_after_a_slow_term, 0.5, (timing.AdaptiveTimeout, "on_term", nothing)),
+    (scenarios.failure_long_after_a_slow_spell, 0.5, (timing.AdaptiveTimeout, "learn", never_shrink)),
+    (scenarios.failure_after_one_slow_put, 1, (timing.AdaptiveTimeout, "learn", grow_at_once)),
     (scenarios.repeated_lists_on_overloaded_nodes, 25, (timing.Slack, "learn", nothing)),
     (scenarios.failure_after_one_freeze, 1, (timing.Slack, "learn", keep_all_slack)),
     (scenarios.failure_long_after_an_overload, 0.5, (timing, "SLACK_HALF_LIFE_S", 1e9)),
