@@ -17,7 +17,7 @@ from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.trailers import ERROR_TRAILER
 
 # etcd finishes hashing a password even if the caller has left, so repeating a slow login only makes it slower. Like
-# any read, a login still leaves a node that ignores probes; see also `Slack.has_lost_login`.
+# any read, a login still leaves a node that ignores probes; see also `ProbeMargin.has_lost_login`.
 TIMEOUT: Final = Timeout(total=120.0, attempt=60.0)
 # The error codes which mean that authentication is off. Nodes that predate authentication return UNIMPLEMENTED.
 NO_TOKEN_NEEDED: Final = ("AUTH_NOT_ENABLED", "UNIMPLEMENTED")

@@ -23,7 +23,7 @@ SILENCE_S: Final = 0.5  # the time for any other probe, after which the streams 
 LOGIN_SILENCE_S: Final = 2.0  # the same during a login, since hashing many passwords can silence a node
 BUSY_PROBE_S: Final = 0.1  # a probe that takes longer shows that an etcd may be hashing passwords
 SILENT_WAITS_PER_FAILURE: Final = 5  # so that a frozen node opens its breaker, but a short pause does not
-SLACK_HALF_LIFE_S: Final = 5.0
+PROBE_MARGIN_HALF_LIFE_S: Final = 5.0
 DRAIN_SPREAD_S: Final = 4.0  # a stopping node still serves, so its clients leave one after another
 DRAINING_HEALTH_PAUSE_S: Final = 5.0  # such a node ends each new health stream at once
 
@@ -60,7 +60,7 @@ class AdaptiveTimeout:
             self.seconds, self._learned_at = min(wanted_s, 3 * self.seconds, ADAPTIVE_TIMEOUT_MAX_S), now
 
 
-class Slack:
+class ProbeMargin:
     """The extra time for the probes of an overloaded node: twice the time of the slowest recent ones."""
 
     def __init__(self) -> None:
@@ -68,11 +68,11 @@ class Slack:
         self._slow_at = -math.inf
 
     def seconds(self, now: float) -> float:
-        """Return the slack, which fades."""
-        return self._seconds * float(0.5 ** (abs(now - self._learned_at) / SLACK_HALF_LIFE_S))
+        """Return the margin, which fades."""
+        return self._seconds * float(0.5 ** (abs(now - self._learned_at) / PROBE_MARGIN_HALF_LIFE_S))
 
     def learn(self, took_s: float, round_trip_s: float, now: float) -> None:
-        """Learn from a probe. After a freeze, `round_trip_s` is its length, and the next probe replaces the slack."""
+        """Learn from a probe. After a freeze, `round_trip_s` is its length, and the next probe replaces the margin."""
         kept_s = before_s if (before_s := self.seconds(now)) > 2 * round_trip_s else 0.0
         self._seconds, self._learned_at = min(max(2 * took_s, kept_s), ADAPTIVE_TIMEOUT_MAX_S), now
         if took_s > BUSY_PROBE_S:

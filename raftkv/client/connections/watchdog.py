@@ -58,7 +58,7 @@ class Watchdog:
         self._dial_all = dial_all
         self._started_at = self._probed_at = endpoint.clock()
         self._probe_timeout_s = timing.SILENCE_S
-        self._slack = timing.Slack()
+        self._probe_margin = timing.ProbeMargin()
         self._probe_requested = asyncio.Event()
         self._must_move_streams = self._is_draining = False
         self._timer = asyncio.get_running_loop().call_later(timing.ADAPTIVE_TIMEOUT_MAX_S, self._check_streams)
@@ -70,7 +70,7 @@ class Watchdog:
     @property
     def extra_s(self) -> float:
         """What each timeout gets on top, so that a node that is far away or overloaded is not taken for a dead one."""
-        return max(self._endpoint.round_trip_s, self._slack.seconds(self._endpoint.clock()))
+        return max(self._endpoint.round_trip_s, self._probe_margin.seconds(self._endpoint.clock()))
 
     def stop(self) -> None:
         """End the tasks."""
@@ -188,10 +188,10 @@ class Watchdog:
                 endpoint.clock() + timing.ADAPTIVE_TIMEOUT_MAX_S,
             )
             took_s = endpoint.clock() - self._probed_at
-            self._slack.learn(took_s, endpoint.round_trip_s, endpoint.clock())
+            self._probe_margin.learn(took_s, endpoint.round_trip_s, endpoint.clock())
             view.on_probe_answered(endpoint, took_s, was_suspect=was_suspect)
             is_etcd_login = self._pool.login.is_required and endpoint.health is Health.SERVICE_UNKNOWN
-            if is_etcd_login and self._slack.has_lost_login(endpoint.lateness.waited_s, endpoint.clock()):
+            if is_etcd_login and self._probe_margin.has_lost_login(endpoint.lateness.waited_s, endpoint.clock()):
                 endpoint.cancel_streams()
 
     async def _apply_remedies(self) -> None:

@@ -22,8 +22,8 @@ def grow_at_once(timeout, took_s, now):
     timeout.seconds = max(timeout.seconds, min(2 * took_s, timing.ADAPTIVE_TIMEOUT_MAX_S))
 
 
-def keep_all_slack(slack, took_s, round_trip_s, now):
-    slack._seconds, slack._learned_at = min(max(2 * took_s, slack.seconds(now)), timing.ADAPTIVE_TIMEOUT_MAX_S), now
+def keep_the_whole_margin(margin, took_s, round_trip_s, now):
+    margin._seconds, margin._learned_at = min(max(2 * took_s, margin.seconds(now)), timing.ADAPTIVE_TIMEOUT_MAX_S), now
 
 
 def pause_as_for_etcd(retries, *, is_raftkv):
@@ -40,9 +40,9 @@ RULES = [
     (scenarios.failure_after_a_slow_term, 0.5, (timing.AdaptiveTimeout, "on_term", nothing)),
     (scenarios.failure_long_after_a_slow_spell, 0.5, (timing.AdaptiveTimeout, "learn", never_shrink)),
     (scenarios.failure_after_one_slow_put, 1, (timing.AdaptiveTimeout, "learn", grow_at_once)),
-    (scenarios.repeated_lists_on_overloaded_nodes, 25, (timing.Slack, "learn", nothing)),
-    (scenarios.failure_after_one_freeze, 1, (timing.Slack, "learn", keep_all_slack)),
-    (scenarios.failure_long_after_an_overload, 0.5, (timing, "SLACK_HALF_LIFE_S", 1e9)),
+    (scenarios.repeated_lists_on_overloaded_nodes, 25, (timing.ProbeMargin, "learn", nothing)),
+    (scenarios.failure_after_one_freeze, 1, (timing.ProbeMargin, "learn", keep_the_whole_margin)),
+    (scenarios.failure_long_after_an_overload, 0.5, (timing, "PROBE_MARGIN_HALF_LIFE_S", 1e9)),
     (scenarios.breakers_opened_by_a_pause, 0, (timing, "SILENT_WAITS_PER_FAILURE", 1)),
     (scenarios.freezes_that_open_no_breaker, 0, (timing, "SILENT_WAITS_PER_FAILURE", 1000)),
     (scenarios.repeated_logins_at_a_busy_node, 0, (timing, "LOGIN_SILENCE_S", timing.SILENCE_S)),
@@ -81,7 +81,7 @@ async def test_without_the_rule(virtual, monkeypatch, scenario, limit, removal):
     ("waited_s", "probe_s", "is_lost"), [(2.4, 0.002, True), (2.4, 0.5, False), (1.2, 0.002, False)]
 )
 def test_etcd_has_lost_a_login_only_if_it_was_never_busy_meanwhile(waited_s, probe_s, is_lost):
-    slack = timing.Slack()
+    margin = timing.ProbeMargin()
     for took_s, now in ((1, 50), (probe_s, 99), (0.002, 100)):
-        slack.learn(took_s, 0.001, now)
-    assert slack.has_lost_login(waited_s, 100) == is_lost
+        margin.learn(took_s, 0.001, now)
+    assert margin.has_lost_login(waited_s, 100) == is_lost
