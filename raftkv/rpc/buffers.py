@@ -2,8 +2,8 @@
 
 Flow control bounds each connection, but not their sum, and it does not stop a handler from producing a response that
 nobody reads. So a server counts what its calls hold. A large response waits until there is room for it, and stalled
-calls give way to it. If small ones exceed the limit, the calls that have waited longest are ended. A client that keeps
-up is rarely among them, and nobody has to be identified first.
+calls are preempted for it. If small ones exceed the limit, the calls that have waited longest are ended. A client that
+keeps up is rarely among them, and nobody has to be identified first.
 
 In this package, *room* means the spare capacity under these limits on memory.
 """
@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 STALLED_S: Final = 2.0
-"""A call that has not moved for this long gives way to a response that is waiting for room."""
+"""A call that has not moved for this long is preempted for a response that is waiting for room."""
 ROOM_POLL_S: Final = 0.02
 SMALL_BYTES_MAX: Final = 64 << 10
 """A response of at most this size never waits for room."""

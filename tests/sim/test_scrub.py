@@ -358,7 +358,7 @@ async def test_a_node_without_a_leader_checks_itself(virtual):
     await until(lambda: "replica_damaged" in conditions(virtual.members[0]), scrub.ASK_WAIT_S + 5)
 
 
-async def test_passes_repeat_and_give_way_to_defragmentation_until_that_is_reported(virtual, monkeypatch):
+async def test_passes_repeat_and_are_preempted_by_defragmentation_until_that_is_reported(virtual, monkeypatch):
     monkeypatch.setattr(scrub, "INTERVAL_S", 60)
     monkeypatch.setattr(scrub, "OVERDUE_S", 180)
     [member] = await virtual.start(1)
@@ -375,7 +375,7 @@ async def test_passes_repeat_and_give_way_to_defragmentation_until_that_is_repor
     await until(lambda: not conditions(member), 20)
 
 
-async def test_a_pass_gives_way_if_the_tables_that_it_keeps_fill_the_disk(virtual, monkeypatch):
+async def test_a_pass_is_preempted_if_the_tables_that_it_keeps_fill_the_disk(virtual, monkeypatch):
     monkeypatch.setattr(scrub, "STEP_COST", 1)
     [member] = await virtual.start(1)
     async with virtual.client() as client:

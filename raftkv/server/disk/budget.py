@@ -92,7 +92,7 @@ class DiskBudget:
         """Return how many bytes can be reserved now; see `reserve`. The result may be negative."""
         free_bytes, total_bytes = self._disk_space()
         kept_bytes = reserve_bytes(total_bytes)
-        if may_borrow:  # the other claims give way first
+        if may_borrow:  # the other claims are preempted first
             kept_bytes = _unlent_bytes(kept_bytes, self.is_shielded)
             return free_bytes - kept_bytes - sum(claim.size_bytes for claim in self._claims if claim.borrows)
         if makes_room:
@@ -137,7 +137,7 @@ class DiskBudget:
         """
         borrows = may_borrow and self.room() < size_bytes
         if (room := self.room(makes_room=makes_room, may_borrow=borrows)) < size_bytes:
-            self._give_way(size_bytes - room, is_urgent=may_borrow)  # so that the next attempt fits
+            self._preempt_reads(size_bytes - room, is_urgent=may_borrow)  # so that the next attempt fits
             free_bytes, _ = self._disk_space()
             needed_bytes = free_bytes - room + size_bytes
             raise NoRoom(
@@ -158,7 +158,7 @@ class DiskBudget:
                 raise
             raise NoRoom(f"{purpose} was given up, because the node's disk has filled up meanwhile") from None
 
-    def _give_way(self, missing_bytes: int, *, is_urgent: bool) -> None:
+    def _preempt_reads(self, missing_bytes: int, *, is_urgent: bool) -> None:
         """End the scrub if the kept tables make up for `missing_bytes`. For urgent work, end clients' reads next."""
         reads, now = self.long_reads, self._checked_at
         if (reads.has_scrub or (is_urgent and reads.has_old(now))) and self._replaced_bytes() >= missing_bytes:

@@ -95,7 +95,7 @@ class Defragmenter:
         storage = self._storage
         while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
             await asyncio.sleep(self._tick_s)
-        # If readers are open, pause and retry once after `NoRoom`. Most readers finish or are interrupted soon, which
+        # If readers are open, pause and retry once after `NoRoom`. Most readers finish or are preempted soon, which
         # frees the tables that they keep.
         may_wait = storage.state.has_readers
         self.bytes_left = max(1, storage.state.size_bytes())

@@ -1,4 +1,4 @@
-"""The reads of the state that last as long as a client likes, and that must give way before they cost too much.
+"""The reads of the state that last as long as a client likes, and that must be preempted before they cost too much.
 
 Such a read holds a view. A view keeps the tables that LevelDB has replaced since on disk, and the memtables of its
 moment in memory. Views that were taken during the same memtable share it.
@@ -35,7 +35,7 @@ class LongRead:
     """A read counts until it is passed to `LongReads.remove`, or until nothing refers to this object any more."""
 
     purpose: str
-    give_way: Callable[[NoRoom], None]
+    preempt: Callable[[NoRoom], None]
     seen_at: float | None = None  # the time of the first `check`
     memtable: int = 0  # as of that time
 
@@ -46,13 +46,13 @@ class LongReads:
     def __init__(self) -> None:
         self._reads: weakref.WeakKeyDictionary[LongRead, None] = weakref.WeakKeyDictionary()  # oldest first
 
-    def add(self, purpose: str, give_way: Callable[[NoRoom], None]) -> LongRead:
-        """Note a long read. `give_way` is called once at most, with the client's error, and must release the view.
+    def add(self, purpose: str, preempt: Callable[[NoRoom], None]) -> LongRead:
+        """Note a long read. `preempt` is called once at most, with the client's error, and must release the view.
 
         Args:
             purpose: what the read is for, as the subject of a sentence.
         """
-        self._reads[read := LongRead(purpose, give_way)] = None
+        self._reads[read := LongRead(purpose, preempt)] = None
         return read
 
     def remove(self, read: LongRead) -> None:
@@ -61,20 +61,20 @@ class LongReads:
 
     @contextlib.asynccontextmanager
     async def interruptible(self, purpose: str) -> AsyncIterator[None]:
-        """Note a long read for the duration of the block, which gives way by being cancelled.
+        """Note a long read for the duration of the block, which is cancelled to preempt it.
 
         Raises:
-            NoRoom: the read has had to give way.
+            NoRoom: the read was preempted.
         """
         errors: list[NoRoom] = []
 
-        def give_way(error: NoRoom) -> None:
+        def preempt(error: NoRoom) -> None:
             errors.append(error)
             interrupt.reschedule(0.0)  # a deadline in the past fires immediately
 
         try:
             async with time_limits.timeout(None) as interrupt:
-                read = self.add(purpose, give_way)
+                read = self.add(purpose, preempt)
                 try:
                     yield
                 finally:
@@ -123,4 +123,4 @@ class LongReads:
 
     def _end(self, read: LongRead, reason: str) -> None:
         self.remove(read)
-        read.give_way(NoRoom(f"{read.purpose} was given up, because {reason}"))
+        read.preempt(NoRoom(f"{read.purpose} was given up, because {reason}"))

@@ -187,7 +187,7 @@ class BackgroundReads:
     ) -> Callable[[], Coroutine[Any, Any, Payload]]:
         """Return a function that calls `finish_write`, for a response that waits until the client reads again."""
 
-        def give_way(_: NoRoom) -> None:
+        def preempt(_: NoRoom) -> None:
             lazy_response.reader = None
 
         async def finish_now() -> Payload:
@@ -199,7 +199,7 @@ class BackgroundReads:
             return await self.finish_write(lazy_response, context)
 
         long_reads = self._node.disk_budget.long_reads
-        waiting = long_reads.add("waiting for a client to read", give_way)
+        waiting = long_reads.add("waiting for a client to read", preempt)
         return finish_now
 
     def may_be_too_much_work(self, request: TxnRequest) -> bool:
@@ -381,11 +381,11 @@ class BackgroundReads:
             else:  # the thread may still be reading a chunk
                 next_chunk.add_done_callback(close_view)
 
-        def give_way(error: NoRoom) -> None:
+        def preempt(error: NoRoom) -> None:
             errors.append(error)
             release_view()
 
-        streaming = node.disk_budget.long_reads.add("streaming the range", give_way)
+        streaming = node.disk_budget.long_reads.add("streaming the range", preempt)
         try:
             while not errors:
                 next_chunk = self._submit(lambda: next(chunks))

@@ -157,7 +157,7 @@ class SnapshotSender:
             snapshot_index = self._catch_up_indexes[peer] = file.meta.index
             started_at = self._clock()
             log.info("snapshot_sending", index=snapshot_index, bytes=file.size)
-            # The file exists, but must give way if the disk fills up.
+            # The file exists, but its transfer is preempted if the disk fills up.
             async with budget.reserve(_PURPOSE, 0, may_borrow=True):
                 sent_bytes = await self._transfer(peer, file, term)
             ok = True

@@ -159,7 +159,7 @@ def test_a_node_stops_during_a_backup_that_nobody_reads(nodes, client, disk):
 
 
 @pytest.mark.full
-def test_a_stalled_backup_gives_way_before_its_tables_stop_writes(nodes, client, disk):
+def test_a_stalled_backup_is_preempted_before_its_tables_stop_writes(nodes, client, disk):
     load(client, disk, 40)
     disk.leave_free(RESERVE_MIB + 20)  # no room for a copy, so a thread reads a view
     free_bytes = shutil.disk_usage(disk.path).free

@@ -208,7 +208,7 @@ def unread_responses(site: Site, name: str) -> None:
         for _ in range(16):
             body = b"\0" + len(request).to_bytes(4) + request
             connections.enter_context(slow_client(site, "/raftkv.v1.KV/Range", 20, body, ends=True, user="shop"))
-        time.sleep(4 * STALLED_S)  # stalled responses give way to waiting ones, which must reuse their memory
+        time.sleep(4 * STALLED_S)  # stalled responses are preempted for waiting ones, which must reuse their memory
         assert len(site.root.range("shop/big/", prefix=True).items) == BIG_KEYS
         assert site.memory_mib() - before < 200
 

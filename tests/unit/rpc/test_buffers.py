@@ -1,4 +1,4 @@
-"""What slow clients hold is bounded, and those that have waited longest give way."""
+"""What slow clients hold is bounded, and those that have waited longest are preempted."""
 
 from __future__ import annotations
 

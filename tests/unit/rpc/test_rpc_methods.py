@@ -483,7 +483,7 @@ async def test_a_stream_beyond_the_limit_is_refused_until_another_ends(monkeypat
             await handler.cancelled.wait()
 
 
-async def test_the_oldest_unfinished_request_gives_way() -> None:
+async def test_the_oldest_unfinished_request_is_preempted() -> None:
     async with serving(unary_echo=echo) as (server, address), grpc.aio.insecure_channel(address) as channel:
         server.buffers = buffers = Buffers(1, 1 << 30, 0)
         older = channel.stream_stream("/t.T/echo")(timeout=20)

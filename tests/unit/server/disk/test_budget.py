@@ -27,7 +27,7 @@ async def test_the_same_bytes_are_not_promised_twice(budget):
         assert budget.room() == 0
 
 
-async def test_work_gives_way_before_the_disk_counts_as_full(budget):
+async def test_work_is_preempted_before_the_disk_counts_as_full(budget):
     async def work():
         async with budget.reserve("copying", 1000):
             budget.free = RESERVE_BYTES - 1
@@ -61,7 +61,7 @@ async def test_a_defragmentation_may_use_a_full_disk_which_stays_full(budget):
         assert (budget.is_full, budget.room(makes_room=True)) == (True, 0)
 
 
-async def test_work_that_has_borrowed_gives_way_before_the_disk_counts_as_full(budget):
+async def test_work_that_has_borrowed_is_preempted_before_the_disk_counts_as_full(budget):
     async def work():
         async with budget.reserve("sending", 2000, may_borrow=True):
             budget.free = RESERVE_BYTES // 2
@@ -110,7 +110,7 @@ def test_a_reader_ends_once_it_alone_keeps_a_disk_full(budget, stalled_read):
     for missing_bytes, is_ended in ((501, False), (500, True)):
         budget.free = RESERVE_BYTES - missing_bytes
         budget.check(10, lambda: 500)
-        assert (budget.is_full, stalled_read.give_way.called) == (True, is_ended)
+        assert (budget.is_full, stalled_read.preempt.called) == (True, is_ended)
 
 
 async def test_a_reader_ends_for_a_snapshot_that_lacks_its_space(budget, stalled_read):
@@ -119,10 +119,10 @@ async def test_a_reader_ends_for_a_snapshot_that_lacks_its_space(budget, stalled
         size_bytes = budget.room(may_borrow=may_borrow) + missing_bytes
         with pytest.raises(NoRoom):
             await budget.reserve("sending", size_bytes, may_borrow=may_borrow).__aenter__()
-        assert stalled_read.give_way.called == is_ended
+        assert stalled_read.preempt.called == is_ended
 
 
-async def test_the_scrub_gives_way_first_and_to_work_that_lacks_its_space(budget):
+async def test_the_scrub_is_preempted_first_and_for_work_that_lacks_its_space(budget):
     ended = []
 
     def add(purpose):

@@ -13,7 +13,7 @@ from raftkv.server.errors import NoRoom
 MIB = 1 << 20
 
 
-def test_the_oldest_reads_of_a_purpose_give_way_when_too_many_memtables_are_kept():
+def test_the_oldest_reads_of_a_purpose_are_preempted_when_too_many_memtables_are_kept():
     reads, ended = LongReads(), []
     kept = [reads.add("a backup", lambda _: ended.append("backup"))]
     for memtable in range(MEMTABLES_MAX + 2):
@@ -56,7 +56,7 @@ async def test_a_block_is_interrupted_with_the_reason():
         (True, 20 * MIB, 11 * MIB, LONG_S, True),
     ],
 )
-def test_a_read_gives_way_if_its_tables_make_the_disk_short(was_full, free_bytes, replaced_bytes, age_s, is_ended):
+def test_a_read_is_preempted_if_its_tables_make_the_disk_short(was_full, free_bytes, replaced_bytes, age_s, is_ended):
     budget, errors = DiskBudget(lambda: (free_bytes, 1 << 40)), []
     budget.is_full = was_full
     _read = budget.long_reads.add("reading", errors.append)

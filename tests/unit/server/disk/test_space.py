@@ -25,7 +25,7 @@ def merges(state):
 
 
 def test_writes_leave_room_for_the_merge_that_they_make_due(tmp_path):
-    """The clock stands still, so the space of a scrub that has given way is about to return all the time."""
+    """The clock stands still, so the space of a scrub that has been preempted is about to return all the time."""
     with closing(StateStore.open(tmp_path, create=True)) as state:
         free_bytes = 63 * MIB
         budget = DiskBudget(lambda: (free_bytes, DISK_BYTES))
@@ -33,7 +33,7 @@ def test_writes_leave_room_for_the_merge_that_they_make_due(tmp_path):
         space = space_manager(storage, spawn=mock.Mock())
         scrub = budget.long_reads.add(SCRUBBING, mock.Mock())
         budget.check(0, lambda: 8 * MIB)
-        assert scrub.give_way.called
+        assert scrub.preempt.called
         assert not budget.is_full
         space.disk.is_low = True
 
@@ -68,5 +68,5 @@ async def test_a_defragmentation_waits_for_a_scrub_that_began_during_its_pause(t
         monkeypatch.setattr(asyncio, "sleep", pause)
         with nullcontext() if has_room else pytest.raises(NoRoom):
             await space.defragmenter.defragment()
-        assert scrubs[0].give_way.called
+        assert scrubs[0].preempt.called
         storage.exit_fatal.assert_not_called()

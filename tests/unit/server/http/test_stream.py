@@ -115,7 +115,7 @@ async def test_a_response_that_is_not_read_waits_and_holds_up_no_other(client):
     assert len(json.loads((await client.response(slow))[1])["kvs"][0]["value"]) == 4_000_000
 
 
-async def test_the_oldest_unread_response_gives_way(client):
+async def test_the_oldest_unread_response_is_preempted(client):
     outgoing = client.port.server.buffers.outgoing
     slow = client.request("POST", "/v3/kv/range", b'{"limit":300000}')
     client.unread.add(slow)

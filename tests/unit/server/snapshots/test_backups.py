@@ -171,7 +171,7 @@ async def test_a_backup_whose_worker_dies_is_not_completed(node):
             await backup.read(backup.remaining_bytes)
 
 
-async def test_the_copy_gives_way_when_the_disk_fills_up_and_the_next_backup_needs_none(node, tmp_path):
+async def test_the_copy_is_preempted_when_the_disk_fills_up_and_the_next_backup_needs_none(node, tmp_path):
     async with node.backups.open(portable=False) as backup:
         node.free_bytes = RESERVE_BYTES - 1
         node.budget.check(0)
@@ -216,7 +216,7 @@ async def test_the_space_of_a_defragmentation_during_a_backup_comes_back_after_i
     assert node.state.size_bytes() < 1 << 20
 
 
-async def test_a_backup_in_a_thread_gives_way_only_if_its_tables_fill_the_disk(node):
+async def test_a_backup_in_a_thread_is_preempted_only_if_its_tables_fill_the_disk(node):
     node.state.compact()
     node.free_bytes = RESERVE_BYTES
     async with node.backups.open(portable=False) as backup:

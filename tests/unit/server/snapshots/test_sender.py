@@ -83,7 +83,7 @@ async def test_the_file_goes_if_there_is_no_retry(leader):
 
 
 @pytest.mark.slow
-async def test_a_transfer_gives_way_when_the_disk_fills_up(leader):
+async def test_a_transfer_is_preempted_when_the_disk_fills_up(leader):
     async def fill_disk(file):
         leader.free_bytes = RESERVE_BYTES - 1
         leader.budget.check(0)

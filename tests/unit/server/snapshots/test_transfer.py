@@ -271,7 +271,7 @@ async def test_a_transfer_that_a_crash_has_ended_waits_only_a_while(tmp_path: Pa
 
 
 @pytest.mark.slow
-async def test_a_transfer_gives_way_when_the_disk_fills_up(
+async def test_a_transfer_is_preempted_when_the_disk_fills_up(
     tmp_path: Path, node: Started, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = spooled(tmp_path / "sender", content())

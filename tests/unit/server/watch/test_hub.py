@@ -440,7 +440,7 @@ def test_a_large_change_waits_for_room_and_holds_up_no_other_watch() -> None:
     assert len(waiting.events[0]) == 1
 
 
-def test_a_stream_that_holds_the_room_is_asked_to_give_way() -> None:
+def test_a_stream_that_holds_the_room_is_preempted() -> None:
     node, asked = Node(), []
     node.hub._revision_bytes_max, node.hub.buffered_bytes = 32 << 20, 60 << 20
     node.hub._make_room = lambda size: asked.append(size) or True
