@@ -125,7 +125,7 @@ class WriteFailed(NodeFatal):
     """A write to disk failed, or was rejected because an earlier write had failed."""
 
     is_damage = False
-    """Whether LevelDB refuses writes because a merge has met a corrupt or unreadable table."""
+    """Whether LevelDB refuses writes because a compaction has met a corrupt or unreadable table."""
 
 
 class SyncFailed(WriteFailed):

@@ -35,11 +35,11 @@ class StateDamage:
         return CorruptState(self._path, key, fault)
 
 
-def has_merge_met_damage(path: Path) -> bool:
-    """Return whether a merge has met a corrupt or unreadable table since the database was last opened.
+def has_compaction_met_damage(path: Path) -> bool:
+    """Return whether a LevelDB compaction has met a corrupt or unreadable table since the database was last opened.
 
-    LevelDB accepts no writes after such a merge, so the node stops, and must not ask for the same merge again. Opening
-    the database again replaces the evidence.
+    LevelDB accepts no writes after such a compaction, so the node stops, and must not ask for the same compaction
+    again. Opening the database again replaces the evidence.
     """
     with contextlib.suppress(OSError), (path / "LOG").open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - _INFO_LOG_TAIL_BYTES))

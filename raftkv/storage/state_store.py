@@ -56,23 +56,24 @@ from raftkv.storage.leveldb.missing_tables import confirm_miss
 from raftkv.storage.leveldb.split_keys import protect_split_keys
 from raftkv.storage.log.keys import CRC_RESIDUE
 from raftkv.storage.recent_writes import RecentWrites
-from raftkv.storage.state_damage import StateDamage, has_merge_met_damage
+from raftkv.storage.state_damage import StateDamage, has_compaction_met_damage
 from raftkv.storage.state_view import StateView
 
 STATE_OPTIONS = EngineOptions(
-    # Twice LevelDB's default, which halves the number of flushes and merges. This makes a put 7% cheaper and costs 5 MB
-    # of memory per node.
+    # Twice LevelDB's default, which halves the number of flushes and compactions. This makes a put 7% cheaper and costs
+    # 5 MB of memory per node.
     write_buffer_bytes=8 << 20,
     cache_bytes=4 << 20,
     open_files_max=80,  # tables of 2 MiB each
     compression=None,  # halves the cost of a put; the state is small enough for any disk
-    block_bytes=8 << 10,  # a read verifies a whole block, and a merge writes each block with one call
+    block_bytes=8 << 10,  # a read verifies a whole block, and a LevelDB compaction writes each block with one call
     bloom_filter_bits=10,
 )
-_MERGE_FAULT = "a LevelDB compaction found a damaged table"
+_COMPACTION_FAULT = "a LevelDB compaction found a damaged table"
 _BEFORE_EVERY_KEY = b"\0"
-"""Each write during a rewrite also deletes this unused key. The inputs of a manual merge can have gaps, and LevelDB may
-flush a memtable into one, where it overlaps the merge's output and hides keys. One that begins here fits in no gap."""
+"""Each write during a rewrite also deletes this unused key. The inputs of a manual compaction can have gaps, and
+LevelDB may flush a memtable into one, where it overlaps the compaction's output and hides keys. One that begins here
+fits in no gap."""
 
 
 class HeldTables:
@@ -145,7 +146,7 @@ class StateStore:
             StoreDamaged: the database cannot be opened.
             CorruptRecord: the stored data is corrupt.
         """
-        repaired, is_damaged = None, has_merge_met_damage(path)
+        repaired, is_damaged = None, has_compaction_met_damage(path)
         try:
             if has_database(path) and not is_locked(path):
                 repair_manifest(path)
@@ -165,7 +166,7 @@ class StateStore:
         store = cls(engine, engine.handle)
         store.repaired = repaired
         if is_damaged:
-            store.damage.fault = _MERGE_FAULT
+            store.damage.fault = _COMPACTION_FAULT
         return store
 
     def get(self, key: bytes) -> bytes | None:
@@ -268,7 +269,7 @@ class StateStore:
             if self._retired:
                 return AFTER_EVERY_KEY, 0
             stop = self._engine.split_key(start, bytes_max)
-            return stop, self._engine.merge_bytes(start, stop)
+            return stop, self._engine.compaction_bytes(start, stop)
 
     def compact(self, start: bytes = b"", stop: bytes = AFTER_EVERY_KEY) -> None:
         """Reclaim the disk space of a range from `next_part`, or of everything.
@@ -276,7 +277,7 @@ class StateStore:
         This blocks the calling thread and `sync`, but not reads and writes.
 
         Raises:
-            CorruptState: the state is damaged. After a merge that meets damage, LevelDB accepts no writes.
+            CorruptState: the state is damaged. After a compaction that meets damage, LevelDB accepts no writes.
         """
         if self.damage.fault:
             raise self.damage.found(b"", self.damage.fault)
@@ -288,12 +289,12 @@ class StateStore:
                     self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
                 finally:
                     self._is_rewriting = False
-                if has_merge_met_damage(self.path):  # LevelDB returns no status
-                    raise self.damage.found(start, _MERGE_FAULT)
+                if has_compaction_met_damage(self.path):  # LevelDB returns no status
+                    raise self.damage.found(start, _COMPACTION_FAULT)
 
-    def prefix_merge_bytes(self, prefixes: Iterable[bytes]) -> int:
+    def prefix_compaction_bytes(self, prefixes: Iterable[bytes]) -> int:
         """Return the free space that `compact_prefixes` needs."""
-        return max(self._engine.merge_bytes(prefix, prefix + AFTER_EVERY_KEY) for prefix in prefixes)
+        return max(self._engine.compaction_bytes(prefix, prefix + AFTER_EVERY_KEY) for prefix in prefixes)
 
     def compact_prefixes(self, prefixes: Iterable[bytes]) -> None:
         """Drop the deleted keys that begin with one of `prefixes`. This blocks like `compact`."""
@@ -307,7 +308,7 @@ class StateStore:
         """Delete the tables that were replaced while a reader had them. This blocks like `compact`."""
         with self._maintenance_lock:
             if not self._retired and self._engine.unused_bytes():
-                # LevelDB looks for unused files only after a flush or a merge. Compacting an empty range flushes.
+                # LevelDB looks for unused files only after a flush or a compaction. Compacting an empty range flushes.
                 self._engine.compact(AFTER_EVERY_KEY, AFTER_EVERY_KEY + b"\0")
 
     def forget_closed_readers(self) -> None:
@@ -334,10 +335,10 @@ class StateStore:
         return self._engine.size_bytes()
 
     def replaced_bytes(self) -> int:
-        """Return how much of `size_bytes` is tables that were kept for readers, or that a running merge is writing."""
+        """Return how much of `size_bytes` is tables that were kept for readers, or that LevelDB is still writing."""
         return self._engine.unused_bytes()
 
-    def due_merge_bytes(self) -> int:
+    def due_compaction_bytes(self) -> int:
         """Return the free space that LevelDB may take by itself, to merge what has been written so far."""
         return self._engine.recent_bytes()
 

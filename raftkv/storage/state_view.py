@@ -1,8 +1,8 @@
 """`StateView`, the state at one moment, without a LevelDB snapshot.
 
-While a snapshot is open, a merge can split the versions of one key between two tables, and a later merge can then bring
-a deleted key back (see `leveldb.split_keys`). An open iterator also shows one moment, but has no effect on merges. It
-keeps the tables and memtables of that moment instead.
+While a snapshot is open, a LevelDB compaction can split the versions of one key between two tables, and a later one can
+then bring a deleted key back (see `leveldb.split_keys`). An open iterator also shows one moment, but has no effect on
+compactions. It keeps the tables and memtables of that moment instead.
 
 A view therefore owns one iterator, the *cursor*, and all its iterations take turns with it, a batch at a time. A lookup
 with the cursor would miss the Bloom filters and step over deleted keys, so `get` reads the live database unless the key

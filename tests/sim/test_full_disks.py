@@ -187,14 +187,14 @@ async def test_a_leader_without_room_for_a_snapshot_hands_over(cluster, monkeypa
 @in_virtual_time
 async def test_a_full_node_defragments_by_itself_as_soon_as_that_fits(cluster):
     [member] = await start(cluster, 1)
-    state, merges = member.node.storage.state, []
+    state, compactions = member.node.storage.state, []
     await leave_free(5, member)
-    state.size_bytes, state.compact = lambda: 100 * MIB, lambda *bounds: merges.append(bounds)
+    state.size_bytes, state.compact = lambda: 100 * MIB, lambda *bounds: compactions.append(bounds)
     state.next_part = lambda *_: (AFTER_EVERY_KEY, 50 * MIB)
     await asyncio.sleep(5)
-    assert not merges
+    assert not compactions
     await leave_free(100, member)
-    assert merges
+    assert compactions
 
 
 @in_virtual_time

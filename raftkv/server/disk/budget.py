@@ -7,9 +7,9 @@ because the quorum may depend on its receiver, and nobody can delete keys withou
 follower whose leader holds the writes back lends seven eighths.
 
 While the files of interrupted work go, writes may use half of the reserve, for `RELEASE_S`. They stop sooner if
-LevelDB's next merge of levels 0 and 1, which nothing can postpone, would no longer fit. A defragmentation is never
-interrupted; it sizes each part so that LevelDB's largest merge for it fits. Tables that are kept only for views count
-as used space, but not as dead space that a defragmentation could free.
+LevelDB's next compaction of levels 0 and 1, which nothing can postpone, would no longer fit. A defragmentation is never
+interrupted; it sizes each part so that LevelDB's largest compaction for it fits. Tables that are kept only for views
+count as used space, but not as dead space that a defragmentation could free.
 
 A long read reserves nothing, so that a backup works on a full disk. It is interrupted only if the replaced tables that
 are kept for it are what makes the disk short, or what a snapshot lacks.
@@ -34,10 +34,10 @@ RESERVE_BYTES: Final = 128 << 20
 LevelDB needs the reserve to merge tables, because it deletes the old tables only after writing the new ones."""
 LAST_BYTES: Final = 4 << 20
 """What a defragmentation leaves free on a full disk, for the deletes and the alarms that the node still writes."""
-MERGE_MARGIN_BYTES: Final = 16 << 20
-"""What writes leave free beyond the merge that they have made due, for the Raft log and the writes in flight."""
+COMPACTION_MARGIN_BYTES: Final = 16 << 20
+"""What writes leave free beyond the LevelDB compaction that they make due, for the Raft log and writes in flight."""
 BACKLOG_COPIES: Final = 3
-"""An entry takes space in the log, in the state, and in the output of a merge."""
+"""An entry takes space in the log, in the state, and in the output of a LevelDB compaction."""
 RETRY_S: Final = 30.0
 """How long the files of an interrupted transfer wait for the next attempt."""
 RELEASE_S: Final = 5.0
@@ -108,10 +108,10 @@ class DiskBudget:
         Args:
             file_bytes: the size of the state's files.
             snapshot_bytes: the size of a snapshot of the state, which is not compressed.
-            due_bytes: the space that LevelDB may take for its next merge.
+            due_bytes: the space that LevelDB may take for its next compaction.
         """
         room = self.room(makes_room=True)
-        # Without a small backlog nobody could delete keys, which is worth the risk that it sets off that merge.
+        # Without a small backlog nobody could delete keys, which is worth the risk that it sets off that compaction.
         backlog_bytes = max((room - due_bytes) // BACKLOG_COPIES, min(room // BACKLOG_COPIES, SMALL_BACKLOG_BYTES))
         missing_bytes = reserve_bytes(self.total_bytes) * 5 // 4 - self.free_bytes  # so as not to be full again at once
         data_bytes = (file_bytes - missing_bytes) * max(file_bytes, snapshot_bytes) // max(1, file_bytes)
@@ -180,7 +180,7 @@ class DiskBudget:
 
         Args:
             replaced_bytes: returns the size of the tables that are kept only for readers.
-            due_bytes: returns the space that LevelDB may take for its next merge.
+            due_bytes: returns the space that LevelDB may take for its next compaction.
         """
         self.free_bytes, self.total_bytes = self._disk_space()
         reserve = reserve_bytes(self.total_bytes)
@@ -207,8 +207,8 @@ class DiskBudget:
                     self._repaid_at = now + RELEASE_S
         # Space that is about to return must not raise the NOSPACE alarm, which would outlast the shortage.
         if is_short and now < self._released_at and not self.is_full:
-            # LevelDB's own merges cannot wait for that space, and one that fails stops the node.
-            needed_bytes = max(reserve // (4 if now < self._repaid_at else 2), due_bytes() + MERGE_MARGIN_BYTES)
+            # LevelDB's own compactions cannot wait for that space, and one that fails stops the node.
+            needed_bytes = max(reserve // (4 if now < self._repaid_at else 2), due_bytes() + COMPACTION_MARGIN_BYTES)
             self.is_full = self.free_bytes < needed_bytes
         else:
             self.is_full = is_short

@@ -14,13 +14,13 @@ from raftkv.server.errors import NoRoom, Stopping
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.tasks import Spawn, to_thread_uncancellable
 from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
-from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY, MERGE_EDGES_BYTES
+from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY, COMPACTION_EDGES_BYTES
 
 PART_BYTES_MAX: Final = 64 << 20
 PART_BYTES_MIN: Final = 4 << 20
 """A defragmentation rewrites the state in parts, which are as large as the free space allows."""
 LIVE_MARGIN_BYTES: Final = 8 << 20
-"""A merge writes only live records, except for tombstones and for the tables at the ends of its range."""
+"""A LevelDB compaction writes only live records, except for tombstones and for the tables at the ends of its range."""
 RETURN_PAUSE_S: Final = 1.0
 """How long the space of a rewritten part may take to return, because a reader or `FilePins` has its old tables open."""
 
@@ -78,7 +78,7 @@ class Defragmenter:
         prefixes = (LIVE_KEY_PREFIX, KEYS_BY_LEASE_PREFIX)
         # Without room for this, LevelDB drops the tombstones in its own time.
         with contextlib.suppress(NoRoom):
-            async with self._reserve_for_merge(state.prefix_merge_bytes(prefixes)):
+            async with self._reserve_for_compaction(state.prefix_compaction_bytes(prefixes)):
                 await to_thread_uncancellable(state.compact_prefixes, prefixes)
 
     async def remove_replaced_tables(self) -> None:
@@ -107,10 +107,10 @@ class Defragmenter:
                 may_wait = True
             state = storage.state
             room = storage.budget.room(makes_room=True)
-            part_bytes = max(PART_BYTES_MIN, min(PART_BYTES_MAX, (room - MERGE_EDGES_BYTES) // 2))
-            stop, merge_bytes = await to_thread_uncancellable(state.next_part, start, part_bytes)
+            part_bytes = max(PART_BYTES_MIN, min(PART_BYTES_MAX, (room - COMPACTION_EDGES_BYTES) // 2))
+            stop, compaction_bytes = await to_thread_uncancellable(state.next_part, start, part_bytes)
             try:
-                async with self._reserve_for_merge(merge_bytes):
+                async with self._reserve_for_compaction(compaction_bytes):
                     # This is a compaction in LevelDB's sense, which drops no history.
                     await to_thread_uncancellable(state.compact, start, stop)
                 start = stop
@@ -123,9 +123,10 @@ class Defragmenter:
                 await asyncio.sleep(RETURN_PAUSE_S)
                 await self.remove_replaced_tables()
 
-    def _reserve_for_merge(self, merge_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
+    def _reserve_for_compaction(self, compaction_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
         storage = self._storage
-        merge_bytes = min(merge_bytes, storage.snapshot_bytes() + LIVE_MARGIN_BYTES)
+        compaction_bytes = min(compaction_bytes, storage.snapshot_bytes() + LIVE_MARGIN_BYTES)
         if storage.state.has_readers and storage.budget.is_full:
-            merge_bytes *= 2  # the input of one level stays while the next is merged, and no reserve is left for that
-        return storage.budget.reserve("defragmenting", merge_bytes, makes_room=True)
+            # The input of one level stays while the next is compacted, and no reserve is left for that.
+            compaction_bytes *= 2
+        return storage.budget.reserve("defragmenting", compaction_bytes, makes_room=True)

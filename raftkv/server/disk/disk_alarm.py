@@ -29,7 +29,7 @@ from raftkv.state.results import Result
 
 FILE_NAME: Final = "disk-alarm"
 SETTLE_S: Final = 2.0
-"""How long the disks must have had room before the alarm ends, so that the end of one merge does not end it."""
+"""How long the disks must have had room before the alarm ends, so that one LevelDB compaction does not end it."""
 TAKE_OVER_S: Final = 3.0
 """The same for another member's alarm, which that member normally ends first."""
 RETRY_S: Final = 10.0
@@ -76,7 +76,9 @@ class DiskAlarm:
         budget.is_shielded = budget.is_full and room.verdict != Verdict.NONE and not self._is_leader()
         if budget.is_full:
             capacity = budget.capacity(
-                file_bytes=file_bytes, snapshot_bytes=room.snapshot_bytes, due_bytes=storage.state.due_merge_bytes()
+                file_bytes=file_bytes,
+                snapshot_bytes=room.snapshot_bytes,
+                due_bytes=storage.state.due_compaction_bytes(),
             )
             room.set_own(Space.SHORT if budget.lendable_bytes > 0 else Space.EXHAUSTED, capacity)
         else:

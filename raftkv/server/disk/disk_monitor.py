@@ -62,7 +62,7 @@ class DiskMonitor:
         budget = self._storage.budget
         state = self._storage.state
         budget.long_reads.check(now, state.memtable_number)
-        budget.check(now, state.replaced_bytes, state.due_merge_bytes)
+        budget.check(now, state.replaced_bytes, state.due_compaction_bytes)
         self._unchecked_bytes = 0
         self._alarm.update(now, self._meter.disk_bytes)
         if budget.is_full and not self.is_full:

@@ -17,7 +17,7 @@ from raftkv.server.disk.state_meter import StateMeter
 from raftkv.server.errors import NoRoom, Stopping
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.tasks import Clock, Spawn
-from raftkv.storage.leveldb.engine import MERGE_EDGES_BYTES
+from raftkv.storage.leveldb.engine import COMPACTION_EDGES_BYTES
 
 DEAD_MIN_BYTES: Final = 32 << 20
 """Dead space below this size is ignored, because the estimate of dead space can be too high by about this much. The
@@ -75,7 +75,7 @@ class TableUpkeep:
         """Measure the tables, and start removing the replaced ones if a reader that kept them has been closed."""
         state = self._storage.state
         has_closed_reader = state.has_closed_reader
-        # Without a reader now or since the last removal, there can only be the tables of a running merge.
+        # Without a reader now or since the last removal, there can only be the tables of a running LevelDB compaction.
         replaced_bytes = state.replaced_bytes() if state.has_readers or has_closed_reader else 0
         is_settled = replaced_bytes == self._replaced_bytes
         self._replaced_bytes = replaced_bytes
@@ -116,7 +116,7 @@ class TableUpkeep:
             pass
 
     async def _wait_for_more_room(self) -> None:
-        """Wait until the available space has grown by `MERGE_EDGES_BYTES`, but for at most `NO_ROOM_PAUSE_S`.
+        """Wait until the available space has grown by `COMPACTION_EDGES_BYTES`, but for at most `NO_ROOM_PAUSE_S`.
 
         When a backup ends and frees space, the defragmentation must start again before dead records fill that space.
         """
@@ -125,6 +125,9 @@ class TableUpkeep:
         # If the directory has disappeared, the next write will report it.
         with contextlib.suppress(OSError):
             least_bytes = budget.room(makes_room=True)
-            while self._clock() < retry_at and (room := budget.room(makes_room=True)) < least_bytes + MERGE_EDGES_BYTES:
+            while (
+                self._clock() < retry_at
+                and (room := budget.room(makes_room=True)) < least_bytes + COMPACTION_EDGES_BYTES
+            ):
                 least_bytes = min(least_bytes, room)
                 await asyncio.sleep(RETURN_PAUSE_S)

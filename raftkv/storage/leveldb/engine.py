@@ -46,8 +46,8 @@ from raftkv.storage.leveldb.missing_tables import confirm_miss
 AFTER_EVERY_KEY = b"\xff" * 256
 """Sorts after every key, because no key begins with this many 0xff bytes."""
 
-MERGE_EDGES_BYTES = 44 << 20
-"""How far a merge can reach beyond its range. The table at each end has 2 MiB, and overlaps up to ten in the next
+COMPACTION_EDGES_BYTES = 44 << 20
+"""How far a compaction can reach beyond its range. The table at each end has 2 MiB, and overlaps up to ten in the next
 level."""
 
 _is_database_file = re.compile(DATABASE.files).fullmatch
@@ -75,7 +75,7 @@ class EngineOptions:
     block_bytes: int = 4 << 10
     """Size of a table's blocks. LevelDB writes a block with one call, and reads and verifies it as a whole."""
     table_bytes: int = 2 << 20
-    """Size at which a merge begins a new table. 2 MiB is LevelDB's default, and 1 MiB its minimum."""
+    """Size at which a compaction begins a new table. 2 MiB is LevelDB's default, and 1 MiB its minimum."""
     compression: str | None = "snappy"  # None disables compression
     bloom_filter_bits: int = 0
     """Bits per key; 0 means no filter."""
@@ -263,13 +263,13 @@ class Engine:
                 break
         return min(high.to_bytes(width) + os.urandom(16), AFTER_EVERY_KEY)
 
-    def merge_bytes(self, start: bytes, stop: bytes) -> int:
+    def compaction_bytes(self, start: bytes, stop: bytes) -> int:
         """Return the most that compacting a range adds to the disk before LevelDB deletes the old tables."""
         total_bytes = self.size_bytes() - self.unused_bytes()
-        return min(total_bytes, max(self.recent_bytes(), self.size_between(start, stop) + MERGE_EDGES_BYTES))
+        return min(total_bytes, max(self.recent_bytes(), self.size_between(start, stop) + COMPACTION_EDGES_BYTES))
 
     def recent_bytes(self) -> int:
-        """Return the size of the logs and of levels 0 and 1. They span all keys, so one merge may take in all."""
+        """Return the size of the logs and of levels 0 and 1. They span all keys, so one compaction may take in all."""
         # LevelDB rounds the sizes, so half a MiB more per level keeps the result an upper bound.
         table_bytes = sum((mib << 20) + (1 << 19) for level, count, mib in self._levels() if level < 2 and count)
         return self.size_bytes(".log") + table_bytes
@@ -285,7 +285,7 @@ class Engine:
                 return Version(table_counts, manifest.name, manifest_bytes)
 
     def unused_bytes(self) -> int:
-        """Return the size of the tables that the database has replaced, and of those that a merge is writing."""
+        """Return the size of the tables that the database has replaced, and of those that a compaction is writing."""
         return max(0, self.size_bytes(".ldb") - self.size_between(b"", AFTER_EVERY_KEY))
 
     def _levels(self) -> list[tuple[int, int, int]]:

@@ -31,7 +31,7 @@ from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged
 from raftkv.storage.leveldb.log_format import DELETION, file_of_record, read_log, read_string, read_varint, varint
 
 LEVELS = 7
-_LAST_LEVEL = LEVELS - 1  # LevelDB starts no merge from this level
+_LAST_LEVEL = LEVELS - 1  # LevelDB starts no compaction from this level
 # The tags of the fields in an edit of the manifest.
 _EDIT_COMPARATOR, _EDIT_LOG_NUMBER, _EDIT_COMPACT_POINTER, _EDIT_DELETED_TABLE, _EDIT_NEW_TABLE = 1, 2, 5, 6, 7
 _EDIT_NEXT_FILE, _EDIT_LAST_SEQUENCE, _EDIT_PREVIOUS_LOG = 3, 4, 9

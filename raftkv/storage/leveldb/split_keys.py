@@ -1,17 +1,17 @@
 """Keeps a deleted key deleted although its versions are split between two neighbouring tables of one level.
 
-A merge can leave such a *split key* if a LevelDB snapshot is open, as it was in raftkv 0.5.0 and earlier. LevelDB 1.22
-and 1.23 may later merge the level above into the first table alone. If no deeper level has the key, they then drop the
-tombstone, and the older value in the second table counts again.
+A compaction can leave such a *split key* if a LevelDB snapshot is open, as it was in raftkv 0.5.0 and earlier. LevelDB
+1.22 and 1.23 may later merge the level above into the first table alone. If no deeper level has the key, they then drop
+the tombstone, and the older value in the second table counts again.
 
 The cure is a second tombstone above the two tables. It hides the old value until it is merged into their level, and
-that merge takes in both tables, because both overlap it. For the same reason, a key is safe if its newest version is
-elsewhere. It is also safe if that version is a value, which a merge drops only for a newer one.
+that compaction takes in both tables, because both overlap it. For the same reason, a key is safe if its newest version
+is elsewhere. It is also safe if that version is a value, which a compaction drops only for a newer one.
 
-LevelDB may start a merge as soon as it is open. So this module reads the files itself, and writes the tombstones into a
-new log file, which LevelDB turns into a table before any merge. That file needs no sync: until the table is durable,
-nothing else has changed, and the next start finds the same keys. These are ordinary writes, so earlier releases still
-open the directory.
+LevelDB may start a compaction as soon as it is open. So this module reads the files itself, and writes the tombstones
+into a new log file, which LevelDB turns into a table before any compaction. That file needs no sync: until the table is
+durable, nothing else has changed, and the next start finds the same keys. These are ordinary writes, so earlier
+releases still open the directory.
 
 See: https://github.com/google/leveldb/issues/887, and LevelDB's commit 13e3c4e.
 """

@@ -25,8 +25,8 @@ the greatest key is valid, and older tails are deleted along with their entries.
 
 With this layout, a growing log writes its keys in ascending order, so its SSTables never overlap and LevelDB does not
 need to merge them. If the tail had a fixed key, every SSTable would contain that key and overlap all others. The
-resulting merges would rewrite each entry twice. The other keys must sort before the entries: a key that sorted after
-them would cause merges too.
+resulting compactions would rewrite each entry twice. The other keys must sort before the entries: a key that sorted
+after them would cause compactions too.
 """
 
 from __future__ import annotations

@@ -298,7 +298,8 @@ class LogStore:
         """Reclaim some of the disk space of compacted entries, and return whether there is more to reclaim.
 
         LevelDB frees space only when it merges SSTables. It rarely merges those of the log, because entries arrive in
-        key order. This method forces a merge, which blocks writes, so each call is limited to `RECLAIM_STEP_BYTES`.
+        key order. This method forces a LevelDB compaction, which blocks writes, so each call is limited to
+        `RECLAIM_STEP_BYTES`.
 
         This method blocks. One thread may call it while other threads read and write.
         """

@@ -66,7 +66,7 @@ def write_until_exit(site):
 
 
 @pytest.mark.full
-def test_a_merge_meets_a_bad_sector(site, disk):
+def test_a_compaction_meets_a_bad_sector(site, disk):
     spoil_a_value(site, disk)
     assert "it replaces its data by itself" in write_until_exit(site)
     site.assert_whole("n3")

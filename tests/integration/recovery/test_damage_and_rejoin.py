@@ -97,7 +97,7 @@ def test_a_crash_at_each_step(site, tmp_path, pattern):
     assert steps > 15
 
 
-def test_a_merge_meets_damage(site):
+def test_a_compaction_meets_damage(site):
     site.write("n3")
     site.nodes.wait_logged("n3", "scrub_finished")
     with site.client("n3") as client:

@@ -35,7 +35,7 @@ SLACK = {MEMORY: 3.0, FILES: 5.0, DISK: 4.0}
 COST_SLACK = 0.15
 """The same, as a fraction of the second quarter."""
 EXPLAINED = {MEMORY: 0.25, FILES: 1.0, DISK: 2.0}
-"""What a MiB of live data may add. A table is an open file, and a merge keeps its input until it ends."""
+"""What a MiB of live data may add. A table is an open file, and a compaction keeps its input until it ends."""
 COST_AT_QUOTA = 1.25
 """The factor by which a full quota may raise the cost, since backups and scrubs read all of it."""
 SAMPLES_MIN = 100

@@ -66,7 +66,7 @@ class State(MemoryStore):
     def size_bytes(self) -> int:
         return 0
 
-    replaced_bytes = due_merge_bytes = flush_bytes = memtable_number = size_bytes
+    replaced_bytes = due_compaction_bytes = flush_bytes = memtable_number = size_bytes
 
     def retire(self, *_: object) -> None:
         pass
@@ -76,7 +76,7 @@ class State(MemoryStore):
     def next_part(self, start: bytes, bytes_max: int) -> tuple[bytes, int]:
         return AFTER_EVERY_KEY, 0
 
-    def prefix_merge_bytes(self, prefixes: Iterable[bytes]) -> int:
+    def prefix_compaction_bytes(self, prefixes: Iterable[bytes]) -> int:
         return 0
 
 

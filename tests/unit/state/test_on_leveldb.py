@@ -1,4 +1,4 @@
-"""The state machine on real LevelDB holds what it holds in memory, while merges never stop.
+"""The state machine on real LevelDB holds what it holds in memory, while compactions never stop.
 
 Keys are long, and buffers and tables are as small as LevelDB allows, so that a few hundred keys fill several tables.
 """
@@ -36,7 +36,7 @@ class Differs(AssertionError):
 
 
 class Run:
-    """One seeded history, applied to a state on LevelDB and to one in memory. Only the timing of merges varies."""
+    """One seeded history, applied to a state on LevelDB and to one in memory. Only the timing of compactions varies."""
 
     def __init__(self, path: Path, seed: int, store_class: type[StateStore] = StateStore) -> None:
         self.path, self.rng, self.store_class = path, Random(seed), store_class
@@ -68,7 +68,7 @@ class Run:
             self.compact_history: 4,
             self.open_view: 4,
             self.close_view: 3,
-            self.merge_range: 4,
+            self.compact_range: 4,
             self.defragment: 1,
             self.restart: 1,
             self.crash_in_a_large_command: 0.5,
@@ -150,7 +150,7 @@ class Run:
             finally:
                 real.close()
 
-    def merge_range(self) -> None:
+    def compact_range(self) -> None:
         """As LevelDB does by itself, but at a moment that the seed decides."""
         self.state.compact_prefixes([LIVE_KEY_PREFIX + self.rng.choice([b"", *(key[:2] for key in self.some_keys(1))])])
 

@@ -1,4 +1,4 @@
-"""A state remembers damage, and keeps LevelDB's merges away from it."""
+"""A state remembers damage, and keeps LevelDB's compactions away from it."""
 
 import errno
 import os
@@ -21,7 +21,7 @@ def state(tmp_path):
         yield state
 
 
-def test_known_damage_is_not_merged_so_writes_go_on(state):
+def test_known_damage_is_not_compacted_so_writes_go_on(state):
     with pytest.raises(Unreadable):
         state.get(b"b")
     state.write([(b"b2", b"")], ())
@@ -31,7 +31,7 @@ def test_known_damage_is_not_merged_so_writes_go_on(state):
     state.write([(b"d", b"")], ())
 
 
-def test_damage_that_a_merge_has_met_is_reported_and_known_at_the_next_start(state, tmp_path):
+def test_damage_that_a_compaction_has_met_is_reported_and_known_at_the_next_start(state, tmp_path):
     with pytest.raises(Unreadable):
         state.compact()
     state.close()

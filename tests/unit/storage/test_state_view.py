@@ -41,7 +41,7 @@ def test_no_code_takes_a_leveldb_snapshot():
         assert not re.search(r"(?<!log)\.snapshot\(", file.read_text()), file  # the Raft log has a method of that name
 
 
-def test_an_open_view_does_not_make_merges_keep_old_versions(state):
+def test_an_open_view_does_not_make_compactions_keep_old_versions(state):
     with closing(state.view()) as view:
         state.write((), [key for key, _ in PAIRS])
         state.compact()
@@ -81,7 +81,7 @@ def test_a_write_may_overtake_a_lookup(state):
         assert (view.get(b"00002"), view.get(b"00003")) == (b"old 2", None)
 
 
-def test_threads_share_a_view_during_writes_and_merges(state):
+def test_threads_share_a_view_during_writes_and_compactions(state):
     stopped, model = threading.Event(), dict(PAIRS)
 
     def read(seed):
@@ -117,7 +117,7 @@ def test_only_written_keys_are_looked_up_with_the_cursor_and_a_gap_only_once(sta
 
 
 def test_a_memtable_of_a_rewrite_spans_from_the_first_key(state):
-    """Otherwise LevelDB could flush it into a gap between the inputs of the merge, where it would hide keys."""
+    """Otherwise LevelDB could flush it into a gap between the inputs of the compaction, where it would hide keys."""
     engine = state._engine
 
     def rewrite(start, stop):

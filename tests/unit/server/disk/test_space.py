@@ -19,13 +19,13 @@ MIB = 1 << 20
 DISK_BYTES = 256 * MIB  # so the reserve is 64 MiB
 
 
-def merges(state):
-    """The bytes that each of LevelDB's merges has written, according to its own log."""
+def compactions(state):
+    """The bytes that each of LevelDB's compactions has written, according to its own log."""
     return [int(size) for size in re.findall(r"Compacted .* => (\d+) bytes", (state.path / "LOG").read_text())]
 
 
-def test_writes_leave_room_for_the_merge_that_they_make_due(tmp_path):
-    """The clock stands still, so the space of a scrub that has been preempted is about to return all the time."""
+def test_writes_leave_room_for_the_compaction_that_they_make_due(tmp_path):
+    """The clock stands still, so the space of a scrub that was preempted is about to return all the time."""
     with closing(StateStore.open(tmp_path, create=True)) as state:
         free_bytes = 63 * MIB
         budget = DiskBudget(lambda: (free_bytes, DISK_BYTES))
@@ -45,7 +45,7 @@ def test_writes_leave_room_for_the_merge_that_they_make_due(tmp_path):
                 break
         assert 8 <= number < 30  # half of the reserve would last until 32
         state.compact()
-        assert 8 * MIB < max(merges(state)) < free_bytes
+        assert 8 * MIB < max(compactions(state)) < free_bytes
 
 
 @pytest.mark.parametrize("has_room", [True, False])

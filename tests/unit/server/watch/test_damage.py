@@ -65,7 +65,7 @@ def test_a_synced_watch_does_not_skip_a_new_revision_that_is_damaged(node, tmp_p
     client = Client(node)
     client.watch(b"new")
     put = Command(1, CommandKind.PUT, PutRequest(key=b"new", value=value_at(21)).SerializeToString())
-    flip_bit(tmp_path, b"=" + value_at(10)[1:])  # back, or the merge would fail
+    flip_bit(tmp_path, b"=" + value_at(10)[1:])  # back, or the compaction would fail
     node.machine.apply(node.machine.applied_index + 1, 1, [Group(1, 1, (put,))])
     node.machine.store.compact()
     flip_bit(tmp_path, value_at(21))

@@ -86,7 +86,7 @@ def test_the_engine_that_the_log_uses(path):
                 read()
 
 
-def test_a_merge_does_not_go_on_without_it(state):
+def test_a_compaction_does_not_go_on_without_it(state):
     remove_table(state.path)
     state.compact()
     with pytest.raises(NodeFatal, match="No such file"):

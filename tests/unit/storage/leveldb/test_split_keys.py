@@ -48,7 +48,7 @@ def split(path: Path, history: list[bytes | None]) -> None:
     assert list(split_keys.split_keys(read_manifest(path))) == [KEY]
 
 
-def merge_first_table(state: StateStore) -> bytes | None:
+def compact_first_table(state: StateStore) -> bytes | None:
     """Make LevelDB merge a write into the first table alone, and return the value of KEY afterwards."""
     state.write([(b"a", b"new")], ())
     state._engine.compact(b"a", b"b")
@@ -68,18 +68,18 @@ def path(request, tmp_path):
 def test_the_key_comes_back_without_the_cure(path):
     with as_old_release(path) as state:
         assert state.get(KEY) is None
-        assert merge_first_table(state).startswith(b"old")
+        assert compact_first_table(state).startswith(b"old")
 
 
 def test_the_key_stays_deleted(path):
     with reopened(path) as state:
-        assert (merge_first_table(state), state.repaired) == (None, None)
+        assert (compact_first_table(state), state.repaired) == (None, None)
         state.compact()
         assert list(state.iterate(b"", None)) == [(b"a", b"new"), (b"z", b"last")]
     assert not split_keys.split_keys(read_manifest(path))
 
 
-def test_a_merge_that_starts_with_the_database_comes_too_late(path, tmp_path):
+def test_a_compaction_that_starts_with_the_database_comes_too_late(path, tmp_path):
     for _ in range(4):  # each opening adds a table to level 0, and four of them are merged
         with as_old_release(path) as state:
             state.write([(b"a", b"new")], ())
@@ -96,14 +96,14 @@ def test_the_cure_is_made_once_and_outlasts_a_downgrade(path):
         pass
     assert split_keys.protect_split_keys(path) == 0
     with as_old_release(path) as state:
-        assert merge_first_table(state) is None
+        assert compact_first_table(state) is None
 
 
 def test_a_key_that_is_split_after_a_downgrade_is_found_too(tmp_path):
     StateStore.open(tmp_path, create=True).close()
     split(tmp_path, [b"old", None])
     with reopened(tmp_path) as state:
-        assert merge_first_table(state) is None
+        assert compact_first_table(state) is None
 
 
 @pytest.mark.parametrize("is_in_table", [False, True])
@@ -114,14 +114,14 @@ def test_a_later_value_is_kept(path, is_in_table):
         with as_old_release(path):
             pass
     with reopened(path) as state:
-        assert merge_first_table(state) == b"again"
+        assert compact_first_table(state) == b"again"
 
 
 def test_a_key_within_a_logged_value_is_not_taken_for_a_write(path):
     with as_old_release(path) as state:
         state.write([(b"b", KEY)], ())
     with reopened(path) as state:
-        assert (merge_first_table(state), state.get(b"b")) == (None, KEY)
+        assert (compact_first_table(state), state.get(b"b")) == (None, KEY)
 
 
 @pytest.mark.parametrize("history", [[b"old", b""], [b"old", None, b"new"]])
@@ -129,7 +129,7 @@ def test_a_split_key_that_exists_is_left_alone(tmp_path, history):
     split(tmp_path, history)
     assert split_keys.protect_split_keys(tmp_path) == 0
     with reopened(tmp_path) as state:
-        assert merge_first_table(state) == history[-1] * 10_000
+        assert compact_first_table(state) == history[-1] * 10_000
 
 
 @pytest.mark.slow
@@ -146,7 +146,7 @@ def test_a_crash_during_the_cure_loses_nothing(path, tmp_path, has_logged_write)
         copy = shutil.copytree(path, tmp_path / "copy")
         (copy / log.name).write_bytes(left)
         with reopened(copy) as state:
-            assert (merge_first_table(state), state.get(b"b")) == (None, b"logged" if has_logged_write else None)
+            assert (compact_first_table(state), state.get(b"b")) == (None, b"logged" if has_logged_write else None)
         shutil.rmtree(copy)
 
 
@@ -154,7 +154,7 @@ def test_the_copies_of_a_state_and_of_evidence_are_safe(path, tmp_path):
     shutil.copytree(path, evidence := tmp_path / "evidence-1-9" / "state-1")
     files = sorted(evidence.iterdir())
     state = open_evidence(tmp_path)
-    assert merge_first_table(state) is None
+    assert compact_first_table(state) is None
     close_evidence(state)
     assert sorted(evidence.iterdir()) == files
 
@@ -163,7 +163,7 @@ def test_the_copies_of_a_state_and_of_evidence_are_safe(path, tmp_path):
         closing(StateCopy(state, tmp_path / "copy")) as copy,
         opened_copy(copy.directory, copy.source, copy.content, (b"z", b"last")) as opened,
     ):
-        assert merge_first_table(opened) is None
+        assert compact_first_table(opened) is None
 
 
 def test_a_damaged_table_is_reported_instead_of_guessed_at(path):

@@ -106,7 +106,7 @@ def test_closing_a_copy_flushes_nothing_unless_tables_were_replaced(tmp_path: Pa
         assert set(store.path.iterdir()) == files
 
 
-def test_the_node_reads_no_keys_to_make_a_copy_or_to_plan_a_merge(tmp_path: Path) -> None:
+def test_the_node_reads_no_keys_to_make_a_copy_or_to_plan_a_compaction(tmp_path: Path) -> None:
     """Both happen on the event loop. With long keys, a list of the tables' bounds is as large as the data."""
     key_bytes = 1 << 20
     with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
@@ -116,7 +116,7 @@ def test_the_node_reads_no_keys_to_make_a_copy_or_to_plan_a_merge(tmp_path: Path
         tracemalloc.start()
         try:
             StateCopy(store, tmp_path / "copy").close()
-            store.prefix_merge_bytes([MARK])
+            store.prefix_compaction_bytes([MARK])
             _, peak_bytes = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
