@@ -22,7 +22,7 @@ class Condition(NamedTuple):
     remedy: str
     """Commands are in backticks. NAME stands for the name of the member concerned."""
     anchor: str
-    patience_s: int = 0
+    alert_delay_s: int = 0
     """How long the condition may last in normal operation, as during a restart. Its alert waits that long."""
     reason: str = ""
     """The reason for not serving that this row stands for, if any."""

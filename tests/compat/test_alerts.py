@@ -76,7 +76,7 @@ def check_rules(folder, scrapes, interval_s, expression, expected):
 def assert_fires(folder, name, scrape):
     """The condition's alert fires if the nodes stay as they are for the condition's patience."""
     assert any(f'raftkv_condition{{condition="{name}"}} 1' in page for page in scrape.values())
-    interval_s = max(5, CONDITIONS[name].patience_s // 2)
+    interval_s = max(5, CONDITIONS[name].alert_delay_s // 2)
     firing = f'group(ALERTS{{alertname="{ALERT_OF[name]}", alertstate="firing"}})'
     check_rules(folder, [scrape] * 3, interval_s, firing, [{"labels": "{}", "value": 1}])
 

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
 REVOKE_TIMEOUT_S: Final = 2.0  # for one attempt to revoke in the background, or when leaving an `async with`
-REVOKE_PATIENCE_S: Final = 10.0  # the same after a lost response on etcd, whose election alone may take 2 s
+REVOKE_EXTENDED_S: Final = 10.0  # the same after a lost response on etcd, whose election alone may take 2 s
 
 
 class DutyState(enum.Enum):
@@ -154,9 +154,9 @@ class RevocationDuty:
 
     # --- revoking ---------------------------------------------------------------------------------------------------
 
-    async def revoke(self, timeout: TimeoutArg, patience_s: float | None) -> None:
+    async def revoke(self, timeout: TimeoutArg, extended_total_s: float | None) -> None:
         """Revoke the lease, and wait for the answer. Call `delegate` next if this fails or the state is IN_DOUBT."""
-        budget = TimeoutBudget(timeout_from(timeout, self.context.timeout), patience_s)
+        budget = TimeoutBudget(timeout_from(timeout, self.context.timeout), extended_total_s)
         request = lease_pb2.LeaseRevokeRequest(ID=self.lease_id)
         try:
             # This is cleanup, so it must run even if an enclosing deadline has passed.
@@ -210,5 +210,5 @@ async def _try_to_revoke(context: ClientContext, id: int) -> None:
     timeout = timeout_from(revoke_timeout_s(context), context.timeout)
     request = lease_pb2.LeaseRevokeRequest(ID=id)
     await call_repeatable(
-        context, LEASE_REVOKE, request, RoutingPurpose.WRITE, TimeoutBudget(timeout, REVOKE_PATIENCE_S)
+        context, LEASE_REVOKE, request, RoutingPurpose.WRITE, TimeoutBudget(timeout, REVOKE_EXTENDED_S)
     )

@@ -35,12 +35,12 @@ CHECKS_PER_S_MAX: Final = 100  # for one endpoint
 RARE_PROBE_INTERVAL_S: Final = 10.0
 # A call that stays late is reported to the watchdog again within this time.
 LATE_REPORT_S: Final = ADAPTIVE_TIMEOUT_MAX_S + SILENCE_S
-# A healthy node leaves some calls unanswered too, so the patience grows each time that a call is opened again.
-PATIENCE: Final = Backoff(2.0, 15.0)
+# A healthy node leaves some calls unanswered too, so the timeout grows each time that a call is opened again.
+SILENCE_TIMEOUT: Final = Backoff(2.0, 15.0)
 
 
 class SilenceTimer:
-    """Cancels `call` after it has owed a response for `patience_s`. It does nothing at a member's own address.
+    """Cancels `call` after it has owed a response for `timeout_s`. It does nothing at a member's own address.
 
     Args:
         probe: called after each silent interval. It may ask the node for a response, and returns whether one is owed.
@@ -54,11 +54,11 @@ class SilenceTimer:
         pool: Pool,
         endpoint: Endpoint,
         call: Cancellable,
-        patience_s: float,
+        timeout_s: float,
         probe: Callable[[], bool] = lambda: True,
     ) -> None:
         self.has_expired = False
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._pool = pool
         self._endpoint = endpoint
         self._call = call
@@ -71,9 +71,9 @@ class SilenceTimer:
         if not pool.members.is_own_address(endpoint):
             self._schedule()
 
-    def on_response(self, patience_s: float) -> None:
+    def on_response(self, timeout_s: float) -> None:
         """Note that the call has got a response, and how long the next one may be owed."""
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._response_count += 1
 
     def stop(self) -> None:
@@ -98,7 +98,7 @@ class SilenceTimer:
             return
         if self._arrivals() != earlier_arrivals or self._must_keep_quiet() or not self._probe():
             self._owed_s = 0.0
-        elif self._owed_s >= self._patience_s and self._endpoint.echoed_at > self._owed_since:
+        elif self._owed_s >= self._timeout_s and self._endpoint.echoed_at > self._owed_since:
             self.has_expired = True
             self._call.cancel()
             return
@@ -118,7 +118,7 @@ class SilenceTimer:
             self._owed_since = now
         self._owed_s += self._interval_s()
         # The calls of an endpoint share the echoes, which are repeated because they may reach the frozen node too.
-        if self._owed_s >= self._patience_s and now >= self._endpoint.echo_sent_at + CHECK_INTERVAL_S:
+        if self._owed_s >= self._timeout_s and now >= self._endpoint.echo_sent_at + CHECK_INTERVAL_S:
             self._endpoint.echo_sent_at = now
             self._pool.tasks.spawn(self._send_echo, "echo")
 

@@ -13,13 +13,13 @@ import enum
 from typing import Final
 
 from raftkv._pb.watch_pb2 import WatchResponse
-from raftkv.client.coordination.silence import PATIENCE
+from raftkv.client.coordination.silence import SILENCE_TIMEOUT
 from raftkv.common.backoff import Backoff
 
 # This id tells an answer from a periodic report, which has the watch's own id.
 ANSWER_WATCH_ID: Final = -1
 # A node answers no probe while it searches a watch's history, and each new stream begins that search again.
-LAGGING_PATIENCE: Final = Backoff(PATIENCE.first_s, 600.0)
+LAGGING_SILENCE_TIMEOUT: Final = Backoff(SILENCE_TIMEOUT.first_s, 600.0)
 # A busy stream is never probed, so its backoff ends when it still gets events this long after it was reopened.
 SETTLED_S: Final = 60.0
 
@@ -43,9 +43,9 @@ class WatchProbes:
         self._timeouts = 0  # since the stream last worked
         self._timed_out_at = 0.0
 
-    def patience_s(self, *, may_lag: bool) -> float:
+    def timeout_s(self, *, may_lag: bool) -> float:
         """Return how long the node may take to create the watch, or to answer a probe."""
-        return (LAGGING_PATIENCE if may_lag else PATIENCE).pause_s(self._timeouts)
+        return (LAGGING_SILENCE_TIMEOUT if may_lag else SILENCE_TIMEOUT).pause_s(self._timeouts)
 
     def on_request(self) -> None:
         """Note a progress request whose answer the readers are to see."""

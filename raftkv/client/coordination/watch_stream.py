@@ -402,7 +402,7 @@ class WatchStream:
         self._fragments.clear()
         # `hidden_revision + 1` may lie in the future, and etcd would then answer no more progress requests.
         self._request.start_revision = max(self.next_revision, self._probes.hidden_revision)
-        silence = SilenceTimer(self._pool, endpoint, call, self._probes.patience_s(may_lag=False), self._probe)
+        silence = SilenceTimer(self._pool, endpoint, call, self._probes.timeout_s(may_lag=False), self._probe)
         progress_task: asyncio.Task[None] | None = None
         try:
             await self._send_request(call)
@@ -414,7 +414,7 @@ class WatchStream:
                     break
                 attempt.answered(response.header)
                 is_for_readers = self._probes.on_response(response, endpoint.clock())
-                silence.on_response(self._probes.patience_s(may_lag=self.next_revision <= response.header.revision))
+                silence.on_response(self._probes.timeout_s(may_lag=self.next_revision <= response.header.revision))
                 if (
                     response.canceled
                     and (fault := fault_from_cancel_reason(response.cancel_reason)).kind in AUTH_FAULT_KINDS

@@ -32,7 +32,7 @@ NOT_A_MEMBER_SUFFIX: Final = "is no member"
 """Older versions recognize their removal by this end of a refusal's reason."""
 RIVAL_REDIALS = 10
 """A refused peer keeps dialing. One that misses this many attempts is taken to have stopped."""
-PATIENCE_ELECTIONS = 5
+LEADERLESS_ELECTIONS = 5
 """After this many election timeouts without a leader, a node gives advice that needs none."""
 CLONED_ELECTION_WAIT_TICKS = 1000
 """How long a cluster that starts from copies waits for its learners to state their feature level."""
@@ -674,7 +674,7 @@ class AdmissionCheck:
         )
 
     def _is_stuck(self) -> bool:
-        return self._raft.now - (self._leader_seen_at or 0) >= PATIENCE_ELECTIONS * self._raft.config.election_ticks
+        return self._raft.now - (self._leader_seen_at or 0) >= LEADERLESS_ELECTIONS * self._raft.config.election_ticks
 
     def _is_ahead(self) -> bool:
         return self._start_over_cause == standing.AHEAD_OF_CLUSTER

@@ -44,10 +44,10 @@ async def test_a_failed_retry_leaves_the_outcome_unknown(call_with):
     assert raised.value.perhaps_done
 
 
-@pytest.mark.parametrize(("patience_s", "attempts"), [(None, 1), (60, 3)])
-async def test_a_lock_with_a_longer_timeout_goes_on_repeating_with_longer_attempts(patience_s, attempts):
+@pytest.mark.parametrize(("extended_total_s", "attempts"), [(None, 1), (60, 3)])
+async def test_a_lock_with_a_longer_timeout_goes_on_repeating_with_longer_attempts(extended_total_s, attempts):
     context = context_with(OutcomeUnknown("no response"), OutcomeUnknown("no response"), None)
-    budget = TimeoutBudget(Timeout(total=1e-9), patience_s)
+    budget = TimeoutBudget(Timeout(total=1e-9), extended_total_s)
     await asyncio.sleep(0.001)
     with contextlib.suppress(OutcomeUnknown):
         await call_repeatable(context, LEASE_REVOKE, None, RoutingPurpose.WRITE, budget)

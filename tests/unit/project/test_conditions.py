@@ -33,7 +33,7 @@ def test_every_condition_has_an_alert_that_agrees_with_its_row() -> None:
         rule = ALERTS[ALERT_OF[name]]
         wait = rule.get("for", "0s")
         found = rule["labels"]["severity"], int(wait[:-1]) * {"s": 1, "m": 60}[wait[-1]], rule["annotations"]["runbook"]
-        assert found == (row.severity, row.patience_s, row.manual), name
+        assert found == (row.severity, row.alert_delay_s, row.manual), name
 
 
 def test_every_condition_and_alert_is_tried() -> None:

@@ -23,7 +23,7 @@ from raftkv.raft.types import (
     TermStart,
 )
 from raftkv.replica.admission import standing
-from raftkv.replica.admission.check import PATIENCE_ELECTIONS, RIVAL_REDIALS, AdmissionCheck, PeerCaller
+from raftkv.replica.admission.check import LEADERLESS_ELECTIONS, RIVAL_REDIALS, AdmissionCheck, PeerCaller
 from raftkv.replica.admission.evidence import Evidence, mark_of
 from raftkv.replica.admission.greeting import Greeting, GreetingRefusal, Verdict
 from raftkv.replica.admission.history import LEGACY, History, history_at_start
@@ -293,11 +293,11 @@ def test_a_rival_with_a_leader_stops_this_node_only_if_they_are_related(sender, 
 
 def test_a_node_without_a_leader_minds_a_rival_without_one_after_a_while_and_as_long_as_it_dials() -> None:
     check, raft, _ = node()
-    patience = PATIENCE_ELECTIONS * raft.config.election_ticks
+    timeout_ticks = LEADERLESS_ELECTIONS * raft.config.election_ticks
     raft.now = 1000
     follow(check, raft)
     raft.leader_unreachable(2)
-    raft.now = heard_at = 1000 + patience - 1
+    raft.now = heard_at = 1000 + timeout_ticks - 1
     check.admit(3, hello(31, OTHER, yours=Promise()))
     assert (check.standing, check.reason_votes_ignored(3)) == (standing.GOOD, standing.OTHER_HISTORY)
     assert standing_at(check, raft, heard_at + 1) == standing.BESIDE_OTHER_DATA
@@ -307,7 +307,7 @@ def test_a_node_without_a_leader_minds_a_rival_without_one_after_a_while_and_as_
 
 def test_a_node_without_a_leader_minds_a_fork_as_long_as_the_peer_dials() -> None:
     check, raft, _ = node()
-    raft.now = heard_at = PATIENCE_ELECTIONS * raft.config.election_ticks - 1
+    raft.now = heard_at = LEADERLESS_ELECTIONS * raft.config.election_ticks - 1
     check.refused_by(2, GreetingRefusal("", Verdict.FORKED, hello()))
     assert check.standing == standing.GOOD
     assert standing_at(check, raft, heard_at + RIVAL_REDIALS * 30 - 1) == standing.BESIDE_OTHER_DATA
