@@ -57,7 +57,8 @@ class Measurement:
         self.errors: Counter[str] = Counter()
         self.first_errors: dict[str, str] = {}
         self.elapsed_s = self.cpu_s = 0.0
-        self._failures, self._times_failures = failures, times_failures
+        self._failures = failures
+        self._times_failures = times_failures
 
     @property
     def failed(self) -> int:
@@ -82,7 +83,8 @@ class Measurement:
 
     async def fixed_rate(self, operation: Operation, callers: int, seconds: float, rate: float) -> float:
         """Send `rate` requests per second, at most `callers` at a time. Return the rate of successful ones."""
-        start, total = perf_counter(), math.ceil(seconds * rate - 1e-6)
+        start = perf_counter()
+        total = math.ceil(seconds * rate - 1e-6)
         give_up_at = start + seconds + CATCH_UP_S
         elapsed_before_s = self.elapsed_s
         taken = sent = 0  # the requests that callers have taken from the schedule, and have sent
@@ -113,7 +115,8 @@ class Measurement:
     async def _round(
         self, callers: Iterable[Coroutine[Any, Any, None]], start: float, at_least_s: float = 0.0
     ) -> float:
-        cpu_before_s, succeeded_before = process_time(), self.succeeded
+        cpu_before_s = process_time()
+        succeeded_before = self.succeeded
         try:
             await run_all(callers)
             await asyncio.sleep(max(0.0, start + at_least_s - perf_counter()))
@@ -128,7 +131,8 @@ class Measurement:
         try:
             result = await operation(index)
         except self._failures as error:
-            ended_at, kind = perf_counter(), type(error).__name__
+            ended_at = perf_counter()
+            kind = type(error).__name__
             if self._times_failures:
                 self.latency.add(ended_at - since)
             self.errors[kind] += 1

@@ -34,10 +34,13 @@ class Run:
     """Call `measure`, and then `clean_up` however that has ended. The attributes show the progress."""
 
     def __init__(self, workload: Workload, plan: Plan, keys: Keyspace, new_client: Callable[[], AsyncClient]) -> None:
-        self.workload, self.plan, self.keys = workload, plan, keys
+        self.workload = workload
+        self.plan = plan
+        self.keys = keys
         self.phase: Phase = "connecting"
         self.phase_began_at = perf_counter()
-        self.warmup, self.result = Measurement(RaftkvError), Measurement(RaftkvError)
+        self.warmup = Measurement(RaftkvError)
+        self.result = Measurement(RaftkvError)
         self.starved_s = 0.0  # how long this process had to wait for a core while it measured
         self.may_have_keys = False
         self._new_client = new_client
@@ -90,7 +93,8 @@ class Run:
             await measurement.fixed_rate(operation, self.plan.callers, seconds, self.plan.rate)
 
     def _begin(self, phase: Phase) -> None:
-        self.phase, self.phase_began_at = phase, perf_counter()
+        self.phase = phase
+        self.phase_began_at = perf_counter()
 
 
 def _starved_s() -> float:

@@ -104,7 +104,8 @@ class Watches:
         watch_failure = ""
 
         async def put_and_wait(caller: int) -> EndedAt:
-            tag, deadline = next(tags).to_bytes(TAG_BYTES), asyncio.get_running_loop().time() + timeout_s
+            tag = next(tags).to_bytes(TAG_BYTES)
+            deadline = asyncio.get_running_loop().time() + timeout_s
             delivery = deliveries[tag] = _Delivery(self.watchers)
             try:
                 await clients[caller % len(clients)].put(keys.next_key(), tag + keys.next_value()[TAG_BYTES:])

@@ -24,7 +24,8 @@ _SYMBOLS = {"holds": "✓", "VIOLATED": "✗", "untested": "?"}  # by `CheckResu
 
 def render(report: ChaosReport) -> str:
     """Return the HTML of the report."""
-    scenario, verdict = report.scenario, report.verdict
+    scenario = report.scenario
+    verdict = report.verdict
     template = Template(Path(__file__).with_name("report.html").read_text("utf-8"))
     node_count = len(report.roles)  # `roles` maps each node to the Raft roles that it had
     return template.substitute(  # each keyword is a placeholder in report.html
@@ -105,7 +106,8 @@ class _Lanes:
         """Return the HTML of a bar that spans a time interval. `style` is its CSS class, and `title` is its tooltip."""
         if start >= self._duration_s:
             return ""
-        left, width = start / self._duration_s, (min(end, self._duration_s) - start) / self._duration_s
+        left = start / self._duration_s
+        width = (min(end, self._duration_s) - start) / self._duration_s
         position = f"left:{left:.3%};width:{width:.3%}"
         return f'<span class="{style}" style="{position}" title="{start:.2f} s {escape(title)}">{escape(label)}</span>'
 

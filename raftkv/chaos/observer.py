@@ -56,6 +56,7 @@ class Observer:
             if not roles or (roles[-1].name, roles[-1].term) != (role.name, role.term):
                 roles.append(role)
             if role.term > self._term:
-                self.leader, self._term = node, role.term
+                self.leader = node
+                self._term = role.term
                 self._on_leader(node, role)
             await asyncio.sleep(POLL_S)

@@ -219,7 +219,8 @@ class Run:
 
     async def _play_step(self, step: ScenarioStep, driver: drivers.Driver, rng: random.Random) -> None:
         # The fault is due at `step.first_s`. If `step.every_s` is set, the fault then repeats at that interval.
-        due_at, repetitions = step.first_s, itertools.count()
+        due_at = step.first_s
+        repetitions = itertools.count()
         try:
             while due_at < self._scenario.duration_s and await self._wait_until(due_at):
                 if rng.random() < step.probability:
@@ -275,7 +276,8 @@ class Run:
 
         The history checkers find only wrong responses, so they would accept a cluster that never responds.
         """
-        healed_at, problems = self._now(), []
+        healed_at = self._now()
+        problems = []
         try:
             async with time_limits.timeout(RECOVERY_S):
                 # Before each wait, set the problem to report if the time runs out during that wait.

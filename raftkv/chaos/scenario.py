@@ -121,10 +121,8 @@ def load(name: str) -> Scenario:
     try:
         content = read_toml(path)
         _check_keys(content, ("description", "nodes", "clients", "duration", "fault"))
-        nodes, clients = (
-            _parse_count(content, "nodes", default=5, maximum=MEMBERS_MAX),
-            _parse_count(content, "clients", default=10, maximum=CLIENTS_MAX),
-        )
+        nodes = _parse_count(content, "nodes", default=5, maximum=MEMBERS_MAX)
+        clients = _parse_count(content, "clients", default=10, maximum=CLIENTS_MAX)
         duration_s = SCENARIO_DURATION.parse_checked("duration", content.get("duration", 30))
         tables = content.get("fault", [])
         if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
@@ -140,7 +138,8 @@ def load(name: str) -> Scenario:
 
 def _parse_step(table: Mapping[str, Any]) -> ScenarioStep:
     _check_keys(table, ("do", "target", "amount", "first", "every", "lasts", "probability"))
-    kind, target = str(table.get("do", "")), table.get("target")
+    kind = str(table.get("do", ""))
+    target = table.get("target")
     if kind not in PROCESS_FAULTS and kind not in INJECTED_FAULTS:
         raise ValueError(f"do: {kind!r} is not one of {', '.join([*PROCESS_FAULTS, *INJECTED_FAULTS])}")
     if not isinstance(target, str) or not target:
@@ -149,7 +148,8 @@ def _parse_step(table: Mapping[str, Any]) -> ScenarioStep:
         target == CLIENTS_TARGET or re.search("[/:]", target)
     ):
         raise ValueError(f"target: {target!r} is only valid for network faults; {kind} must target nodes")
-    amount, unit = None, None
+    amount = None
+    unit = None
     if kind in INJECTED_FAULTS:
         # The unit is None if the fault takes no amount.
         (low, unit), (high, high_unit) = (

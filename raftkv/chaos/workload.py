@@ -77,7 +77,8 @@ class Worker:
         return await self._put(LAST_KEY)
 
     async def _use_register(self) -> None:
-        key, choice = f"{DATA_PREFIX}registers/{self._rng.randrange(_REGISTER_COUNT)}", self._rng.random()
+        key = f"{DATA_PREFIX}registers/{self._rng.randrange(_REGISTER_COUNT)}"
+        choice = self._rng.random()
         if choice < 0.3:
             await self._put(key)
         elif choice < 0.35:
@@ -108,10 +109,12 @@ class Worker:
 
     async def _hold_lock(self) -> None:
         number = self._rng.randrange(_LOCK_COUNT)
-        name, key = f"locks/{number}", f"{DATA_PREFIX}guarded/{number}"
+        name = f"locks/{number}"
+        key = f"{DATA_PREFIX}guarded/{number}"
         async with self._client.lock(name, ttl=_TTL_S, timeout=CALL_TIMEOUT_S) as lock:
             # A guard makes a write conditional on still holding the lock. `fence` is the fencing token.
-            guards, fence = [] if "unguarded-lock" in self._mistakes else [lock.guard()], lock.fence
+            guards = [] if "unguarded-lock" in self._mistakes else [lock.guard()]
+            fence = lock.fence
 
             async def write() -> None:
                 value = self._new_value()

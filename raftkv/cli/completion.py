@@ -125,8 +125,12 @@ def words_of(line: str, breaks: str) -> list[Word]:
             character. For example, if ":" is a break character, only the "b" of "a:b" is replaced.
     """
     words: list[Word] = []
+    position = 0
     # Collect the text as bytes, because an escape inside $'…' may encode only part of a multi-byte character.
-    position, text, kept_prefix, quote, in_word = 0, b"", b"", "", False
+    text = b""
+    kept_prefix = b""
+    quote = ""
+    in_word = False
     while position < len(line):
         character = line[position]
         position += 1
@@ -156,12 +160,17 @@ def words_of(line: str, breaks: str) -> list[Word]:
         elif character in " \t\n":
             if in_word:
                 words.append(Word(argument_text(text)))
-            text, kept_prefix, in_word = b"", b"", False
+            text = b""
+            kept_prefix = b""
+            in_word = False
             continue
         elif character in "'\"":
-            quote, kept_prefix = character, text  # bash replaces only the text after an opening quote
+            # Bash replaces only the text after an opening quote.
+            quote = character
+            kept_prefix = text
         elif character == "$" and line[position : position + 1] == "'":
-            quote, kept_prefix = "$'", text
+            quote = "$'"
+            kept_prefix = text
             position += 1
         else:
             text += argument_bytes(character)

@@ -104,7 +104,8 @@ class _Work:
         first_poll_s: float = POLL_S,
     ) -> T:
         """Return the result of `call`. Without a timeout of the user's, raise `stalled` if no address advances."""
-        loop, limit = asyncio.get_running_loop(), time_limits.timeout(None)
+        loop = asyncio.get_running_loop()
+        limit = time_limits.timeout(None)
 
         def extend() -> None:
             if self._settings.is_timeout_default and not limit.expired():

@@ -48,7 +48,8 @@ class Cluster:
 
         Same as etcd v3 `MemberList`.
         """
-        context, request = self._context, cluster_pb2.MemberListRequest(linearizable=linearizable)
+        context = self._context
+        request = cluster_pb2.MemberListRequest(linearizable=linearizable)
         if endpoint is None:
             response = await context.call(MEMBER_LIST, request, context.read_purpose(not linearizable), timeout)
         else:

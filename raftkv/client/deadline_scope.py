@@ -81,7 +81,8 @@ async def enforce_deadline() -> AsyncIterator[None]:
     If the deadline has already passed, the body does not run at all. The body runs under `no_deadline`, so nested SDK
     calls do not start competing timers.
     """
-    loop, scope = asyncio.get_running_loop(), current_scope.get()
+    loop = asyncio.get_running_loop()
+    scope = current_scope.get()
     if _remaining_s(scope, loop) <= 0:
         raise deadline_error()
     timeout = time_limits.timeout(None)
@@ -132,8 +133,10 @@ async def next_within_deadline(iterator: AsyncIterator[Any]) -> Any:
 
 def cleanup_limit_s() -> float:
     """Return how long cleanup may wait: half of the time until an `async with deadline` cancels it, or infinity."""
-    loop, scope = asyncio.get_running_loop(), current_scope.get()
-    end, cancels = math.inf, False
+    loop = asyncio.get_running_loop()
+    scope = current_scope.get()
+    end = math.inf
+    cancels = False
     while scope is not None:
         cancels = cancels or scope.cancelling_loop is loop
         if cancels:
@@ -150,7 +153,8 @@ def _remaining_s(scope: DeadlineScope | None, loop: asyncio.AbstractEventLoop) -
     it. The search stops before the first `async with` block that runs in `loop`, because that block already enforces
     its own deadline and all outer deadlines.
     """
-    end, interrupts = math.inf, False
+    end = math.inf
+    interrupts = False
     while scope is not None and scope.cancelling_loop is not loop:
         interrupts = interrupts or scope.interrupts
         if interrupts:

@@ -76,7 +76,8 @@ class HistoryCalls(KV, WatchCalls):
         revision = revision or newest.revision
         events: list[Event] = []
         position = revision  # all changes after it are in `events`
-        oldest, span = FIRST_WRITE_REVISION, FIRST_SEARCH_REVISIONS
+        oldest = FIRST_WRITE_REVISION
+        span = FIRST_SEARCH_REVISIONS
         while position >= oldest:
             try:
                 found = newest if position == revision else await past.read(position)

@@ -109,7 +109,8 @@ def changes(written: Any, read: Any, path: str, to_plain: Callable[[Any], Any]) 
     """Yield what `read` lacks of `written`. A tuple may become a list, or text a date."""
     if written == read or (isinstance(written, float) and not math.isfinite(written)):  # `losses` reports those
         return
-    fields, read_fields = _fields(written), _fields(read)
+    fields = _fields(written)
+    read_fields = _fields(read)
     if fields is not None and read_fields is not None and type(written) is type(read):
         for name, field in fields.items():
             yield from changes(field, read_fields.get(name), f"{path}.{name}", to_plain)

@@ -73,7 +73,9 @@ def _next_instruction(frame: FrameType) -> str:
 
 def warn_at_caller(text: str) -> None:
     """Warn at the innermost line outside raftkv, however many wrappers lie in between."""
-    frame, level = sys._getframe(1), 2
+    frame = sys._getframe(1)
+    level = 2
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("raftkv."):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level = level + 1
     warnings.warn(text, RuntimeWarning, stacklevel=level)

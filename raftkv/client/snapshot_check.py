@@ -33,7 +33,8 @@ class SnapshotCheck:
 
     def fault(self) -> str:
         """After the last part, return why the snapshot cannot be restored, or "" if it can."""
-        inner, outer = self._tail[:-DIGEST_BYTES], self._tail[-DIGEST_BYTES:]
+        inner = self._tail[:-DIGEST_BYTES]
+        outer = self._tail[-DIGEST_BYTES:]
         whole = self._digest.copy()
         whole.update(inner)
         if whole.digest() != outer:

@@ -80,14 +80,21 @@ def join_txn(name: bytes, lease: int, value: bytes, *, if_free: bool) -> TxnRequ
 
     The key is put if it does not exist yet. With `if_free`, the whole directory must be empty.
     """
-    key, start, stop = contender_key(name, lease), name + b"/", name + b"0"
+    key = contender_key(name, lease)
+    start = name + b"/"
+    stop = name + b"0"
     request = TxnRequest()
     request.CopyFrom(_JOIN)
-    compare, success, failure = request.compare[0], request.success, request.failure
+    compare = request.compare[0]
+    success = request.success
+    failure = request.failure
     compare.key, compare.range_end = (start, stop) if if_free else (key, b"")
     put = success[0].request_put
-    put.key, put.value, put.lease = key, value, lease
+    put.key = key
+    put.value = value
+    put.lease = lease
     failure[0].request_range.key = key
     for oldest in (success[1].request_range, failure[1].request_range):
-        oldest.key, oldest.range_end = start, stop
+        oldest.key = start
+        oldest.range_end = stop
     return request

@@ -68,7 +68,9 @@ def _is_console(fd: int, add_mode: int = 0) -> bool:
         import ctypes
         import msvcrt
 
-        kernel, handle, mode = ctypes.WinDLL("kernel32"), ctypes.c_void_p(msvcrt.get_osfhandle(fd)), ctypes.c_ulong()
+        kernel = ctypes.WinDLL("kernel32")
+        handle = ctypes.c_void_p(msvcrt.get_osfhandle(fd))
+        mode = ctypes.c_ulong()
         if kernel.GetConsoleMode(handle, ctypes.byref(mode)):
             if add_mode:
                 kernel.SetConsoleMode(handle, mode.value | add_mode)

@@ -55,7 +55,8 @@ class ClusterView:
         self._node_history = NodeHistory()
         self._last_message_at: dict[tuple[int, int], float] = {}  # by sender and receiver
         self._messages: Counter[tuple[str, str, str]] = Counter()  # by sender, receiver and kind; reset by `frame`
-        self._writes, self._reads = RateMeter(), RateMeter()
+        self._writes = RateMeter()
+        self._reads = RateMeter()
         # For each second: its start, and then the rate, median and p99 of writes and of reads. None means unknown.
         self._history: list[tuple[float | None, ...]] = []
         self._second = int(dashboard_time())  # the first second that is not in `_history`
@@ -67,7 +68,8 @@ class ClusterView:
 
     def update(self, feed: NodeFeed) -> None:
         """Process a feed's new report, or the failure of its stream."""
-        report, member = feed.report, feed.report.header.member_id
+        report = feed.report
+        member = feed.report.header.member_id
         if member not in self.members:
             return
         if (current_feed := self.feeds.get(member, feed)) is not feed and current_feed.is_responding:
@@ -79,14 +81,16 @@ class ClusterView:
             # A "last_write" event names the last write that a node applied under a leader. A dead leader cannot send
             # this event, so build it from the leader's last report. `written_at` is the time of that write.
             if report.written_at and report.role == "leader":
-                at, header = feed.to_dashboard_time(report.written_at), report.header
+                at = feed.to_dashboard_time(report.written_at)
+                header = report.header
                 self.add_event(NodeEvent(at, name, "last_write", header.raft_term, revision=header.revision))
             return
         for event in report.events:
             if event.number > self._last_event_numbers.get(report.incarnation, 0):  # a new stream repeats old events
                 self._last_event_numbers[report.incarnation] = event.number
                 at = feed.to_dashboard_time(event.at)
-                leader, peer = self.name_of(event.leader), self.name_of(event.peer)
+                leader = self.name_of(event.leader)
+                peer = self.name_of(event.peer)
                 self.add_event(NodeEvent(at, name, event.kind, event.term, leader, peer, event.detail, event.revision))
         for received in report.received:
             self._last_message_at[received.sender, member] = feed.reported_at
@@ -105,7 +109,9 @@ class ClusterView:
             # An earlier election had the same or a higher term. Terms never decrease within a cluster, so this must be
             # a new cluster at the same addresses.
             self._events = [each for each in self._events if each.at > event.at - RECENT_ELECTION_S]
-            self._elections, self._unfinished_stories, self.stories = {}, {}, {}
+            self._elections = {}
+            self._unfinished_stories = {}
+            self.stories = {}
         if event.kind in _REPEATED_KINDS:
             identity = (event.node, event.kind, event.term, event.peer)
             repeats = [old for old in self._events if (old.node, old.kind, old.term, old.peer) == identity]
@@ -131,7 +137,8 @@ class ClusterView:
         has_new_states = self._node_history.record(at, dict(zip(members, nodes, strict=True)), heard_at)
         if has_new_events or has_new_states or is_new_second:
             self._rebuild_stories()
-        writes, reads = self._writes.summary(at), self._reads.summary(at)
+        writes = self._writes.summary(at)
+        reads = self._reads.summary(at)
         if is_new_second:
             self._extend_history(int(at))
         messages, self._messages = self._messages, Counter()
@@ -180,14 +187,17 @@ class ClusterView:
         is_measured = any(feed.report.incarnation for feed in self._responding_feeds())
         points = []
         for second in range(max(self._second, now - HISTORY_S), now):
-            writes, reads = self._writes.pop_second(second), self._reads.pop_second(second)
+            writes = self._writes.pop_second(second)
+            reads = self._reads.pop_second(second)
             values = (writes["rate"], writes["p50"], writes["p99"], reads["rate"], reads["p50"], reads["p99"])
             points.append((second, *(value if is_measured else None for value in values)))
-        self._history, self._second = [*self._history, *points][-HISTORY_S:], now
+        self._history = [*self._history, *points][-HISTORY_S:]
+        self._second = now
 
     def _process_state(self, member: int) -> str:
         """Return "up", "down", "paused", or "silent" for a node that should be up but does not respond."""
-        state, feed = self.process_states.get(self.name_of(member), "up"), self.feeds.get(member)
+        state = self.process_states.get(self.name_of(member), "up")
+        feed = self.feeds.get(member)
         return state if state != "up" or (feed is not None and feed.is_responding) else "silent"
 
     def _node(self, member: int, leader: int) -> NodeState:
@@ -218,7 +228,9 @@ class ClusterView:
         if not feeds:
             return 0, None
         report = max(feeds, key=lambda each: (each.report.header.raft_term, each.report.role == "leader")).report
-        leader, term, since = report.leader, report.header.raft_term, None
+        leader = report.leader
+        term = report.header.raft_term
+        since = None
         if self._process_state(leader) in _STOPPED_STATES:
             return 0, None
         if (own := self.feeds.get(leader)) and own.report.header.raft_term >= term:
@@ -286,7 +298,8 @@ class ClusterView:
         for term, detected_at in list(self._unfinished_stories.items()):
             if dashboard_time() - detected_at > STORY_REBUILD_S:
                 del self._unfinished_stories[term]
-            sightings, had_load = self._node_history.by_name(), self.call_statistics.had_load
+            sightings = self._node_history.by_name()
+            had_load = self.call_statistics.had_load
             if story := failover.build_story(term, self._events, sightings, self.faults, had_load):
                 elected_at = story["began"] + story["elected"] / 1000  # `elected` is in milliseconds since `began`
                 # Describe in words what clients experienced during the failover and shortly after it.

@@ -86,7 +86,8 @@ def build_story(
     earlier_terms = [other_term for other_term in elections_by_term if other_term < term]
     if term not in elections_by_term or not earlier_terms:
         return None
-    old_election, new_election = elections_by_term[max(earlier_terms)], elections_by_term[term]
+    old_election = elections_by_term[max(earlier_terms)]
+    new_election = elections_by_term[term]
     noticed_at = _leader_lost_at(events, old_election, new_election)
     # If all nodes were stopped together, no node reported losing the leader, and the cause may be much older.
     was_leader_lost = any(
@@ -152,7 +153,8 @@ def _cause(
     events: Sequence[NodeEvent], noticed_at: float, old_election: NodeEvent, new_election: NodeEvent
 ) -> list[NodeEvent]:
     """Return the event that best explains the loss of the old leader, or an empty list."""
-    old_leader, electors = old_election.leader, _electors(events, new_election)
+    old_leader = old_election.leader
+    electors = _electors(events, new_election)
     reactions = {event.kind for event in events if event.term == old_election.term and event.at >= noticed_at}
     was_silent = not reactions & {"leader_gone", "transfer_started"}
 
@@ -193,10 +195,12 @@ def _interruption(
     """Return from when until when no write completed, or None if that time may include idleness."""
     if first_write.at - election.at > IDLE_S and not had_load(began - LAST_WRITE_AGE_S, election.at):
         return None
-    since, until = last_write.at, first_write.at
+    since = last_write.at
+    until = first_write.at
     if last_write.detail:  # some writes in between were completed by one of the two leaders
         inherited = (event.at for event in events if event.kind == "inherited_write" and event.term == election.term)
-        since, until = max(since, began), min(until, next(inherited, election.at))
+        since = max(since, began)
+        until = min(until, next(inherited, election.at))
     return began if began - since > IDLE_S else since, until
 
 
@@ -250,7 +254,8 @@ def _summary(story_events: Sequence[NodeEvent], new_election: NodeEvent) -> list
     first_reaction = next(
         (event for event in story_events if event.kind in ("leader_gone", "leader_silent", "transfer_started")), None
     )
-    leader, term = new_election.leader, new_election.term
+    leader = new_election.leader
+    term = new_election.term
     in_term = [event for event in story_events if event.term == term]
     won_at = next((event.at for event in in_term if event.kind == "became_leader"), math.inf)
     votes = [event for event in in_term if event.kind == "vote_granted" and event.peer == leader]

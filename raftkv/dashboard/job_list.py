@@ -61,7 +61,8 @@ class JobList:
         try:
             while True:
                 acted.clear()
-                started, places = dashboard_time(), None
+                started = dashboard_time()
+                places = None
                 try:
                     jobs = await self._jobs_for(prefix).list(prefix)
                 except PermissionDenied:
@@ -69,7 +70,8 @@ class JobList:
                     places = [each["id"] for each in await readable_places(self._live.client, self._user)]
                 previous_s, took_s = took_s, dashboard_time() - started
                 troubled = tuple(job for job in jobs if job.attention)
-                listed, end = troubled if only_troubled else jobs, offset + JOBS_PER_PAGE
+                listed = troubled if only_troubled else jobs
+                end = offset + JOBS_PER_PAGE
                 yield {
                     "jobs": [_job_row(job) for job in listed[offset:end]],
                     "count": len(jobs),

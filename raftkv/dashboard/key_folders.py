@@ -29,9 +29,11 @@ Item = KeyValue | KeyVersion
 
 async def list_folder(client: AsyncClient, prefix: bytes, start: bytes, *, with_values: bool) -> dict[str, Any]:
     """Return a page of the keys and folders under `prefix`, from the key `start` on. "next" starts the next page."""
-    deadline, reader = time.monotonic() + WORK_S, _KeyReader(client, prefix)
+    deadline = time.monotonic() + WORK_S
+    reader = _KeyReader(client, prefix)
     entries: list[Item | bytes] = []  # a folder is its prefix
-    start, limit = max(start, prefix), ROWS_PER_PAGE + 1
+    start = max(start, prefix)
+    limit = ROWS_PER_PAGE + 1
     while True:
         items, has_more = await reader.read(start, limit)
         for item in items:
@@ -59,9 +61,11 @@ async def search(client: AsyncClient, prefix: bytes, start: bytes, text: bytes, 
 
     "searched" and "left" count the keys that this request has and has not looked at. "next" continues the search.
     """
-    deadline, wanted = time.monotonic() + WORK_S, _folded(text)
+    deadline = time.monotonic() + WORK_S
+    wanted = _folded(text)
     matches: list[KeyValue] = []
-    start, searched = max(start, prefix), 0
+    start = max(start, prefix)
+    searched = 0
     while True:
         result = await _range(client, prefix, start, KEYS_PER_RANGE)
         left = result.count
@@ -70,7 +74,9 @@ async def search(client: AsyncClient, prefix: bytes, start: bytes, text: bytes, 
                 if len(matches) == ROWS_PER_PAGE:
                     break
                 matches.append(item)
-            start, searched, left = item.key + b"\0", searched + 1, left - 1
+            start = item.key + b"\0"
+            searched = searched + 1
+            left = left - 1
         if not left or len(matches) == ROWS_PER_PAGE or searched >= SEARCHED_KEYS_MAX or time.monotonic() > deadline:
             break
     rows = await asyncio.gather(*(_row(client, item, with_values) for item in matches))

@@ -73,7 +73,8 @@ class LeaseDescriber:
 def _holding(key: bytes, lease_id: bytes) -> _Holding:
     folder, _, last = key.rpartition(b"/")
     name, is_recipe, path = key.partition(b"/.")
-    owner, queue = (_read_owner, key), (read_holders, folder)
+    owner = (_read_owner, key)
+    queue = (read_holders, folder)
     if not is_recipe:
         is_lock = folder and last == lease_id
         return _Holding("lock", folder, owner, queue, (_is_leader_job, folder)) if is_lock else _Holding("keys")

@@ -134,7 +134,8 @@ class LiveCluster:
             except RaftkvError as error:
                 self._error_text = f"The endpoints are not responding: {error.message}"
             else:
-                self.view.members, self._error_text = {member.id: member for member in members}, ""
+                self.view.members = {member.id: member for member in members}
+                self._error_text = ""
                 # At first, follow only the endpoints. `_member_addresses` needs their reports to tell who they are.
                 self._set_feeds({*self.client.endpoints, *(() if is_first_read else self._member_addresses())}, tasks)
             await asyncio.sleep(MEMBERS_INTERVAL_MIN_S)

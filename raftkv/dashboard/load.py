@@ -32,7 +32,8 @@ async def run_load(client: AsyncClient, get_rate: Callable[[], int], call_statis
     call_numbers = itertools.count(1)
 
     async def write_and_maybe_read(number: int) -> None:
-        started_at, error = dashboard_time(), ""
+        started_at = dashboard_time()
+        error = ""
         try:
             await client.put(KEY, str(number))
             if number % WRITES_PER_READ == 0:

@@ -99,7 +99,8 @@ class LocalFaults:
         elif action == "heal":
             await self._call_supervisor("heal", id=int(target) if target else None)
         else:
-            requested_at, (kind, text) = dashboard_time(), _PROCESS_EVENTS[action]
+            requested_at = dashboard_time()
+            (kind, text) = _PROCESS_EVENTS[action]
             # The reply lists the affected nodes. With `wait=False`, a restart does not wait until they are ready.
             for name in await self._call_supervisor(action, target=target, wait=False):
                 self._view.add_event(NodeEvent(requested_at, name, kind, detail=text.format(name)))

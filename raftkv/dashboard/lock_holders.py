@@ -82,7 +82,8 @@ class LockDescriber:
             at, old_related, row = previous.get(queue["id"], (0.0, [], {}))
             if related != old_related or dashboard_time() - at > REUSE_S:
                 may_nest = len(related) > 1 or (has_next_page and last_name < root)
-                at, row = dashboard_time(), {**queue, "kind": "unknown", "holding": None}
+                at = dashboard_time()
+                row = {**queue, "kind": "unknown", "holding": None}
                 read = partial(client.range, serializable=True, timeout=READ_TIMEOUT_S)
                 with contextlib.suppress(RaftkvError, ValueError):  # such as an unreadable or overwritten setting
                     row |= await _apply_rules(client, read, name, queue, may_nest=may_nest)
@@ -109,7 +110,8 @@ async def read_holders(client: AsyncClient, name: bytes) -> dict[str, bool]:
 async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
     """Return the locks whose names begin with `prefix`, by name, as they were at one revision."""
     queues, revision = await _find_queues(client, prefix)
-    read, slots = partial(client.range, revision=revision), asyncio.Semaphore(READS_AT_ONCE)
+    read = partial(client.range, revision=revision)
+    slots = asyncio.Semaphore(READS_AT_ONCE)
     outer_names = {name[:end] for name in queues for end, byte in enumerate(name) if byte == ord("/")}
 
     async def read_contender(key: bytes) -> tuple[KeyValue, float | None]:
@@ -122,7 +124,8 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
     async def read_lock(names: list[bytes]) -> Lock:
         found = await asyncio.gather(*(read_contender(key) for name in names for key in queues[name]))
         found.sort(key=lambda each: each[0].create_revision)
-        name, row = names[0], {"queue": found, "more": 0}
+        name = names[0]
+        row = {"queue": found, "more": 0}
         rules: Row = {}
         with contextlib.suppress(PermissionDenied, ValueError):  # an unreadable or overwritten setting
             async with slots:
@@ -191,14 +194,16 @@ async def _apply_rules(client: AsyncClient, read: Read, name: bytes, queue: Row,
     recipe = _RECIPE.fullmatch(name)
     if recipe is None:
         return {"kind": "lock", "holding": 1, **(await _with_nested(client, read, name) if may_nest else {})}
-    count, folder = len(queue["queue"]) + queue["more"], name.rpartition(b"/")[0] + b"/"
+    count = len(queue["queue"]) + queue["more"]
+    folder = name.rpartition(b"/")[0] + b"/"
     title = as_text(recipe[1])
     match recipe[2].split(b"/"):
         case [b"semaphore", b"place"]:
             limit = await _setting(read, folder + b"permits")
             return {"name": title, "kind": "semaphore", "limit": limit, "holding": min(limit, count)}
         case [b"bulkhead", service, b"place"]:
-            limit, title = await _setting(read, folder + b"share"), f"{title}: {as_text(service)}"
+            limit = await _setting(read, folder + b"share")
+            title = f"{title}: {as_text(service)}"
             return {"name": title, "kind": "share", "limit": limit, "holding": min(limit, count)}
         case [b"rwlock", b"read" | b"write"]:
             return {"id": folder.hex(), "name": title, "kind": "read-write", **await _read_write_lock(read, folder)}

@@ -12,7 +12,8 @@ from raftkv.dashboard.node_feed import NodeFeed
 
 def details_of(feed: NodeFeed) -> dict[str, Any]:
     """Return the details of a node. Those that it does not tell are None."""
-    status, facts = feed.status, feed.facts
+    status = feed.status
+    facts = feed.facts
     return {
         "version": version_text(status) if status.version else None,
         "size": status.dbSize or None,

@@ -89,7 +89,9 @@ class NodeFeed:
         if report.HasField("facts"):
             self.facts = report.facts
         self._delays.append(time.perf_counter() - report.at)
-        self.report, self.reported_at, self.error = report, dashboard_time(), ""
+        self.report = report
+        self.reported_at = dashboard_time()
+        self.error = ""
 
     async def follow(self, client: AsyncClient, on_change: Callable[[NodeFeed], None]) -> None:
         """Call `on_change` after each report, and once per outage. `client` has only this node's address."""
@@ -136,13 +138,16 @@ class NodeFeed:
                 await asyncio.sleep(SLOW_INTERVAL_S if self._is_slow_stream else STATUS_EVERY_S)
 
     async def _read_status(self, client: AsyncClient) -> StatusResponse:
+        once = client.with_options(retry=None)
         # STALE_READ routes the call like a serializable read, which needs no leader.
-        once, purpose = client.with_options(retry=None), RoutingPurpose.STALE_READ
+        purpose = RoutingPurpose.STALE_READ
         try:
-            status, self.is_leader_hidden = await once.call(STATUS, StatusRequest(), purpose), False
+            status = await once.call(STATUS, StatusRequest(), purpose)
+            self.is_leader_hidden = False
         except PermissionDenied:  # etcd 3.5.30 shows the status only to root
             members = await once.call(MEMBER_LIST, MemberListRequest(), purpose)
-            status, self.is_leader_hidden = status_from_members(members), not (members.history or members.header.leader)
+            status = status_from_members(members)
+            self.is_leader_hidden = not (members.history or members.header.leader)
         return status
 
 

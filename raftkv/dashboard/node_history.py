@@ -29,7 +29,8 @@ class NodeHistory:
 
         `heard_at` has the time of each node's latest report, if it has ever reported.
         """
-        is_first, has_changed = not self._sightings, False
+        is_first = not self._sightings
+        has_changed = False
         removed = {member: NodeState(process="removed") for member in self._sightings.keys() - nodes.keys()}
         for member, node in {**nodes, **removed}.items():
             if member not in self._sightings:
@@ -52,7 +53,8 @@ class NodeHistory:
         return result
 
     def _add(self, member: int, now: float, node: NodeState, heard_at: float | None) -> bool:
-        sightings, process = self._sightings[member], node["process"]
+        sightings = self._sightings[member]
+        process = node["process"]
         since, last = sightings[-1] if sightings else (now, NodeState(process="silent"))  # the page is still connecting
         if (process, node.get("role") == "learner") == (last["process"], last.get("role") == "learner"):
             return False

@@ -83,7 +83,8 @@ class _LeaseTracker:
         least_recently_read_id = min(leases, key=lambda lease_id: leases[lease_id].read_at, default=0)
         if least_recently_read_id and dashboard_time() > leases[least_recently_read_id].read_at + REFRESH_S:
             self._stale_ids.add(least_recently_read_id)
-        stale_ids, self._change_count = list(self._stale_ids), 0
+        stale_ids = list(self._stale_ids)
+        self._change_count = 0
         # The watch tracks only the leases in `leases`, so it misses any change during the first read of a new lease.
         # Therefore keep the new leases marked as stale, and the next update reads them again.
         self._stale_ids = self._stale_ids - leases.keys()
@@ -124,11 +125,13 @@ async def follow_leases(client: AsyncClient, commit_index: Callable[[], int]) ->
 
     `commit_index` returns the cluster's commit index. The list of leases is reread only after that index has changed.
     """
-    tracker, load_key = _LeaseTracker(client), load.KEY.encode()
+    tracker = _LeaseTracker(client)
+    load_key = load.KEY.encode()
     # The dashboard's test traffic writes `load_key`, which changes often and has no lease. Watch the keys before it and
     # the keys after it. As in etcd, b"\0" leaves a range open at that side.
     watches = [asyncio.create_task(tracker.watch(*span)) for span in ((b"\0", load_key), (load_key + b"\0", b"\0"))]
-    commit_at_last_list, next_list_at = -1, 0.0
+    commit_at_last_list = -1
+    next_list_at = 0.0
     try:
         while True:
             if must_list := commit_index() != commit_at_last_list and dashboard_time() >= next_list_at:

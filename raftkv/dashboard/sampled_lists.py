@@ -55,8 +55,9 @@ def request_for(subject: SampleRequest.Subject.ValueType, prefix: str, cursor: s
     request = SampleRequest(subject=subject, limit=ROWS_PER_PAGE[subject])
     try:
         if subject == SampleRequest.KEYS:
+            request.prefix = prefix.encode()
             # The dashboard's test load writes `load.KEY`. `unlogged_key` omits that key from the recent changes.
-            request.prefix, request.unlogged_key = prefix.encode(), load.KEY.encode()
+            request.unlogged_key = load.KEY.encode()
             request.start = bytes.fromhex(cursor)
         else:
             request.offset = int(cursor or 0)
@@ -73,7 +74,8 @@ async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerat
     updater = _PageUpdater(live, request)
     task = asyncio.create_task(updater.run())
     task.add_done_callback(lambda _: updater.changed.set())
-    locks, leases = LockDescriber(), LeaseDescriber()
+    locks = LockDescriber()
+    leases = LeaseDescriber()
     live.open_list_count += 1  # counts the browser tabs that show keys, locks or leases
     try:
         while not task.done():
@@ -136,7 +138,8 @@ class SampleDecoder:
             # all these keys have arrived, because a partial queue could lack the holder.
             if all(version_id in self._versions for version_id in lock.version_ids):
                 queue = [self._versions[version_id] for version_id in lock.version_ids]
-                name, more = queue[0].key.rpartition(b"/")[0], lock.contender_count - len(queue)
+                name = queue[0].key.rpartition(b"/")[0]
+                more = lock.contender_count - len(queue)
                 locks.append(
                     {"id": name.hex(), "name": as_text(name), "queue": list(map(contender_row, queue)), "more": more}
                 )

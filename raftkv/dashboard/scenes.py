@@ -30,7 +30,9 @@ class Scenes:
     """The part of `events` from `start` to `end`, which are in milliseconds since the time `began`."""
 
     def __init__(self, events: Sequence[NodeEvent], began: float, start: float, end: float) -> None:
-        self._began, self._start, self._end = began, start, end
+        self._began = began
+        self._start = start
+        self._end = end
         self._events = [(self._in_story(event.at), event) for event in events]
 
     def states(
@@ -60,7 +62,8 @@ class Scenes:
     def _states_of(
         self, name: str, sightings: Sequence[Sighting], old_election: NodeEvent
     ) -> list[tuple[float, NodeState]]:
-        state, was_leader = NodeState(name=name, process="silent", role="follower"), name == old_election.leader
+        state = NodeState(name=name, process="silent", role="follower")
+        was_leader = name == old_election.leader
         states = {self._start: state}
         for at, change in sorted(self._changes(name, sightings, was_leader), key=lambda each: each[0]):
             if at > self._end:
@@ -74,7 +77,8 @@ class Scenes:
             if was_leader and at < 0:
                 state = {**state, "role": "leader", "term": old_election.term}
                 # Its loss is time 0, although its last report came a little earlier.
-                states[self._start], states[0] = {**state, "process": "up"}, state
+                states[self._start] = {**state, "process": "up"}
+                states[0] = state
             else:
                 states[max(at, self._start)] = state
         if states[self._start]["process"] in ("absent", "removed"):

@@ -62,13 +62,15 @@ class _KeyListing:
 
 async def follow_keys(client: AsyncClient, prefix: bytes) -> AsyncGenerator[dict[str, Any], None]:
     """Yield the keys with this prefix and their latest changes. Yield again whenever the keys have changed."""
-    listing, has_skipped_changes = _KeyListing(), False
+    listing = _KeyListing()
+    has_skipped_changes = False
     loop = asyncio.get_running_loop()
     while True:
         started_at = loop.time()
         result = await client.range(prefix, prefix=True, limit=KEYS_SHOWN, serializable=True)
         read_s = loop.time() - started_at
-        listing.rows, listing.count = {item.key: key_row(item) for item in result.items}, result.count
+        listing.rows = {item.key: key_row(item) for item in result.items}
+        listing.count = result.count
         yield listing.update(has_skipped_changes=has_skipped_changes)
         async with client.watch(prefix, prefix=True, start_revision=result.revision + 1) as watch:
             watch_task = asyncio.create_task(listing.follow(watch))

@@ -48,7 +48,8 @@ class _ThreadTimeout:
     """A timeout that a thread measures."""
 
     def __init__(self, seconds: float) -> None:
-        self._loop, self._scope = asyncio.get_running_loop(), time_limits.timeout(None)
+        self._loop = asyncio.get_running_loop()
+        self._scope = time_limits.timeout(None)
         self._timer = threading.Timer(seconds, self._wake_loop)
         self._timer.daemon = True
         self._has_ended = False

@@ -122,7 +122,9 @@ class _Watch:
     def _watch(self, pid: int) -> None:
         # The pipe also reports signals that were for another handler, which may have put ours back since. So a signal
         # counts only if ours was in place at the polls before and after it, and has not run by the next one.
-        had_handler, was_handled, unhandled = True, False, 0
+        had_handler = True
+        was_handled = False
+        unhandled = 0
         while True:
             time.sleep(POLL_S)
             if os.getpid() != pid:  # under gevent, threads survive a fork
@@ -131,7 +133,8 @@ class _Watch:
                 if not self.is_armed and self.deadline is None:
                     self._has_thread = False
                     return
-                has_handler, is_handled = _has_handler(), self.was_handled
+                has_handler = _has_handler()
+                is_handled = self.was_handled
                 arrived = self._pipe.read().count(signal.SIGTERM)
             if not (had_handler and has_handler) or is_handled != was_handled:
                 arrived = unhandled = 0
@@ -140,7 +143,9 @@ class _Watch:
             if unhandled:
                 self.stop_work()
             self.die_if_due()
-            had_handler, was_handled, unhandled = has_handler, is_handled, unhandled + arrived
+            had_handler = has_handler
+            was_handled = is_handled
+            unhandled = unhandled + arrived
 
 
 _watch: Final = _Watch()

@@ -33,7 +33,9 @@ def attach(descriptor: int) -> None:
     except ImportError:
         return  # the optional `raftkv[server]` dependencies are not installed; `raftkv node` will report that
     # These constructors install the patches. `Routes` redirects this node's connections to its peers.
-    clock, disk, routes = Clock(), Disk(), Routes()
+    clock = Clock()
+    disk = Disk()
+    routes = Routes()
     ballast = b""  # memory allocated only to simulate memory pressure
     channel = socket.socket(fileno=descriptor)
     channel.set_inheritable(False)

@@ -7,7 +7,8 @@ from typing import Any
 
 import uvloop
 
-_real_monotonic, _real_time = time.monotonic, time.time
+_real_monotonic = time.monotonic
+_real_time = time.time
 
 
 class Clock:
@@ -48,7 +49,9 @@ class Clock:
 
     def _patch_event_loop(self) -> None:
         loop_type: Any = uvloop.Loop
-        loop_time, real_call_later = loop_type.time, loop_type.call_later  # the unpatched methods
+        # These are the unpatched methods.
+        loop_time = loop_type.time
+        real_call_later = loop_type.call_later
         # The loop's clock and `time.monotonic` may count from different starting points. So keep the loop's clock, and
         # add the difference between the faulty and the real monotonic time.
         loop_type.time = lambda loop: loop_time(loop) + self._drifted_time(real_now := _real_monotonic()) - real_now

@@ -23,7 +23,10 @@ class Disk:
         self._sync_delay_s = 0.0
         self._is_full = False
         self._journal: _SyncJournal | None = None  # records which data would survive a power cut
-        engine_write, os_fsync, disk_usage, set_own = Engine.write, os.fsync, shutil.disk_usage, Room.set_own
+        engine_write = Engine.write
+        os_fsync = os.fsync
+        disk_usage = shutil.disk_usage
+        set_own = Room.set_own
 
         def write(engine: Engine, batch: Any, *, sync: bool) -> None:
             if self._journal is not None:
@@ -55,7 +58,8 @@ class Disk:
 
     def set(self, sync_delay_s: float, is_full: bool, journal_path: str | None) -> None:
         """Set the extra delay per sync and whether the disk appears full. Record syncs in `journal_path`, if given."""
-        self._sync_delay_s, self._is_full = sync_delay_s, is_full
+        self._sync_delay_s = sync_delay_s
+        self._is_full = is_full
         self._journal = None if journal_path is None else self._journal or _SyncJournal(Path(journal_path))
 
     def _delay_sync(self) -> None:

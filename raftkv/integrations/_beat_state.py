@@ -52,7 +52,8 @@ class State:
         """Parse a stored state. Return None if it is damaged."""
         try:
             members = json.loads(value)
-            count, times = int(members["total_run_count"]), members.get("times")
+            count = int(members["total_run_count"])
+            times = members.get("times")
             moments = {name: decode_time(members[name]) for name in _OPTIONAL_TIMES if name in members}
             return cls(
                 decode_time(members["last_run_at"]),
@@ -92,7 +93,8 @@ class State:
 
     def after_time(self, entry: Any, scheduled: datetime | None, *, is_sent: bool) -> State:
         """Return the state once the due time is claimed. A paused entry is not sent."""
-        count, last_run = self.total_run_count + is_sent, scheduled if is_sent else self._last_run(self._timetable())
+        count = self.total_run_count + is_sent
+        last_run = scheduled if is_sent else self._last_run(self._timetable())
         state = replace(self, last_run_at=_now(entry), total_run_count=count, is_moved=not is_sent, last_run=last_run)
         return replace(state, skip_until=None, kept=None)
 
@@ -111,9 +113,11 @@ class State:
         if not (was_removed or is_changed):  # another interval counts from the same last run
             return state, []
 
-        now, old = _now(entry), self._timetable() if is_changed else state._timetable()
+        now = _now(entry)
+        old = self._timetable() if is_changed else state._timetable()
         known_since = now - (datetime.now(UTC) - started_at)  # the entry may have a clock of its own
-        last_run, ledger = self._last_run(old), self._ledger()
+        last_run = self._last_run(old)
+        ledger = self._ledger()
         if self.is_moved and self.last_run_at > now:
             ledger = owing.Ledger(now, skip_until=self.last_run_at)
         state = replace(state, last_run_at=ledger.done, is_moved=True, last_run=last_run, skip_until=None, kept=None)

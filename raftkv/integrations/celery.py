@@ -185,7 +185,8 @@ class Scheduler(beat.Scheduler):
                 time.sleep(TICK_MAX_S)
             return False
         sender.join(TICK_MAX_S)
-        is_alive, waited_s = sender.is_alive(), time.monotonic() - sender.waiting_since
+        is_alive = sender.is_alive()
+        waited_s = time.monotonic() - sender.waiting_since
         if waited_s > self._ttl_s and not sender.trouble:
             sender.trouble = f"its broker has not answered for {self._ttl_s:g} s"
             if (run := sender.run_number) is not None:
@@ -225,7 +226,8 @@ class Scheduler(beat.Scheduler):
         """Bring `entry` and its forecast up to date. Return whether it is due, or needs a new state."""
         if state is None or state.lease:
             return True
-        now, basis = datetime.now(UTC), (state.mod_revision, repr(entry.schedule))
+        now = datetime.now(UTC)
+        basis = (state.mod_revision, repr(entry.schedule))
         known = self._forecasts.get(name)
         if known is not None and known.basis != basis:
             known = None
@@ -286,7 +288,8 @@ class Scheduler(beat.Scheduler):
     def _serve(
         self, sender: _Sender, producer: Any, name: str, entry: Any, state: KeyValue | None, is_due: bool
     ) -> None:
-        group, revision = self._group, state.mod_revision if state else 0
+        group = self._group
+        revision = state.mod_revision if state else 0
         stored = State.decode(state.value) if state else None
         if entry is None:  # another version of the application may have it
             assert state is not None

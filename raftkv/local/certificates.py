@@ -48,7 +48,8 @@ def cluster_certificates(directory: Path, host: str) -> tuple[CertificateFiles, 
 
     All nodes share one certificate, which is valid for `host`. The client certificate identifies the user "root".
     """
-    node, client = CertificateFiles.named(directory, NODE_NAME), CertificateFiles.named(directory, "root")
+    node = CertificateFiles.named(directory, NODE_NAME)
+    client = CertificateFiles.named(directory, "root")
     if not all(path.exists() for path in (node.ca, node.cert, node.key, client.cert, client.key)):
         authority = Authority(directory)
         authority.issue(NODE_NAME, hosts=(*LOOPBACK, host.strip("[]")))  # an IPv6 address may come in brackets

@@ -65,7 +65,9 @@ def check_first_use(directory: Path, node_names: Iterable[str], *, for_command: 
 
 
 def _in_the_way(directory: Path, node_names: Iterable[str], for_command: bool) -> Iterator[Path]:
-    remains, files, folders = _REMAINS, [directory / STATE_FILE], []
+    remains = _REMAINS
+    files = [directory / STATE_FILE]
+    folders = []
     if for_command:
         log_beginning = _EARLY_ERRORS + (rb"|(.*\n)?Error: " if has_lock_file(directory) else b"")
         remains = {**remains, **_REMAINS_OF_COMMAND, SUPERVISOR_LOG_FILE: log_beginning}

@@ -151,7 +151,8 @@ class ControlServer:
 
 async def execute_operation(cluster: AsyncLocalCluster, request: dict[str, Any]) -> Any:
     """Execute a request that controls node processes or faults, and return a JSON-serializable result."""
-    operation, target = request["op"], str(request.get("target", ""))
+    operation = request["op"]
+    target = str(request.get("target", ""))
     match operation:
         case "kill":
             return await cluster.kill(target)
@@ -246,7 +247,8 @@ def start_nodes(directory: Path, target: str) -> list[str]:
             raise
     # A supervisor from before 0.6.0 only has "restart".
     rows = fetch_status(directory)
-    words, known = {word.strip() for word in target.split(",")}, tuple(row.name for row in rows)
+    words = {word.strip() for word in target.split(",")}
+    known = tuple(row.name for row in rows)
     if unknown := words - {*known, "leader", "followers", "all"}:
         raise UnknownNode(min(unknown), known, accepts_roles=True)
     names = [row.name for row in rows if row.process == "exited" and words & {row.name, "followers", "all"}]

@@ -115,11 +115,13 @@ def _copies_in(folder: Path) -> list[Path]:
 
 
 def _is_copy(path: Path) -> bool:
-    script, names = path / "__main__.py", {entry.name for entry in path.iterdir()}
+    script = path / "__main__.py"
+    names = {entry.name for entry in path.iterdir()}
     if begins_with(script, re.escape(_MAIN_SCRIPT.encode()) + rb"\Z"):
         return True
+    package = path / "raftkv"
     # A name such as new-features may be the user's, and may even hold a checkout of raftkv.
-    package, is_unfinished = path / "raftkv", path.name.startswith("new-")
+    is_unfinished = path.name.startswith("new-")
     if script.name in names and not begins_with(script, rb"\0*\Z") and (is_unfinished or package.name not in names):
         return False
     # An unfinished copy has the private mode of a temporary directory, or at least the start of a package.

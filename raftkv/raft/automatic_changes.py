@@ -100,7 +100,9 @@ def _propose_founding(raft: Raft) -> None:
     voters = set(present_records)
     if len(present_records) == 2 < len(members):  # with two voters, the loss of either disk would leave no majority
         voters = {raft.conf.founders[0]}
-    add, join = ConfChangeKind.ADD_VOTER, ConfChangeKind.JOIN  # JOIN adds a learner to be promoted later
+    add = ConfChangeKind.ADD_VOTER
+    # JOIN adds a learner to be promoted later.
+    join = ConfChangeKind.JOIN
     changes = tuple([(add if voter in voters else join, voter) for voter in members])
     membership.append(raft, ConfChange(changes, stores=tuple([present_records[voter] for voter in sorted(voters)])))
 

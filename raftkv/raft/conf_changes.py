@@ -68,7 +68,9 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
     if len(set(nodes)) != len(nodes):
         raise InvalidConfChange("the change lists the same node twice")
     joint = len(nodes) > 1
-    voters, learners, joining = set(conf.voters), set(conf.learners), set(conf.joining)
+    voters = set(conf.voters)
+    learners = set(conf.learners)
+    joining = set(conf.joining)
     learners_next: set[NodeId] = set()  # the voters that become learners when the joint conf state ends
     for kind, node in change.changes:
         if not 0 < node <= NODE_ID_MAX:

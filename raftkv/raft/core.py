@@ -280,7 +280,8 @@ class Raft:
         sender_is_leader = isinstance(message, (Append, Heartbeat))  # only the leader of a term sends these
         if isinstance(message, InstallSnapshot) and message.meta.index > INDEX_MAX:
             return False  # no log grows this long, so the message is invalid
-        was_waiting, waited_ticks = self.role is Role.FOLLOWER and not self.leader, self.election_elapsed
+        was_waiting = self.role is Role.FOLLOWER and not self.leader
+        waited_ticks = self.election_elapsed
         self.become_follower(message.term, sender if sender_is_leader else 0, f"{sender:x} is in term {message.term}")
         if was_waiting and isinstance(message, Vote):
             # Only granting the vote restarts the wait (Ongaro, figure 3.1). Otherwise a candidate that cannot win, and
@@ -346,7 +347,8 @@ class Raft:
         # When nothing is uncommitted, accept any size. Otherwise an oversized proposal could never succeed.
         if self.uncommitted_bytes and self.uncommitted_bytes + size > limit and not force:
             raise Overloaded(self.uncommitted_bytes, limit)
-        term, first_index = self.term, self.log.last + 1
+        term = self.term
+        first_index = self.log.last + 1
         normal = EntryKind.NORMAL
         self.append_as_leader([Entry(index, term, normal, item) for index, item in enumerate(data, first_index)])
         return term, first_index

@@ -32,7 +32,8 @@ FASTER_DISK_FACTOR = 3
 """A voter's disk is clearly faster if the leader's current write has lasted this many times the voter's latency."""
 SLOW_WRITE_TICKS = 4
 """A disk whose writes take less is good enough for a leader, however fast the others are."""
-RISE_SMOOTHING, FALL_SMOOTHING = 2, 8
+RISE_SMOOTHING = 2
+FALL_SMOOTHING = 8
 """Smoothing of the moving average. A sample above the average has weight 1/RISE_SMOOTHING, and any other sample has
 weight 1/FALL_SMOOTHING. The average must rise quickly. Otherwise a node with a newly slow disk would still look fast,
 and might become leader."""

@@ -98,7 +98,9 @@ class ElectionTimeout:
         """Record a gap of `silence` ticks between two messages from the leader."""
         if silence <= self.longest_silence:
             return
-        config, now, usual_ticks = self._raft.config, self._raft.now, self._usual_ticks
+        config = self._raft.config
+        now = self._raft.now
+        usual_ticks = self._usual_ticks
         if silence >= MARGIN * max(config.election_ticks, self.ticks):
             return
         is_long = silence >= max(config.election_ticks, MARGIN * self.ticks)

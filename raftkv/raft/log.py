@@ -153,7 +153,8 @@ class Log:
         match. One rejected append thus rules out whole terms instead of a single entry (Ongaro 3.5). Terms never
         decrease along the log, which allows a binary search.
         """
-        low, high = self.first - 1, min(index, self.last)
+        low = self.first - 1
+        high = min(index, self.last)
         if high < low or (self.term(low) or 0) > term:
             return max(min(low - 1, high), 0), 0
         while low < high:
@@ -188,14 +189,18 @@ class Log:
 
     def append(self, entries: Sequence[Entry]) -> int:
         """Add entries after the last one. Return their size in bytes."""
-        last, term, size = self.last, self.last_term, 0
+        last = self.last
+        term = self.last_term
+        size = 0
         for entry in entries:
             assert entry.index == last + 1, f"gap in the log: entry {entry.index} follows entry {last}"  # R6
             assert entry.term >= term, f"the term decreases from {term} to {entry.term} at entry {entry.index}"  # R6
-            last, term = entry.index, entry.term
+            last = entry.index
+            term = entry.term
             size += len(entry.data) + ENTRY_OVERHEAD_BYTES
         self._entries.extend(entries)
-        self.last, self.last_term = last, term
+        self.last = last
+        self.last_term = term
         self._bytes += size
         if self._bytes > self._cache_bytes_max:
             self._trim_cache()
@@ -215,7 +220,8 @@ class Log:
             self._bytes -= sum(map(entry_bytes, removed_entries))
         term = self.term(start - 1) if start > self.first else self._compacted_term
         assert term is not None, f"no entry at {start - 1}"
-        self.last, self.last_term = start - 1, term
+        self.last = start - 1
+        self.last_term = term
         self.stable = min(self.stable, self.last)
         self.last_submitted = min(self.last_submitted, self.last)
         for write in self._writes:
@@ -237,7 +243,8 @@ class Log:
         self._offset = meta.index + 1
         self.first = meta.index + 1
         self._compacted_term = meta.term
-        self.last, self.last_term = meta.index, meta.term
+        self.last = meta.index
+        self.last_term = meta.term
         self.commit = self.applying = meta.index
         self.last_submitted = meta.index
         self._old_log_last = self.durable
@@ -255,7 +262,8 @@ class Log:
         term = self.term(index)
         if term is None:  # the log on disk has been compacted further meanwhile
             meta = self._storage.snapshot()
-            index, term = meta.index, meta.term
+            index = meta.index
+            term = meta.term
         self.first = index + 1
         self._compacted_term = term
 

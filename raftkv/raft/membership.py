@@ -106,7 +106,8 @@ def may_be_member(raft: Raft, node: NodeId) -> bool:
     if node in raft.conf.members() or not raft.conf.members() or raft.conf.founders:
         return True
     # Search the unapplied entries for a conf change that mentions the node.
-    next_index, log = raft.log.applied + 1, raft.log
+    next_index = raft.log.applied + 1
+    log = raft.log
     while next_index <= log.last:
         entries = log.slice(next_index, log.last + 1, bytes_max=1 << 20)
         if not entries:

@@ -63,7 +63,8 @@ def receive_ahead(raft: Raft, sender: NodeId, message: object, ticks_ahead: int)
 
 def _quiet_heartbeat(raft: Raft, now: int) -> Heartbeat | None:
     """Return the leader's quiet heartbeat for the tick `now`, or None if the leader needs replies."""
-    config, last = raft.config, raft.log.last
+    config = raft.config
+    last = raft.log.last
     token, began_at = raft.last_full_round
     if (
         not token

@@ -42,7 +42,8 @@ class ReadyBuilder:
     @property
     def pending(self) -> bool:
         """Whether `take` would return anything besides reads. `Raft.has_ready` checks the reads separately."""
-        raft, log = self._raft, self._raft.log
+        raft = self._raft
+        log = self._raft.log
         return bool(
             self.messages
             or log.last_submitted < log.last  # some entries have not been handed out for writing
@@ -65,7 +66,8 @@ class ReadyBuilder:
 
     def take(self) -> Ready:
         """Return the collected output as a Ready, and reset the builder."""
-        raft, log = self._raft, self._raft.log
+        raft = self._raft
+        log = self._raft.log
         self._number += 1
         snapshot = log.take_snapshot_to_install()
         entries = log.take_unstable()
@@ -89,7 +91,8 @@ class ReadyBuilder:
             if term_and_vote != self._submitted_vote:
                 self._vote_writes.append((self._number, term_and_vote))
                 self._submitted_vote = term_and_vote
-        messages, when_durable = self.messages, self.messages_when_durable
+        messages = self.messages
+        when_durable = self.messages_when_durable
         if term_and_vote != self.durable_vote:
             messages, when_durable = [], messages + when_durable  # R14: wait until the term and vote are durable
         elif when_durable and not log.writing:

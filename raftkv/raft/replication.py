@@ -77,7 +77,9 @@ def send_append(
     if progress.next == 1 and progress.store.id in raft.stores_needing_snapshot:
         # The peer's store lacks the cluster's initial membership. No log entry holds it, so only a snapshot can.
         return _send_snapshot(raft, peer, progress)
-    log, config, inflights = raft.log, raft.config, progress.inflights
+    log = raft.log
+    config = raft.config
+    inflights = progress.inflights
     assert progress.match < progress.next <= log.last + 1  # R15
     if inflights.full or peer in raft.room.left_out:
         bytes_max = 0  # the in-flight window or the follower's disk is full, so only an empty append is allowed
@@ -325,7 +327,8 @@ def _contradicts_commit(raft: Raft, message: Append) -> bool:
     """Return whether the leader's log differs from this node's committed entries. `prev_index` must be committed."""
     log = raft.log
     count = min(len(message.entries), log.commit - message.prev_index)
-    index, term = message.prev_index + count, message.entries[count - 1].term if count else message.prev_term
+    index = message.prev_index + count
+    term = message.entries[count - 1].term if count else message.prev_term
     own_term = log.term(index)
     # Terms never decrease, so a compacted entry has at most the term of the last compacted one.
     return term > (log.term(log.first - 1) or 0) if own_term is None else term != own_term
@@ -333,7 +336,8 @@ def _contradicts_commit(raft: Raft, message: Append) -> bool:
 
 def _describe_invalid_entries(message: Append) -> str:
     """Return a description of why the entries in `message` are invalid, or "" if they are valid."""
-    index, term = message.prev_index, message.prev_term
+    index = message.prev_index
+    term = message.prev_term
     for entry in message.entries:
         index += 1
         if entry.index != index or not term <= entry.term <= message.term:

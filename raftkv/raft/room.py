@@ -188,14 +188,19 @@ class Room:
         if (space, capacity) != (self.own, self._capacity):
             if self.own < Space.SHORT:
                 self._reported_at = self._raft.now
-            self.own, self._capacity = space, capacity
+            self.own = space
+            self._capacity = capacity
             self._announce()
 
     def leader_changed(self) -> None:
         """Start afresh as a leader, or report to a new leader before it sends a backlog."""
         raft = self._raft
-        self.left_out, self._peers, self._stopped_at, self._wait = frozenset(), {}, None, None
-        self._catch_ups, self._relieved = {}, frozenset()
+        self.left_out = frozenset()
+        self._peers = {}
+        self._stopped_at = None
+        self._wait = None
+        self._catch_ups = {}
+        self._relieved = frozenset()
         self._due_index = self._next_due_index = self._next_sample_at = self._next_transfer_at = 0
         self._reported_at = raft.now
         if raft.role is Role.LEADER:
@@ -250,13 +255,16 @@ class Room:
     # The leader's decisions.
 
     def _review(self) -> None:
-        raft, short, is_short = self._raft, self._short_peers(), self.own >= Space.SHORT
+        raft = self._raft
+        short = self._short_peers()
+        is_short = self.own >= Space.SHORT
         if is_short:
             self._transfer(Space.LOW)
         counted = frozenset(peer for peer in short if raft.conf.is_voter(peer) or raft.conf.copies_needed)
         is_lacking = (is_short or bool(counted)) and not self._can_commit_without(short, counts_itself=not is_short)
         is_lacking |= is_short and not raft.lead_transferee and not self._awaits_reports()
-        left_out, needed = short, frozenset[NodeId]()
+        left_out = short
+        needed = frozenset[NodeId]()
         if is_lacking or self.has_alarm:
             if self._stopped_at is None:
                 self._stopped_at = raft.log.last
@@ -276,13 +284,16 @@ class Room:
             # 0.6.0 takes WAITING for room, and would end its alarm.
             verdict = Verdict.WAITING if self._expects_majority(short) and not self.has_alarm else Verdict.LACKING
         else:
-            verdict, self._wait = Verdict.NONE, None
+            verdict = Verdict.NONE
+            self._wait = None
         if (left_out, relieved, verdict) != (self.left_out, self._relieved, self.verdict):
             self._tell_followers()
         for peer in sorted(left_out ^ self.left_out):
             raft.event("follower_left_out" if peer in left_out else "follower_included", peer=peer)
             raft.append_due = True
-        self.left_out, self._relieved, self.verdict = left_out, relieved, verdict
+        self.left_out = left_out
+        self._relieved = relieved
+        self.verdict = verdict
 
     def _expects_majority(self, short: Collection[NodeId]) -> bool:
         """Return whether a majority has room, counting the voters that have not been away for long."""
@@ -313,7 +324,8 @@ class Room:
 
     def _relieve(self, peer: NodeId) -> bool:
         """Bring a follower up to date if that would free its disk. Return whether it gets entries for that."""
-        raft, catch_up = self._raft, self._catch_ups[peer]
+        raft = self._raft
+        catch_up = self._catch_ups[peer]
         progress = raft.progress[peer]
         if peer in self._relieved:
             is_replying = raft.now - progress.last_reply_tick < raft.config.election_ticks
@@ -334,7 +346,8 @@ class Room:
 
     def _backlog_fits(self, peer: NodeId, end: Index) -> bool | None:
         """Return whether a follower has room for the entries up to `end`, or None if that is not known yet."""
-        raft, catch_up = self._raft, self._catch_ups[peer]
+        raft = self._raft
+        catch_up = self._catch_ups[peer]
         progress = raft.progress[peer]
         if raft.log.term(progress.next - 1) is None:
             return False
@@ -348,7 +361,8 @@ class Room:
 
     def _offer_snapshot(self, peer: NodeId, pause_factor: int) -> bool:
         """Return whether a follower has room for a snapshot, and send one if that is due."""
-        raft, catch_up = self._raft, self._catch_ups[peer]
+        raft = self._raft
+        catch_up = self._catch_ups[peer]
         progress = raft.progress[peer]
         if progress.state is not ProgressState.SNAPSHOT:
             if self.snapshot_bytes >= catch_up.capacity.snapshot_mib << 20:

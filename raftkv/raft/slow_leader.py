@@ -28,7 +28,9 @@ DOUBLINGS_AFTER_CIRCLE = 10
 """If leadership has gone round, the next attempt takes two hours of late writes, and the one after that, months."""
 FORGET_TIMEOUTS = 1500
 """The doublings are forgotten after this many election timeouts without a run of late writes: 10 minutes by default."""
-SCORE_MIN, SCORE_MAX, TIMELY_WEIGHT = 3, 12, 3
+SCORE_MIN = 3
+SCORE_MAX = 12
+TIMELY_WEIGHT = 3
 """A late write adds 1 to the score, and any other subtracts `TIMELY_WEIGHT`. A transfer needs `SCORE_MIN`."""
 
 
@@ -67,7 +69,8 @@ class SlowLeader:
     def record_write(self, duration_ticks: int) -> None:
         """Record a completed write, before the log counts it as durable."""
         raft = self._raft
-        now, timeout_ticks = raft.now, raft.config.election_ticks
+        now = raft.now
+        timeout_ticks = raft.config.election_ticks
         if now == self._last_late_at:
             return  # it shared the sync of the previous write
         faster = raft.disk_latencies.voters_faster_than(duration_ticks) if duration_ticks >= SLOW_WRITE_TICKS else []
@@ -78,7 +81,8 @@ class SlowLeader:
             self.score = 0
         if not self.score:
             self._late_since = now
-        self._last_late_at, self.score = now, min(SCORE_MAX, self.score + 1)
+        self._last_late_at = now
+        self.score = min(SCORE_MAX, self.score + 1)
         if self.score >= SCORE_MIN:
             self._choose_successor(faster)
 
@@ -91,7 +95,8 @@ class SlowLeader:
             self._doublings += DOUBLINGS_AFTER_CIRCLE
         if raft.now - self._last_slow_at > FORGET_TIMEOUTS * raft.config.election_ticks:
             self._doublings = 0
-        self._is_back, self._last_slow_at = False, raft.now
+        self._is_back = False
+        self._last_slow_at = raft.now
         with_room = [peer for peer in faster if not raft.room.verdict_for(peer)]  # a full voter would hand back
         if with_room and raft.now - self._late_since >= steady_ticks << self._doublings:
             self._successor = with_room[self._doublings % len(with_room)]  # after a failed transfer, try another
@@ -100,7 +105,8 @@ class SlowLeader:
         """Start the transfer if it is due. Call this only on a leader."""
         if not self._successor:
             return
-        raft, successor = self._raft, self._successor
+        raft = self._raft
+        successor = self._successor
         self.score = self._successor = 0
         self._doublings += 1
         if not raft.lead_transferee:

@@ -25,7 +25,9 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
         return
     if sender == raft.leader:
         raft.election_elapsed = 0
-    log, meta = raft.log, message.meta  # `meta` has the snapshot's last index and term, and its membership
+    log = raft.log
+    # `meta` has the snapshot's last index and term, and its membership.
+    meta = message.meta
     problem = ""
     if not 0 < meta.term <= message.term or meta.index > INDEX_MAX or not meta.conf.voters:
         problem = f"snapshot {meta.term}/{meta.index} in term {message.term} with voters {ids_text(meta.conf.voters)}"

@@ -154,7 +154,8 @@ def vote_result(raft: Raft) -> tuple[VoteResult, bool]:
     if raft.store_records:
         result, cloned_election = _result_on_record(raft, raft.conf, on_record=raft.on_record)
     else:
-        result, cloned_election = quorum.vote_result(raft.conf, candidacy.votes), False
+        result = quorum.vote_result(raft.conf, candidacy.votes)
+        cloned_election = False
     if candidacy.uncommitted_conf is not None:  # the candidate must win under both conf states; see `uncommitted_conf`
         # `on_record=True` allows a win by majority. Each vote is still checked against that conf state's records.
         uncommitted_result, _ = _result_on_record(raft, candidacy.uncommitted_conf, on_record=True)
@@ -169,7 +170,8 @@ def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[
         on_record: whether this node's store is the recorded one. If not, only a cloned-cluster election can elect this
             node.
     """
-    votes, voter_stores = raft.candidacy.votes, raft.candidacy.stores
+    votes = raft.candidacy.votes
+    voter_stores = raft.candidacy.stores
     records = {record.node: record.store for record in conf.stores}
     result = VoteResult.PENDING
     if on_record:
@@ -196,7 +198,8 @@ def uncommitted_conf(raft: Raft) -> ConfState | None:
     already in use on other nodes. A candidate must then also win a majority under the new conf state. Otherwise, it
     could win with the vote of a store that has been replaced.
     """
-    log, records = raft.log, raft.store_records
+    log = raft.log
+    records = raft.store_records
     next_index = log.commit + 1
     while next_index <= log.last:
         entries = log.slice(next_index, log.last + 1, bytes_max=1 << 20)

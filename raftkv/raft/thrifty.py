@@ -141,7 +141,8 @@ class ThriftyReplication:
         # - `cloned_election`: some voters run on copied data directories, so all voters must have each entry.
         if raft.conf.outgoing or raft.conf.founders or raft.conf.copies_needed or raft.cloned_election:
             return False
-        commit, voters = raft.log.commit, raft.conf.voters
+        commit = raft.log.commit
+        voters = raft.conf.voters
         if len(self._preferred) + 1 != quorum.quorum_size(len(voters)) or raft.node_id not in voters:
             return False
         for peer in self._preferred:
@@ -162,7 +163,8 @@ class ThriftyReplication:
         raft = self._raft
         if self._preferred or not raft.config.thrifty_bytes_max:  # a limit of 0 disables thrifty replication
             return
-        progress, commit = raft.progress, raft.log.commit
+        progress = raft.progress
+        commit = raft.log.commit
         followers_needed = quorum.quorum_size(len(raft.conf.voters)) - 1
         # `on_record`: the voter's data directory has not been replaced, so its acknowledgements count.
         up_to_date_voters = [

@@ -273,7 +273,8 @@ class ConfChange:
         """
         try:
             (count,) = _CHANGE_COUNT.unpack_from(data)
-            with_stores, count = count & _WITH_STORES, count & ~_WITH_STORES
+            with_stores = count & _WITH_STORES
+            count = count & ~_WITH_STORES
             if count > CHANGES_MAX:
                 raise ValueError(f"{count} changes in one entry, but at most {CHANGES_MAX} are allowed")
             changes = []

@@ -254,7 +254,8 @@ class CorruptionCheck:
         self._is_round_wanted = False
         self._round_deadline = 0.0
         self._next_round_at = 0.0
-        self._next_pass_at, self._pass_gap_s = -math.inf, PASS_GAP_S
+        self._next_pass_at = -math.inf
+        self._pass_gap_s = PASS_GAP_S
         self._was_leading = False  # at the last call of `work`
         self._pending_request: tuple[NodeId, StateHashRequest] | None = None  # with its sender, until it is applied
         self.lacks_majority = False
@@ -264,7 +265,8 @@ class CorruptionCheck:
         """Handle a message from a peer."""
         if isinstance(message, StateHashRequest):
             if message.format == HASH_FORMAT:
-                self._pending_request, self._asked_by = (sender, message), sender
+                self._pending_request = (sender, message)
+                self._asked_by = sender
                 if message.scrubs:
                     self.scrub.led_at = self._clock()
                     self._host.machine.set_disputed(message.is_disputed)
@@ -285,7 +287,8 @@ class CorruptionCheck:
             self.scrub.applied()
         if self._pending_request is None:
             return
-        machine, (sender, request) = self._host.machine, self._pending_request
+        machine = self._host.machine
+        (sender, request) = self._pending_request
         if request.index <= machine.applied_index:
             self._pending_request = None
             if (local_hash := machine.hashes.at(request.index)) is not None:
@@ -318,20 +321,24 @@ class CorruptionCheck:
     def connected(self) -> None:
         """Schedule a round soon after a member has reconnected, because its disk may have changed meanwhile."""
         self._next_round_at = min(self._next_round_at, self._clock() + SHORT_PAUSE_S)
-        self._next_pass_at, self._pass_gap_s = min(self._next_pass_at, self._clock() + PASS_GAP_S), PASS_GAP_S
+        self._next_pass_at = min(self._next_pass_at, self._clock() + PASS_GAP_S)
+        self._pass_gap_s = PASS_GAP_S
 
     def work(self) -> None:
         """Start or conclude a round if that is due. Call this several times a second."""
-        host, now = self._host, self._clock()
+        host = self._host
+        now = self._clock()
         self.scrub.work()
         if host.machine.damage and not self._has_announced_damage and self._asked_by is not None:
             self._send(self._asked_by, StateHashReply(host.term, round=0, index=0, hash=0))
         self._has_announced_damage = bool(host.machine.damage)
         if not host.is_leader:
-            self._round, self._was_leading = None, False
+            self._round = None
+            self._was_leading = False
             return
         if not self._was_leading:
-            self._was_leading, self._next_round_at = True, now + SHORT_PAUSE_S
+            self._was_leading = True
+            self._next_round_at = now + SHORT_PAUSE_S
         if self._round is None:
             if now >= self._next_round_at or self._is_round_wanted:
                 self._begin_round(now)
@@ -412,7 +419,9 @@ class CorruptionCheck:
             return finding.wrong  # they keep their data, so nobody needs to wait
         if finding.right_hash is None:
             return ()
-        alarmed, learners, joining = host.machine.diverged_members, host.learners(), host.joining_learners()
+        alarmed = host.machine.diverged_members
+        learners = host.learners()
+        joining = host.joining_learners()
         for member in sorted(alarmed - finding.wrong - finding.unsound):
             if member in host.members() and finding.hashes.get(member) != finding.right_hash:
                 continue  # the member has not reported the correct hash yet

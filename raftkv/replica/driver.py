@@ -151,7 +151,8 @@ class Driver:
         """Give up on the paused batch, because its state is being closed or replaced."""
         if self._applying is not None:
             self._applying[1].close()
-            self._applying, self._unapplied = None, []
+            self._applying = None
+            self._unapplied = []
             self._replica.raft.ready_builder.holds_committed = False
 
     def tick(self) -> None:
@@ -174,7 +175,8 @@ class Driver:
         Args:
             resumes_apply: whether to go on with a paused batch. If not, the host must have scheduled another run.
         """
-        host, next_effects = self._host, self._replica.next_effects
+        host = self._host
+        next_effects = self._replica.next_effects
         paused_batch = self._applying if resumes_apply else None
         while True:
             self._leases.update()  # reacts to a loss of leadership, and sends waiting keepalives to the leader
@@ -200,7 +202,9 @@ class Driver:
 
     def _execute(self, effects: Effects) -> bool:
         """Execute `effects`. Return whether this changed the replica's state, which may produce more effects."""
-        host, persist, replica_changed = self._host, effects.persist, False
+        host = self._host
+        persist = effects.persist
+        replica_changed = False
         if persist is not None:
             if persist.snapshot_to_install is not None:
                 self._apply_buffered()  # apply the buffered entries to the old state before the snapshot replaces it
@@ -232,7 +236,8 @@ class Driver:
 
     def _send_snapshots(self) -> None:
         """Start the transfers for which the state is new enough. Raft knows of a conf change before it is applied."""
-        raft, wanted, self._wanted_snapshots = self._replica.raft, self._wanted_snapshots, []
+        raft = self._replica.raft
+        wanted, self._wanted_snapshots = self._wanted_snapshots, []
         for peer, index, term in wanted:
             if index > raft.log.applied and (self._applying is not None or self._unapplied):
                 self._wanted_snapshots.append((peer, index, term))

@@ -116,7 +116,8 @@ class Proposals:
 
     def _drain_queue(self, queue: list[int], term: int) -> tuple[Command, ...]:
         if term != self._sent_term:
-            self._sent_term, self._sent_count = term, 0
+            self._sent_term = term
+            self._sent_count = 0
         commands = []
         for seq in queue:
             pending = self._pending[seq]

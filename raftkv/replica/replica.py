@@ -188,7 +188,8 @@ class Replica:
         """
         commit = self.raft.log.commit
         if commit > self._commit:
-            self._commit, self._commit_unannounced = commit, True
+            self._commit = commit
+            self._commit_unannounced = True
         elif self._commit_unannounced:
             self._commit_unannounced = False
             self.raft.notify_commit(self.raft.progress)  # the keys of `progress` are the ids of all followers
@@ -261,7 +262,9 @@ class Replica:
 
     def next_effects(self) -> Effects | None:
         """Return the driver's next work, or None. If `Effects.has_more` is set, call this method again."""
-        raft, proposals, reads = self.raft, self._proposals, self._reads
+        raft = self.raft
+        proposals = self._proposals
+        reads = self._reads
         # This method runs after every event, and usually there is nothing to propose. This check saves the cost of
         # calling `_send_proposals` in that case.
         if (
@@ -430,7 +433,8 @@ def _split(commands: tuple[_Fields, ...], bytes_max: int) -> Iterable[tuple[tupl
         command_bytes = len(payload)
         if index > start and size + command_bytes > bytes_max:
             yield commands[start:index], size
-            start, size = index, 0
+            start = index
+            size = 0
         size += command_bytes
     if start < len(commands):
         yield commands[start:], size
@@ -444,7 +448,8 @@ def _batches(groups: Sequence[Group], bytes_max: int) -> Iterable[Sequence[Group
         for part, part_bytes in _split(commands, bytes_max):
             if batch and size + part_bytes > bytes_max:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(Group(origin, incarnation, part))
             size += part_bytes
     if batch:

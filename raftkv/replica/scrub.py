@@ -74,7 +74,9 @@ class ScrubPass:
     """One pass. Any thread may call `step`."""
 
     def __init__(self, machine: StateMachine, now: float) -> None:
-        self.machine, self.index, self.started_at = machine, machine.applied_index, now
+        self.machine = machine
+        self.index = machine.applied_index
+        self.started_at = now
         self._view = machine.view()
         self._steps = _pass_steps(self._view, machine.reader(self._view).index)
         self.digest = b""
@@ -111,7 +113,9 @@ class Scrub:
             machine: returns the current state machine, which a snapshot replaces.
             run: starts the work on a pass. Its owner calls `goes_on` between the steps, and `end` in any case.
         """
-        self._machine, self._clock, self._run = machine, clock, run
+        self._machine = machine
+        self._clock = clock
+        self._run = run
         self.wanted_index = 0
         """The index at which the next pass begins, so a batch of entries must end there; 0 if none is wanted."""
         self.running: ScrubPass | None = None
@@ -137,7 +141,8 @@ class Scrub:
 
     def report(self) -> ScrubReport:
         """Return what the leader needs to know."""
-        machine, last = self._machine(), self.last
+        machine = self._machine()
+        last = self.last
         index, digest = (0, b"") if last is None else (last.index, last.digest)
         is_due = last is None or self._clock() - self.finished_at >= INTERVAL_S
         is_unsound = bool(machine.damage) or (machine.is_diverged and not machine.is_suspect)
@@ -177,7 +182,9 @@ class Scrub:
 
     def end(self) -> None:
         """Take the result of the running pass, if it has one."""
-        ended, self.running, self._ended_at = self.running, None, self._clock()
+        ended, self.running = self.running, None
+        self._ended_at = self._clock()
         if ended is not None and (ended.digest or ended.problem):
             ended.machine.damage = ended.machine.damage or ended.problem
-            self._last, self.finished_at = ended, self._ended_at
+            self._last = ended
+            self.finished_at = self._ended_at

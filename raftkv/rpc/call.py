@@ -51,7 +51,8 @@ class CallStatus(Exception):
         if isinstance(code, str):
             self.code_name = code
         else:
-            self.code_name, self.code = code.name, code
+            self.code_name = code.name
+            self.code = code
         super().__init__(f"{self.code_name}: {reason}")
         self.reason = reason
         self.trailers = trailers
@@ -213,7 +214,8 @@ class Call:
     def refill(self, size: int = 1 << 16) -> None:
         """Move pieces into `unsent` until it has `size` bytes. Call this after taking bytes from `unsent`."""
         if self._backlog is not None and len(self.unsent) < size:
-            backlog, units_left = self._backlog, self._backlog_bytes // PROGRESS_BYTES
+            backlog = self._backlog
+            units_left = self._backlog_bytes // PROGRESS_BYTES
             while backlog and (missing := size - len(self.unsent)) > 0:
                 piece = memoryview(backlog.popleft())  # many calls may share it, so do not copy all of it
                 if len(piece) > missing:
@@ -228,7 +230,9 @@ class Call:
         # `clear` would shrink the block in place. The hole behind it would be just too small for the next response.
         self.unsent = bytearray()
         self._receive_buffer = bytearray()
-        self._backlog, self._backlog_bytes, self.queued_bytes = None, 0, 0
+        self._backlog = None
+        self._backlog_bytes = 0
+        self.queued_bytes = 0
         if self.counted_unsent:
             self.count_unsent()
         if self.counted_incoming:

@@ -493,7 +493,8 @@ class Connection(asyncio.Protocol):
         """Return the call's unacknowledged bytes to the flow-control windows, so that the peer may send more."""
         # Bytes that arrived through h2 must also be acknowledged through h2. For the bytes that bypassed h2, `release`
         # returns a WINDOW_UPDATE frame, or empty bytes if no update is due.
-        bypassed_size, h2_size = call.unacked_bytes - call.h2_unacked_bytes, call.h2_unacked_bytes
+        bypassed_size = call.unacked_bytes - call.h2_unacked_bytes
+        h2_size = call.h2_unacked_bytes
         self._unacked_bytes -= call.unacked_bytes
         call.unacked_bytes = call.h2_unacked_bytes = 0
         if h2_size:

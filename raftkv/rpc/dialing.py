@@ -99,9 +99,12 @@ class _Attempt:
     def __init__(
         self, timeout_s: float, *, is_per_step: bool, on_slow: Callable[[TimeoutError], None] | None = None
     ) -> None:
-        self._timeout_s, self._is_per_step, self._on_slow = timeout_s, is_per_step, on_slow
+        self._timeout_s = timeout_s
+        self._is_per_step = is_per_step
+        self._on_slow = on_slow
         self._limit_s = timeout_s if on_slow is None else SLOW_STEP_MAX_S
-        self._loop, self._reason = asyncio.get_running_loop(), "the host name was not resolved"
+        self._loop = asyncio.get_running_loop()
+        self._reason = "the host name was not resolved"
 
     async def __aenter__(self) -> Callable[[], None]:
         self._slow_timer = self._loop.call_later(self._timeout_s, self._report_slow)

@@ -99,7 +99,9 @@ class FrameReader:
         # Whether a header block is unfinished. If so, every frame goes to h2, which rejects all but CONTINUATION.
         self._in_headers = False
         self._header_block_bytes = 0  # of the unfinished block
-        self._settings_work, self._settings_at = 0.0, 0.0  # the tokens in use after the latest SETTINGS frame
+        # `_settings_work` counts the tokens in use after the latest SETTINGS frame.
+        self._settings_work = 0.0
+        self._settings_at = 0.0
         self._needed_bytes = _HEADER_BYTES  # parsing resumes when `_partial_frame` reaches this length
 
     @property
@@ -139,7 +141,8 @@ class FrameReader:
             data = bytes(self._partial_frame)
             self._partial_frame.clear()
         h2_start = offset = 0  # data[h2_start:offset] holds frames for h2 that have not been yielded yet
-        end, held_calls = len(data), self.held_calls
+        end = len(data)
+        held_calls = self.held_calls
         if self._preface_bytes_left:
             offset = min(self._preface_bytes_left, end)
             self._preface_bytes_left -= offset
@@ -211,7 +214,8 @@ class FrameReader:
     def _charge_settings(self, size: int) -> None:
         now = time.monotonic()
         in_use = max(0.0, self._settings_work - max(0.0, now - self._settings_at) * SETTINGS_WORK_PER_S)
-        self._settings_work, self._settings_at = in_use + _SETTINGS_WORK_MIN + size + len(self._calls), now
+        self._settings_work = in_use + _SETTINGS_WORK_MIN + size + len(self._calls)
+        self._settings_at = now
         if self._settings_work > SETTINGS_WORK_MAX:
             raise DenialOfServiceError("too many SETTINGS frames")
 

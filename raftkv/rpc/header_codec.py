@@ -61,7 +61,8 @@ def encode_block(headers: Iterable[tuple[str, str]]) -> bytes:
 
 
 def _encode_header(name: str, value: str) -> bytes:
-    raw_name, raw_value = name.encode(), value.encode()
+    raw_name = name.encode()
+    raw_value = value.encode()
     name_index, index_by_value = HeaderTable.STATIC_TABLE_MAPPING.get(raw_name, (0, {}))
     if raw_value in index_by_value:
         encoded = encode_integer(index_by_value[raw_value], prefix_bits=7)
@@ -109,7 +110,8 @@ class HeaderDecoder(hpack.Decoder):
         if cached is not None:
             return cached.copy()
         entries = self.header_table.dynamic_entries
-        newest_entry, entry_count = entries[0] if entries else None, len(entries)
+        newest_entry = entries[0] if entries else None
+        entry_count = len(entries)
         sets_table_size = data[:1] and data[0] & (_INDEXED | _ADD_TO_TABLE | _TABLE_SIZE) == _TABLE_SIZE
         is_short = not sets_table_size and len(data) <= SHORT_BLOCK_BYTES
         headers = self._decode_short(data) if is_short else list(super().decode(data, raw))
@@ -131,14 +133,16 @@ class HeaderDecoder(hpack.Decoder):
         All the other headers in those blocks are table references.
         """
         headers: HeaderList = []
-        get_table_entry, offset = self.header_table.get_by_index, 0
+        get_table_entry = self.header_table.get_by_index
+        offset = 0
         while offset < len(block):
             first_byte = block[offset]
             if first_byte == 0xFF:  # a reference whose index continues in further bytes
                 index, field_bytes = decode_integer(block[offset:], prefix_bits=7)
                 header = get_table_entry(index)
             elif first_byte & _INDEXED:
-                header, field_bytes = get_table_entry(first_byte - _INDEXED), 1
+                header = get_table_entry(first_byte - _INDEXED)
+                field_bytes = 1
             elif first_byte & _ADD_TO_TABLE or not first_byte & _TABLE_SIZE:
                 header, field_bytes = self._decode_literal(
                     block[offset:], should_index=bool(first_byte & _ADD_TO_TABLE)

@@ -170,7 +170,8 @@ class Http2(H2Connection):
         - The response is the connection's first, so it must include an HPACK table size update.
         - The response exceeds the frame size or a flow-control window.
         """
-        stream, size = self._streams_of_both_types.get(stream_id), PREFIX_BYTES + len(response)  # with the gRPC prefix
+        stream = self._streams_of_both_types.get(stream_id)
+        size = PREFIX_BYTES + len(response)  # with the gRPC prefix
         if (
             not isinstance(stream, LightStream)
             or not stream.is_request_complete
@@ -244,10 +245,14 @@ class Http2(H2Connection):
         if end_stream:
             stream.state_machine.process_input(StreamInputs.SEND_END_STREAM)
         block = self.encoder.encode(headers)
-        flags, frame_type, frame_bytes_max = END_STREAM * end_stream, HeadersFrame.type, self.max_outbound_frame_size
+        flags = END_STREAM * end_stream
+        frame_type = HeadersFrame.type
+        frame_bytes_max = self.max_outbound_frame_size
         while len(block) > frame_bytes_max:
             self._data_to_send += frame_header(frame_bytes_max, frame_type, flags, stream_id) + block[:frame_bytes_max]
-            flags, frame_type, block = 0, ContinuationFrame.type, block[frame_bytes_max:]
+            flags = 0
+            frame_type = ContinuationFrame.type
+            block = block[frame_bytes_max:]
         self._data_to_send += frame_header(len(block), frame_type, flags | END_HEADERS, stream_id) + block
 
     def _terminate_connection(self, error_code: ErrorCodes) -> None:

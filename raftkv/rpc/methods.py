@@ -181,7 +181,8 @@ class MethodServer(Server):
 
     def _as_stream(self, handler: Handler) -> Handler:
         async def run(call: Call) -> None:
-            host, call.is_stream = call.peer_host, True
+            host = call.peer_host
+            call.is_stream = True
             if not self._streams.allows(host):
                 trailers = ((EXECUTED_TRAILER, "no"), (RETRY_AFTER_TRAILER, "1000"))
                 text = f"raftkv: too many open streams on this node; the limit is {STREAMS_MAX}"
@@ -308,7 +309,8 @@ def _parse_timeout(text: str) -> float:
     Raises:
         CallStatus: the header is malformed.
     """
-    digits, seconds_per_unit = text[:-1], _SECONDS_PER_UNIT.get(text[-1:])
+    digits = text[:-1]
+    seconds_per_unit = _SECONDS_PER_UNIT.get(text[-1:])
     if seconds_per_unit is None or not digits.isascii() or not digits.isdigit() or len(digits) > _DIGITS_MAX:
         raise CallStatus(grpc.StatusCode.INTERNAL, f"malformed grpc-timeout {text!r}")
     return int(digits) * seconds_per_unit

@@ -117,7 +117,8 @@ def _handshake_failure(error: ssl.SSLError) -> OpeningFailed:
 
 async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:
     """Peek at the first byte, and return whether it starts a TLS handshake."""
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(accepted.fileno(), readable.set)
     try:
         await readable.wait()

@@ -90,5 +90,6 @@ class Pings:
             self._strikes = 0
         elif now - self._peer_pinged_at < self._limits.ping_interval_min_s:
             self._strikes += 1
-        self._peer_pinged_at, self._frames_sent_at_last_ping = now, data_frames_sent
+        self._peer_pinged_at = now
+        self._frames_sent_at_last_ping = data_frames_sent
         return self._strikes > STRIKES_MAX

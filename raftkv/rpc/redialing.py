@@ -48,12 +48,14 @@ class Redialer:
         return connected.result()
 
     async def _keep_trying(self, connected: asyncio.Future[Connection]) -> None:
-        loop, failures = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
+        failures = 0
         patient: asyncio.Task[None] | None = None
         async with asyncio.TaskGroup() as group:
             while True:
                 await self.before_attempt()
-                started_at, failed = loop.time(), loop.create_future()
+                started_at = loop.time()
+                failed = loop.create_future()
                 if patient is None or patient.done():
                     patient = group.create_task(self._attempt(connected, failed, is_patient=True))
                 else:

@@ -62,7 +62,8 @@ class Sender:
 
     def send_message(self, stream_id: int, message: bytes) -> bool:
         """Try to queue a small message as one frame, at half the cost of `send`. Return False if nothing was queued."""
-        h2, size = self._h2, PREFIX_BYTES + len(message)
+        h2 = self._h2
+        size = PREFIX_BYTES + len(message)
         stream = h2.streams.get(stream_id)
         if (
             self.queued_calls

@@ -31,7 +31,8 @@ def read_pem(source: str | os.PathLike[str] | bytes, marker: bytes) -> bytes:
         ValueError: the file cannot be read, or has the wrong content. The message names the file.
     """
     if isinstance(source, bytes):
-        source_name, pem = "the bytes", source
+        source_name = "the bytes"
+        pem = source
     elif "-----BEGIN" in os.fspath(source):
         raise ValueError("this is the content of a PEM file, not its path")  # never echo a private key
     else:

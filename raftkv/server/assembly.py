@@ -75,7 +75,8 @@ SHUTDOWN_GRACE_S = 5.0
 """The grace period for in-flight requests at shutdown."""
 SHUTDOWN_DELAY_S = 0.3
 """How long a stopping node keeps serving after it reports NOT_SERVING, so that clients can switch to another node."""
-SHUTDOWN_DELAY_PER_CLIENT_S, SHUTDOWN_DELAY_MAX_S = 0.015, 4.0
+SHUTDOWN_DELAY_MAX_S = 4.0
+SHUTDOWN_DELAY_PER_CLIENT_S = 0.015
 """Many clients get longer, because each may need a TLS handshake with a node that has just been restarted."""
 OUTDATED = "the cluster no longer has this member id"
 OUTDATED_CHECK_S = 0.5
@@ -109,8 +110,11 @@ class Node:
         self._build_peer_server(config, environment, storage, tls)
 
     def _build_core(self, config: NodeConfig, environment: Environment, storage: NodeStorage) -> None:
-        loop, clock, tick_s = asyncio.get_running_loop(), environment.clock, config.tick_ms / 1000
-        node_id, machine = storage.identity.node_id, storage.machine
+        loop = asyncio.get_running_loop()
+        clock = environment.clock
+        tick_s = config.tick_ms / 1000
+        node_id = storage.identity.node_id
+        machine = storage.machine
 
         # Raft, which does no I/O. The incarnation is a nonzero id that distinguishes this run from earlier ones.
         incarnation = environment.random.getrandbits(63) | 1
@@ -123,7 +127,8 @@ class Node:
         # The disk, the peers, and the record of what happens.
         self.tasks = tasks = Tasks()
         self.turn_scheduler = turn_scheduler = TurnScheduler(lambda: self.runtime.scheduled_turn())
-        measures, slow_log = Measures(), SlowLog(self._log)
+        measures = Measures()
+        slow_log = SlowLog(self._log)
         self._activity = activity = Activity(
             raft, incarnation, machine.revision, machine.applied_index, environment.machine_clock
         )
@@ -329,7 +334,8 @@ class Node:
         self.peer_server.unknown_path_hint = f": this port is for other nodes, clients use {config.advertise_client}"
 
     def _build_client_server(self, config: NodeConfig, tls: NodeTls) -> None:
-        api, is_open = self.api, self.incoming.is_open
+        api = self.api
+        is_open = self.incoming.is_open
         self.client_server = server = listeners.client_server(config)
         server.before_read = self.runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
         server.tls = tls.client_port
@@ -400,7 +406,9 @@ class Node:
     async def stop(self) -> None:
         """Report NOT_SERVING, transfer leadership, end the open calls, and cancel all tasks."""
         await self.services.watch_service.before_stop()
-        client_count, term = self.health_service.watcher_count, self.raft.term  # the report below ends their streams
+        # The watchers are counted now, because the report below ends their streams.
+        client_count = self.health_service.watcher_count
+        term = self.raft.term
         self.tasks.stopping = True
         self.health.update()
         await self._hand_over_leadership()
@@ -414,7 +422,8 @@ class Node:
 
     async def _let_clients_leave(self, count: int, term: int) -> None:
         """Give the clients that watch the health service time to switch nodes. Requests are still served meanwhile."""
-        clock, delay_s = self.api.clock, count * SHUTDOWN_DELAY_PER_CLIENT_S
+        clock = self.api.clock
+        delay_s = count * SHUTDOWN_DELAY_PER_CLIENT_S
         ends_at = clock() + min(delay_s, SHUTDOWN_DELAY_MAX_S)
         await asyncio.sleep(SHUTDOWN_DELAY_S)
         # Without another voter or a leader, they have nowhere to go.

@@ -197,7 +197,8 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd) -> int:
     if storage.is_copy:
         log.warning("store_copied", detail="this data directory is a copy and lacks any later changes to the original")
     node = Node(config, environment, storage, tls)
-    node.on_health, node.on_published = systemd.on_health, systemd.on_published
+    node.on_health = systemd.on_health
+    node.on_published = systemd.on_published
     # A node that must restart stops without adding to `stop_requests`.
     node.on_must_restart = lambda reason: None if stop.done() else stop.set_result(reason)
     await listeners.bind(node.peer_server, config.listen_peer, "listen_peer")

@@ -138,14 +138,22 @@ class NodeApi:
         self._admission_check = admission_check
         self._requests = requests
         self._leases = leases
-        self._consensus, self._serving_status, self._read_probe = consensus, serving_status, read_probe
-        self._turn_scheduler, self._tasks = turn_scheduler, tasks
-        self.config, self.environment, self.clock = config, environment, environment.clock
+        self._consensus = consensus
+        self._serving_status = serving_status
+        self._read_probe = read_probe
+        self._turn_scheduler = turn_scheduler
+        self._tasks = tasks
+        self.config = config
+        self.environment = environment
+        self.clock = environment.clock
         self.node_id: int = storage.identity.node_id
         self.cluster_id: int = storage.identity.cluster_id
         self.machine: StateMachine = storage.machine
         """Installing a snapshot replaces the state machine, so do not keep a reference across an `await`."""
-        self.members, self.space, self.measures, self.freshness = members, space, measures, freshness
+        self.members = members
+        self.space = space
+        self.measures = measures
+        self.freshness = freshness
         self.last_backup = LastBackup(config.data_dir, config.backup_max_age, self.clock, environment.wall_clock)
         self.growth = GrowthMeter(
             config,
@@ -166,10 +174,14 @@ class NodeApi:
         """Called when the verdict has changed, to end the open calls that it rules out."""
         self.conditions = conditions
         """Works out the states that need an operator."""
-        self.propose, self.submit_with_waiter = consensus.propose, consensus.submit_with_waiter
-        self.read_barrier, self.submit_read = consensus.read_barrier, consensus.submit_read
-        self.submit_read_with_waiter, self.abandon = consensus.submit_read_with_waiter, consensus.abandon
-        self.mark_log_end, self.has_applied_past = consensus.mark_log_end, consensus.has_applied_past
+        self.propose = consensus.propose
+        self.submit_with_waiter = consensus.submit_with_waiter
+        self.read_barrier = consensus.read_barrier
+        self.submit_read = consensus.submit_read
+        self.submit_read_with_waiter = consensus.submit_read_with_waiter
+        self.abandon = consensus.abandon
+        self.mark_log_end = consensus.mark_log_end
+        self.has_applied_past = consensus.has_applied_past
         self.transfer_leadership = consensus.transfer_leadership
         self.disk_budget = storage.budget
         self.open_backup = backups.open

@@ -146,7 +146,9 @@ class PendingRequests:
                 waiter.set_exception(OutcomeHidden())
 
     def _resolve_all(self, results: list[tuple[Any, object]], wait_histogram: Histogram) -> None:
-        now, pop, observe = self._clock(), self._waiting.pop, wait_histogram.observe
+        now = self._clock()
+        pop = self._waiting.pop
+        observe = wait_histogram.observe
         for waiter, result in results:
             if (request := pop(waiter, None)) is not None:
                 _, _, arrived_at = request

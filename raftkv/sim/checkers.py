@@ -117,7 +117,8 @@ class Invariants:
         """Check that a restarted node has kept its term and vote, and start tracking its log."""
         self._nodes[node.id] = node
         log = node.durable
-        hard_state, snapshot = log.hard_state, log.snapshot()  # `snapshot` holds only the snapshot's metadata
+        hard_state = log.hard_state
+        snapshot = log.snapshot()  # metadata only
         node_and_store = node.id, node.store.id
         if hard_state.term < self._terms.get(node_and_store, 0):
             raise InvariantViolation(
@@ -158,7 +159,8 @@ class Invariants:
                 )
             leading_term = tracked.leading_term
             self._tracked_logs[node.id] = tracked = _TrackedLog(snapshot.index, prefix_id, snapshot.term)
-            tracked.leading_term, tracked.commit = leading_term, snapshot.index
+            tracked.leading_term = leading_term
+            tracked.commit = snapshot.index
         if persist.entries:
             first_index = persist.entries[0].index
             if first_index <= tracked.last_index:
@@ -212,7 +214,8 @@ class Invariants:
 
     def _check_acknowledged(self, node: Node, message: AppendReply) -> None:
         """Check that an acknowledged entry is durable on the follower, and that the leader has the same entry (D1)."""
-        index, log = message.index, node.durable
+        index = message.index
+        log = node.durable
         if index > log.last_index():
             raise InvariantViolation(
                 "D1", f"node {node.id} acknowledges {index}, but only {log.last_index()} is durable"
@@ -272,7 +275,8 @@ class Invariants:
 
     def check_step(self, node: Node) -> None:
         """Check a finished step. The term must not decrease, and a leader must be unique and have a complete log."""
-        raft, tracked = node.raft, self._tracked_logs[node.id]
+        raft = node.raft
+        tracked = self._tracked_logs[node.id]
         node_and_store = node.id, node.store.id
         if raft.term < self._terms.get(node_and_store, 0):
             raise InvariantViolation("R11", f"node {node.id} went back to term {raft.term}")
@@ -297,7 +301,8 @@ class Invariants:
 
     def check_commit(self, node: Node) -> None:
         """Check a new commit index. Call this before the node applies entries, which may change the voters."""
-        raft, tracked = node.raft, self._tracked_logs[node.id]
+        raft = node.raft
+        tracked = self._tracked_logs[node.id]
         commit = raft.commit
         if commit == tracked.commit:
             return

@@ -159,9 +159,11 @@ class SimCluster:
 
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:
         self.add_to_trace(f"{node.id} -> {receiver}  snapshot {meta.term}/{meta.index} begins")
-        term, receiver_node = node.raft.term, self.nodes[receiver]
+        term = node.raft.term
+        receiver_node = self.nodes[receiver]
         # A node's `start_count` increases with each start, so a changed count reveals a restart.
-        sender_start_count, receiver_start_count = node.start_count, receiver_node.start_count
+        sender_start_count = node.start_count
+        receiver_start_count = receiver_node.start_count
 
         def is_sender_alive() -> bool:
             return node.up and node.start_count == sender_start_count
@@ -299,9 +301,14 @@ class SimCluster:
 
     def on_connected(self, node: NodeId, peer: NodeId) -> None:
         self.add_to_trace(f"{node} connected to {peer}")
-        dialer, peer_node = self.nodes[node], self.nodes[peer]  # `dialer` has opened the connection
-        raft, store = dialer.raft, dialer.store
-        term, last_index, knows_no_members = raft.term, raft.log.durable, not raft.conf.members()
+        # `dialer` has opened the connection.
+        dialer = self.nodes[node]
+        peer_node = self.nodes[peer]
+        raft = dialer.raft
+        store = dialer.store
+        term = raft.term
+        last_index = raft.log.durable
+        knows_no_members = not raft.conf.members()
         promise = raft.promise_of(peer)
 
         def accept() -> None:
@@ -320,7 +327,8 @@ class SimCluster:
 
     def on_connection_refused(self, node: NodeId, peer: NodeId) -> None:
         """Handle a connection that `peer` has refused. This may convince `node` that its leader's process is gone."""
-        observer, network = self.nodes[node], self.network
+        observer = self.nodes[node]
+        network = self.network
         if peer == 0 or not observer.up or peer != observer.raft.leader:
             return
         # A running peer does not look dead, unless its firewall refuses new connections and no connection is open.

@@ -71,7 +71,8 @@ class SimConfig:
     @classmethod
     def from_json(cls, text: str) -> SimConfig:
         values = json.loads(text)
-        options, faults = values["options"], values["faults"]
+        options = values["options"]
+        faults = values["faults"]
         values["options"] = NodeOptions(**options | {"raft": RaftConfig(**options["raft"])})
         values["faults"] = FaultMix(**faults | {"conditions": NetworkConditions(**faults["conditions"])})
         return cls(**values)

@@ -35,8 +35,11 @@ class SimLog:
     def copy(self) -> SimLog:
         """Return an independent copy."""
         clone = SimLog(self._meta.conf)
-        clone.hard_state, clone.state_name, clone._meta = self.hard_state, self.state_name, self._meta
-        clone.history, clone.term_starts = self.history, self.term_starts
+        clone.hard_state = self.hard_state
+        clone.state_name = self.state_name
+        clone._meta = self._meta
+        clone.history = self.history
+        clone.term_starts = self.term_starts
         clone._entries = list(self._entries)
         return clone
 
@@ -234,7 +237,8 @@ class SimDisk:
         """Schedule the completion of the next writes, unless it is already scheduled or the disk is stalled."""
         if self._queue and not self._completion_scheduled and not self.stalled:
             self._completion_scheduled = True
-            crash_count, write_count = self._crash_count, self._random.randint(1, len(self._queue))
+            crash_count = self._crash_count
+            write_count = self._random.randint(1, len(self._queue))
             delay = int(self._random.expovariate(1 / (self.delay_ticks * UNITS_PER_TICK)))
             self._scheduler.after(delay, lambda: self._complete(crash_count, write_count))
 

@@ -245,7 +245,8 @@ class Faults:
 
     def _draw_cut(self) -> set[Link]:
         """Return a random set of links for a partition to cut."""
-        random, nodes = self._random, sorted(self._cluster.nodes)
+        random = self._random
+        nodes = sorted(self._cluster.nodes)
         links = [(a, b) for a in nodes for b in nodes if a != b]
         shape = random.choice(("halves", "one way", "alone", "leader alone", "bridge", "any"))
         if shape in ("alone", "leader alone"):
@@ -300,7 +301,8 @@ class Faults:
         self._after(self._random_duration_ticks(), heal)
 
     def _limited_link(self) -> None:
-        leader, append_delays = self._leader_or_random_node(), self._cluster.network.append_delays
+        leader = self._leader_or_random_node()
+        append_delays = self._cluster.network.append_delays
         links = [(leader, other) for other in self._cluster.nodes if other != leader and self._random.random() < 0.7]
         ticks = self._random.choice((0.5, 3.0, 12.0))
         self._trace(f"entries take {ticks:g} ticks on {', '.join(f'{a}->{b}' for a, b in links) or 'no link'}")
@@ -313,7 +315,8 @@ class Faults:
         self._after(self._random_duration_ticks(), heal)
 
     def _firewall(self) -> None:
-        network, node = self._cluster.network, self._leader_or_random_node()
+        network = self._cluster.network
+        node = self._leader_or_random_node()
         others = [other for other in self._cluster.nodes if other != node and self._random.random() < 0.5]
         self._trace(f"new streams to {node} are refused, and streams from {others} are reset")
         network.firewalled.add(node)
@@ -349,7 +352,8 @@ class Faults:
         self._cluster.network.break_stream(sender, receiver)
 
     def _transfer(self) -> None:
-        leader, target = self._leader_or_random_node(), self._random_node()
+        leader = self._leader_or_random_node()
+        target = self._random_node()
         node = self._cluster.nodes[leader]
 
         def transfer() -> None:
@@ -364,11 +368,9 @@ class Faults:
         node.post_event(lambda: node.raft.campaign())
 
     def _membership(self) -> None:
-        node, nodes, random = (
-            self._cluster.nodes[self._leader_or_random_node()],
-            sorted(self._cluster.nodes),
-            self._random,
-        )
+        node = self._cluster.nodes[self._leader_or_random_node()]
+        nodes = sorted(self._cluster.nodes)
+        random = self._random
         changed_nodes = random.sample(nodes, min(len(nodes), random.choice((1, 1, 1, 2, 3))))
         change = ConfChange(tuple((random.choice(list(ConfChangeKind)), other) for other in changed_nodes))
 
@@ -441,7 +443,8 @@ class Faults:
 
         While the cluster is being formed, this method also counts the loss in `_disks_lost_before_forming`.
         """
-        cluster, conf = self._cluster, self._cluster.invariants.conf
+        cluster = self._cluster
+        conf = self._cluster.invariants.conf
         if conf.founders:  # the cluster is still being formed
             if self._has_pending_conf_change():
                 return False  # after the change, this node might be the only voter
@@ -470,7 +473,8 @@ class Faults:
         Such a cluster stops until it is recovered, as docs/operate/membership.md says. `_can_lose_disk` cannot foresee
         it, because the leader may propose that change just after the loss, from the founder's last reply.
         """
-        nodes, applied = self._cluster.nodes, self._cluster.invariants.conf
+        nodes = self._cluster.nodes
+        applied = self._cluster.invariants.conf
         if not (applied.founders or applied.copies_needed):
             return False  # the cluster has moved on, although a removed node's log may still end with that change
         for log in [node.disk.durable for node in nodes.values()]:
@@ -500,7 +504,8 @@ class Faults:
 
         If not, the voter may restart with the previous conf state and need votes from former voters.
         """
-        log, index = self._cluster.nodes[voter].disk.durable, self._cluster.invariants.conf_index
+        log = self._cluster.nodes[voter].disk.durable
+        index = self._cluster.invariants.conf_index
         # The entries before `first_index()` were compacted, so they are committed too.
         return max(log.hard_state.commit, log.first_index() - 1) >= index
 
@@ -520,14 +525,16 @@ class Faults:
             log = node.disk.visible  # this view includes unsynced writes
             if node.up and node.raft.log.has_conf_change(applied_index + 1, node.raft.log.last + 1):
                 return True
-            first_index, no_limit = max(applied_index + 1, log.first_index()), 1 << 40
+            first_index = max(applied_index + 1, log.first_index())
+            no_limit = 1 << 40
             entries = log.entries(first_index, log.last_index() + 1, bytes_max=no_limit)
             if any(entry.kind is EntryKind.CONF_CHANGE for entry in entries):
                 return True
         return False
 
     def _moved_disks(self) -> None:
-        cluster, conf = self._cluster, self._cluster.invariants.conf
+        cluster = self._cluster
+        conf = self._cluster.invariants.conf
         recorded_stores = {record.node: record.store for record in conf.stores}
         all_on_record = all(cluster.nodes[voter].store.id == recorded_stores.get(voter) for voter in conf.voters)
         if not all_on_record or conf.joint or self._has_pending_conf_change():

@@ -115,7 +115,8 @@ class ReferenceModel:
 
     def apply(self, operation: SimOperation) -> Answer:
         """Execute a write and return the correct answer."""
-        key, previous_item = operation.key, self._items.get(operation.key)
+        key = operation.key
+        previous_item = self._items.get(operation.key)
         if operation.kind is OperationKind.PUT:
             return Answer(self.put(key, operation.value), previous_item if operation.wants_previous else None)
         if operation.kind is OperationKind.DELETE:
@@ -138,7 +139,8 @@ class ReferenceModel:
 
     def put(self, key: bytes, value: bytes) -> int:
         """Put a key. Returns the new revision."""
-        previous_item, revision = self._items.get(key), self.revision + 1
+        previous_item = self._items.get(key)
+        revision = self.revision + 1
         self.revision = revision
         if previous_item is None:
             item = StoredItem(key, value, create_revision=revision, mod_revision=revision, version=1)
@@ -189,7 +191,8 @@ class SimHistory:
         """Record and check the outcome that a client received. `answer` is set only for OK."""
         if operation.outcome is not Outcome.PENDING:
             raise InvariantViolation("K3", f"answered twice, now {outcome.value} {answer}: {operation}")
-        operation.outcome, operation.answer = outcome, answer
+        operation.outcome = outcome
+        operation.answer = answer
         if outcome is Outcome.FAILED and operation.model_answer is not None:
             raise InvariantViolation(
                 "K3", f"reported as FAILED, but was applied in entry {operation.entry_index}: {operation}"

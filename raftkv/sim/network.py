@@ -134,7 +134,8 @@ class Network:
         stream = self._streams.get((sender, receiver))
         if stream is None:
             return  # the receiver does not exist
-        conditions, random = self.conditions, self._random
+        conditions = self.conditions
+        random = self._random
         envelope = Envelope(message, store)
         if (
             conditions.outside_stream_chance
@@ -154,7 +155,8 @@ class Network:
         self._arrive_after(stream, sent_message, stream.last_arrival - self._scheduler.now)
 
     def _send_outside_stream(self, link: Link, envelope: Envelope) -> None:
-        conditions, random = self.conditions, self._random
+        conditions = self.conditions
+        random = self._random
         if random.random() < conditions.loss_chance:
             return
         for _ in range(2 if random.random() < conditions.duplicate_chance else 1):
@@ -184,7 +186,8 @@ class Network:
 
     def _deliver(self, stream: _LinkStream, envelope: Envelope) -> None:
         self._host.on_message(*stream.link, *envelope)
-        random, duplicate_chance = self._random, self.conditions.duplicate_chance
+        random = self._random
+        duplicate_chance = self.conditions.duplicate_chance
         if isinstance(envelope.message, Forward) and duplicate_chance and random.random() < duplicate_chance:
             # Deliver a late duplicate. When it arrives, the receiver may already be the leader of a later term.
             delay = random.randint(1, self.DUPLICATE_DELAY_TICKS_MAX * UNITS_PER_TICK)

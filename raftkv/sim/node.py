@@ -203,7 +203,8 @@ class SimNode:
     def start(self) -> None:
         """Start the process, which recovers from its disk."""
         assert not self.up
-        self.up, self.paused = True, False
+        self.up = True
+        self.paused = False
         self.start_count += 1
         self.greeted_store_ids.clear()
         log = self.disk.visible  # the log with all completed writes
@@ -365,8 +366,11 @@ class SimNode:
             and self._should_take_shortcut()
         ):
             return False
-        write_number, start_count = persist.number, self.start_count
-        hard_state, entries, meta = persist.hard_state, persist.entries, persist.snapshot_to_install
+        write_number = persist.number
+        start_count = self.start_count
+        hard_state = persist.hard_state
+        entries = persist.entries
+        meta = persist.snapshot_to_install
 
         def done() -> None:
             if start_count == self.start_count:
@@ -535,13 +539,16 @@ class SimNode:
     # Compaction and snapshots.
 
     def _compact_if_due(self) -> None:
-        options, log = self.options, self.disk.visible
+        options = self.options
+        log = self.disk.visible
         applied_index = self.machine.applied_index
         if self._compacting or applied_index - log.first_index() + 1 < options.compact_entries + options.keep_entries:
             return
         self._compacting = True
+        state = self._state
+        start_count = self.start_count
         # Sync the state first. A crash can roll back an unsynced state, and the node would then need the entries again.
-        state, start_count, state_copy = self._state, self.start_count, self._state.begin_sync()
+        state_copy = self._state.begin_sync()
         delay = self._random.randint(1, 3 * UNITS_PER_TICK)
 
         def on_synced() -> None:
@@ -554,7 +561,8 @@ class SimNode:
 
     def _compact(self, state: SimState, index: Index) -> None:
         self._compacting = False
-        log, start_count = self.disk.visible, self.start_count
+        log = self.disk.visible
+        start_count = self.start_count
         if state is not self._state or index < self.raft.status().first:  # `first` is the log's first index
             return  # a received snapshot has replaced the state or the beginning of the log
         meta = SnapshotMeta(index, log.term(index), self.raft.conf_at(index))

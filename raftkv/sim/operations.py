@@ -44,7 +44,8 @@ def encode_command(operation: SimOperation) -> tuple[CommandKind, bytes]:
 
 
 def _encode_payload(operation: SimOperation) -> bytes:
-    key, value = operation.key, operation.value
+    key = operation.key
+    value = operation.value
     request: PutRequest | DeleteRangeRequest | TxnRequest
     if operation.kind is OperationKind.PUT:
         request = PutRequest(key=key, value=value, prev_kv=operation.wants_previous)

@@ -114,11 +114,13 @@ class AuthState:
             return RefusalCode.ROOT_USER_MISSING
         if ROOT not in self.users[ROOT].roles:
             return RefusalCode.ROOT_ROLE_MISSING
-        self.enabled, self._enabled_at = True, self.revision + 1
+        self.enabled = True
+        self._enabled_at = self.revision + 1
         return None
 
     def _disable(self, overlay: Overlay, request: pb.AuthDisableRequest) -> None:
-        self.enabled, self._enabled_at = False, 0
+        self.enabled = False
+        self._enabled_at = 0
 
     def _user_add(self, overlay: Overlay, request: StoredUser) -> RefusalCode | None:
         if request.name in self.users:
@@ -138,8 +140,9 @@ class AuthState:
         return None
 
     def _set_password(self, overlay: Overlay, user: StoredUser, request: StoredUser) -> None:
+        user.password_hash = request.password_hash
         # `token_key` signs the user's simple (non-JWT) auth tokens. A new password comes with a new key.
-        user.password_hash, user.token_key = request.password_hash, request.token_key
+        user.token_key = request.token_key
         user.password_revision = self.revision + 1
         _store_user(overlay, user)
 
@@ -198,7 +201,8 @@ class AuthState:
     ) -> RefusalCode | None:
         if request.name not in self.roles:
             return RefusalCode.ROLE_NOT_FOUND
-        key, range_end = request.perm.key, request.perm.range_end
+        key = request.perm.key
+        range_end = request.perm.range_end
         # As in etcd, an empty `range_end` selects only `key`, and a zero byte selects all keys from `key` on.
         is_empty_range = range_end != b"\0" and key >= range_end if range_end else not key
         if is_empty_range or request.perm.permType not in pb.Permission.Type.values():

@@ -141,7 +141,9 @@ JUMP_CONTEXT = context_with_command(CommandKind.REVISION_JUMP, b"")
 
 def groups_in_context(context: bytes) -> tuple[Group, ...]:
     """Decode the output of `context_with_command`. The group has origin 0, because no caller waits for the result."""
-    seq, kind, payload = 0, context[0], context[1:]
+    seq = 0
+    kind = context[0]
+    payload = context[1:]
     return (Group(origin=0, incarnation=0, commands=((seq, kind, payload),)),)
 
 

@@ -177,7 +177,8 @@ class StateCheck:
         return True
 
     def _add_session_entry(self, store_key: bytes, value: bytes) -> bool:
-        prefix, rest = store_key[: len(keys.SESSION_PREFIX)], store_key[len(keys.SESSION_PREFIX) :]
+        prefix = store_key[: len(keys.SESSION_PREFIX)]
+        rest = store_key[len(keys.SESSION_PREFIX) :]
         if prefix == keys.SESSION_ANSWERS_PREFIX:
             (session,) = keys.SESSION_ID.unpack(rest)
             large = SessionAnswers.decode(session, value).large
@@ -226,7 +227,8 @@ def digest_steps(view: KeyValueView, step_cost: int) -> Generator[None, None, by
         StateInconsistent: the entries contradict each other.
     """
     header = stored_header(view.iterate)
-    check, cost = StateCheck(header), 0
+    check = StateCheck(header)
+    cost = 0
     digest = blake2b(b"%d %d" % (header.revision, header.compact_revision), digest_size=16)
     parts: list[bytes] = []
     for key, value in view.iterate(b"", None):
@@ -234,7 +236,8 @@ def digest_steps(view: KeyValueView, step_cost: int) -> Generator[None, None, by
             parts += (_LENGTHS.pack(len(key), len(value)), key, value)
         if (cost := cost + 1 + (len(key) + len(value)) // BYTES_PER_COST) >= step_cost:
             digest.update(b"".join(parts))
-            parts, cost = [], 0
+            parts = []
+            cost = 0
             yield
     check.finish()
     digest.update(b"".join(parts))

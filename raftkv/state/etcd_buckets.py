@@ -143,7 +143,8 @@ def _changes(read: ReadBucket, found: Converted) -> Iterator[tuple[bytes, KeyVal
     last_change = (0, 0)
     for entry_key, value in read(b"key"):
         revision, separator, position = _REVISION.unpack_from(entry_key)
-        kv, mark = KeyValue.FromString(value), entry_key[_REVISION.size :]
+        kv = KeyValue.FromString(value)
+        mark = entry_key[_REVISION.size :]
         is_put = not mark and bool(kv.key)
         if (
             (separator + mark not in (b"_", b"_t"))
@@ -164,7 +165,8 @@ def _replay(changes: Iterable[tuple[bytes, KeyValue, bool]], store: KeyValueStor
     pending: dict[bytes, bytes | None] = {}
     pending_bytes = 0
     for change_id, kv, is_deletion in changes:
-        key, live_key = kv.key, keys.LIVE_KEY_PREFIX + kv.key
+        key = kv.key
+        live_key = keys.LIVE_KEY_PREFIX + kv.key
         old_meta = pending[live_key] if live_key in pending else store.get(live_key)
         if old_meta is not None:
             pending[history_key := keys.history_prefix(key) + change_id] = old_meta
@@ -179,7 +181,8 @@ def _replay(changes: Iterable[tuple[bytes, KeyValue, bool]], store: KeyValueStor
         pending[live_key] = None if is_deletion else change_id + KEY_META_WITHOUT_ID.pack(*numbers)
         if (pending_bytes := pending_bytes + 200 + 3 * len(key) + len(value)) > _BATCH_BYTES:
             write_all(store, pending)
-            pending, pending_bytes = {}, 0
+            pending = {}
+            pending_bytes = 0
     write_all(store, pending)
 
 
@@ -269,7 +272,8 @@ def _write_in_batches(store: KeyValueStore, entries: Iterable[Entry]) -> None:
         batch.append(entry)
         if (size := size + 100 + len(entry[0]) + len(entry[1])) > _BATCH_BYTES:
             store.write(batch, ())
-            batch, size = [], 0
+            batch = []
+            size = 0
     store.write(batch, ())
 
 
@@ -282,7 +286,8 @@ def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[En
     Raises:
         StateDamaged: the state has no header that this code can read, or an entry is damaged.
     """
-    found, entries = Converted(), iter(state)
+    found = Converted()
+    entries = iter(state)
     small: dict[bytes, bytes] = {}  # leases, and everything under `m/`
     session_count = 0
     for key, value in entries:
@@ -298,14 +303,19 @@ def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[En
         return [(key[len(prefix) :], value) for key, value in small.items() if key.startswith(prefix)]
 
     header = StateHeader.decode(small.get(keys.STATE_KEY, b""))
-    found.revision, found.compact_revision = header.revision, header.compact_revision
+    found.revision = header.revision
+    found.compact_revision = header.compact_revision
     add_bucket(b"key", _etcd_changes(entries, found))
     _note_size(found)
     # With only `scheduledCompactRev`, etcd would ignore a compact revision that lies after the last change.
     compacted = _REVISION.pack(max(0, header.compact_revision), b"_", 0)
     add_bucket(b"meta", [(key, compacted) for key in _COMPACT_KEYS if header.compact_revision >= 0])
-    leases, users, roles = under(keys.LEASE_PREFIX), under(keys.USER_PREFIX), under(keys.ROLE_PREFIX)
-    found.leases, found.users, found.roles = len(leases), len(users), len(roles)
+    leases = under(keys.LEASE_PREFIX)
+    users = under(keys.USER_PREFIX)
+    roles = under(keys.ROLE_PREFIX)
+    found.leases = len(leases)
+    found.users = len(users)
+    found.roles = len(roles)
     add_bucket(b"lease", _etcd_leases(leases, found.notes))
     add_bucket(b"authUsers", [(name, _etcd_user(StoredUser.FromString(value))) for name, value in users])
     add_bucket(b"authRoles", [(name, _etcd_role(Role.FromString(value))) for name, value in roles])
@@ -333,7 +343,10 @@ def _etcd_changes(records: Iterable[Entry], found: Converted) -> Iterator[Entry]
         kv = KeyValue(key=record[RECORD_HEAD.size : value_start])
         is_deletion = flags & keys.TOMBSTONE
         if not is_deletion:
-            kv.create_revision, kv.mod_revision, kv.version, kv.lease = create_revision, revision, version, lease
+            kv.create_revision = create_revision
+            kv.mod_revision = revision
+            kv.version = version
+            kv.lease = lease
             kv.value = record[value_start:]
         found.size_bytes += len(record) + 32
         yield _REVISION.pack(revision, b"_", position) + b"t" * is_deletion, kv.SerializeToString()
@@ -353,7 +366,9 @@ def restore_records(stripped: Iterable[list[Entry]], read: ReadBucket) -> Iterat
     Raises:
         StateDamaged: the database was not exported from this state.
     """
-    changes, block, size = read(b"key"), list[Entry](), 0
+    changes = read(b"key")
+    block = list[Entry]()
+    size = 0
     with _reading():
         for key, value in chain.from_iterable(stripped):
             if key >= keys.RECORD_PREFIX:
@@ -367,14 +382,16 @@ def restore_records(stripped: Iterable[list[Entry]], read: ReadBucket) -> Iterat
             block.append((key, value))
             if (size := size + 100 + len(key) + len(value)) > _BATCH_BYTES:
                 yield block
-                block, size = [], 0
+                block = []
+                size = 0
     yield block
 
 
 def _etcd_leases(leases: list[Entry], notes: list[str]) -> Iterator[Entry]:
     rounded_count = 0
     for key, value in leases:
-        (lease,), (ttl_ms, _) = LEASE_ID.unpack(key), keys.LEASE_RECORD.unpack(value)
+        (lease,) = LEASE_ID.unpack(key)
+        (ttl_ms, _) = keys.LEASE_RECORD.unpack(value)
         rounded_count += bool(ttl_ms % 1000)
         yield key, EtcdLease(id=lease, ttl=-(-ttl_ms // 1000)).SerializeToString()
     if rounded_count:

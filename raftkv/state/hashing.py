@@ -80,7 +80,8 @@ def hash_kv_steps(reader: Reader, revision: int, step: int = 1000) -> Generator[
         Refused: FUTURE_REVISION or COMPACTED, before the first yield.
     """
     revision = _resolve_revision(reader, revision)
-    reader, digest = reader.without_index(), blake2b(digest_size=4)
+    reader = reader.without_index()
+    digest = blake2b(digest_size=4)
     # `key_meta` packs the id of the key's latest change, its create revision, its version and its lease.
     # A change id is a revision and the position of the change within that revision.
     for number, (key, key_meta) in enumerate(reader.walk(start=b"", stop=None, revision=revision), 1):

@@ -35,7 +35,8 @@ def change_ids(source: ReadableStore, metas: CurrentMetas, first: bytes) -> Iter
 
 def blind_seeks_cost(source: ReadableStore, metas: CurrentMetas, first: bytes, seek_cost: SeekCost) -> float:
     """Return what `change_ids` may spend on deleted entries until all changes are read."""
-    cost, changes_max = 0.0, 0
+    cost = 0.0
+    changes_max = 0
     for key, meta in metas.items():
         if meta is None or meta >= first:
             version: int = KEY_META.unpack(meta)[3] if meta else 0

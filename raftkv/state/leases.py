@@ -176,7 +176,8 @@ class Leases:
             return RefusalCode.STALE_TERM
         change = LeaseChange.CHECKPOINTED
         for checkpoint in request.leases:
-            lease, remaining_ms = checkpoint.id, checkpoint.remaining_ms
+            lease = checkpoint.id
+            remaining_ms = checkpoint.remaining_ms
             record = self.records.get(lease)
             if record is not None:
                 if not 0 < remaining_ms < record.ttl_ms:
@@ -229,7 +230,8 @@ class Leases:
 
 def _next_keys(keys: Iterator[bytes]) -> tuple[list[bytes], bytes | None]:
     """Return enough keys for one spill, and the key at which to go on, if there may be more."""
-    taken, changes = [], 0
+    taken = []
+    changes = 0
     for key in keys:
         taken.append(key)
         if (changes := changes + 1 + len(key) // BYTES_PER_CHANGE) >= SPILL_CHANGES:

@@ -88,7 +88,8 @@ def _apply_later_records(store: KeyValueStore, header: StateHeader, writes: _Wri
 
 
 def _attach_to_leases(store: KeyValueStore) -> _Writes:
-    prefix, writes = keys.KEYS_BY_LEASE_PREFIX, _Writes()
+    prefix = keys.KEYS_BY_LEASE_PREFIX
+    writes = _Writes()
     stray = {attachment for attachment, _ in store.iterate(prefix, keys.prefix_end(prefix))}
     for live_key, key_meta in store.iterate(LIVE_KEY_PREFIX, keys.LIVE_KEY_END):
         lease = key_meta[-keys.LEASE_ID.size :]

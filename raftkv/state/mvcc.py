@@ -193,7 +193,8 @@ class Reader:
         """
         if known is not None and known.until == self.now:
             return known, start
-        pasts, live_keys = self.index.pasts, self.index.count_at_least(start, stop)
+        pasts = self.index.pasts
+        live_keys = self.index.count_at_least(start, stop)
         base = known or Difference(start, stop, cutoff, cutoff, [], [])
         by_records = base.extended(self._source, self.now, pasts.bytes_max // 2)
         by_history = in_steps(self._walk_at(start, stop, cutoff))
@@ -207,14 +208,17 @@ class Reader:
                 try:
                     records_cost += (cost := next(by_records))
                 except StopIteration as finished:
-                    past, records_cost_min = finished.value, float("inf")  # None if the difference is too large
+                    # The result is None if the difference is too large.
+                    past = finished.value
+                    records_cost_min = float("inf")
                 else:
                     yield [], cost
             elif (step := next(by_history, None)) is None:
                 past = Count(start, stop, cutoff, keys)
             else:
                 if pairs := step[0]:
-                    keys, rest = keys + len(pairs), pairs[-1][0] + b"\0"
+                    keys = keys + len(pairs)
+                    rest = pairs[-1][0] + b"\0"
                 history_cost += step[1]
                 yield step
         if known is not None or live_keys or history_cost >= STEP_COST:  # a small read must not displace a long list
@@ -238,7 +242,8 @@ class Reader:
         past, start = yield from self._race(start, stop, cutoff, known)
         if isinstance(past, Count):
             return
-        deleted, low = past.deleted, bisect_left(past.deleted, start)
+        deleted = past.deleted
+        low = bisect_left(past.deleted, start)
         for pairs, cost in self.index.scan(self._source, start, stop, keys_per_cost):
             high = bisect_right(deleted, pairs[-1][0], low) if pairs else low
             if low == high and max(map(_meta_of, pairs), default=b"") < cutoff:
@@ -261,7 +266,8 @@ class Reader:
                     pairs.append((key, old_meta))
                 if (cost := cost + SEEK_COST // 2 + len(key) // BYTES_PER_COST) >= STEP_COST:
                     yield pairs, cost
-                    pairs, cost = [], 0
+                    pairs = []
+                    cost = 0
         yield pairs, cost
 
     def _walk_at(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[bytes, bytes | None]]:
@@ -393,7 +399,8 @@ class Reader:
         self, revision: int, keys: Collection[bytes], seek_cost: SeekCost | None
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the stored records from `revision` on: at least those of `keys`, or else all."""
-        first, end = CHANGE_ID.pack(revision, 0), CHANGE_ID.pack(self.revision + 1, 0)
+        first = CHANGE_ID.pack(revision, 0)
+        end = CHANGE_ID.pack(self.revision + 1, 0)
         records = self.iterate(RECORD_PREFIX + first, RECORD_PREFIX + end)
         return self._scan_or_look_up(records, revision, keys, seek_cost) if keys else records
 
@@ -405,7 +412,8 @@ class Reader:
         seek_cost: SeekCost | None,
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield `records` as long as the rest of that scan seems cheaper than a lookup, and then those of `keys`."""
-        metas, first = {key: self.live(key) for key in keys}, CHANGE_ID.pack(first_revision, 0)
+        metas = {key: self.live(key) for key in keys}
+        first = CHANGE_ID.pack(first_revision, 0)
         lookup_cost = blind_seeks_cost(self._source, metas, first, seek_cost) if seek_cost else 0
         scan_cost = 0
         for store_key, record in records:
@@ -443,7 +451,8 @@ class Reader:
                     limit -= 1
                 if limit <= 0:
                     return
-                revision, events = mod_revision, []
+                revision = mod_revision
+                events = []
             (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
             if key_filter is None or key_filter(key):
@@ -456,7 +465,8 @@ class Reader:
 
     def changed_keys(self, first_revision: int, last_revision: int) -> Iterator[tuple[bytes, bytes, bytes]]:
         """Yield (change id, record, key) for each change of these revisions that the database still has."""
-        first, end = CHANGE_ID.pack(first_revision, 0), CHANGE_ID.pack(last_revision + 1, 0)
+        first = CHANGE_ID.pack(first_revision, 0)
+        end = CHANGE_ID.pack(last_revision + 1, 0)
         for store_key, record in self.iterate(RECORD_PREFIX + first, RECORD_PREFIX + end):
             (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)
             yield store_key[1:], record, record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]

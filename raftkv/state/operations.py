@@ -47,7 +47,10 @@ def _reads_previous(request: PutRequest) -> bool:
 
 def _executed(request: TxnRequest, response: TxnResponse) -> tuple[int, int, int, int]:
     """Return the numbers of compares, ranges, puts and deletes in the branches that were taken."""
-    compares, ranges, puts, deletes = len(request.compare), 0, 0, 0
+    compares = len(request.compare)
+    ranges = 0
+    puts = 0
+    deletes = 0
     for position, op in enumerate(request.success if response.succeeded else request.failure):
         kind = op.WhichOneof("request")
         if kind == "request_put":

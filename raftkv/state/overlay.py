@@ -256,7 +256,8 @@ class Overlay:
                 for key, key_meta in pairs:
                     self.delete(key, key_meta)
                 if pairs:
-                    deleted, start = deleted + len(pairs), pairs[-1][0] + b"\0"
+                    deleted = deleted + len(pairs)
+                    start = pairs[-1][0] + b"\0"
                 yield cost
             self.spill_if_full()
             if cost_left > 0:
@@ -285,7 +286,8 @@ class Overlay:
         self.pending = {key: spilled.pop(key) for key in list(spilled) if not key.startswith(_SPILLED_PREFIXES)}
         for key, value in list(self.pending.items()):
             if value is not None and key.startswith(LARGE_ANSWER_PREFIX):  # such a key is written only once
-                spilled[key], spilled[SPILLED_PREFIX + key] = self.pending.pop(key), b""
+                spilled[key] = self.pending.pop(key)
+                spilled[SPILLED_PREFIX + key] = b""
                 self.pending[SPILLED_PREFIX + key] = None
         self.unspilled_changes = 0
         self.lease_store_keys = []

@@ -77,7 +77,8 @@ def is_put(command: CommandFields) -> bool:
     start = 0
     # Each header ends with the kind of the command that it wraps.
     if kind == _AS_USER and len(data) >= _AS_USER_BYTES:
-        kind, start = data[_AS_USER_BYTES - 1], _AS_USER_BYTES
+        kind = data[_AS_USER_BYTES - 1]
+        start = _AS_USER_BYTES
     if kind == _SESSION_CALL and len(data) >= start + _CALL_HEADER_BYTES:
         kind = data[start + _CALL_HEADER_BYTES - 1]
     return kind == _PUT
@@ -103,7 +104,8 @@ def apply_plain_puts(
     """
     pending = overlay.pending  # store key -> its buffered value, or None if the key was deleted
     hash_input = overlay.hash_input
-    get_from_index, set_in_index = overlay.index.get, overlay.index.set
+    get_from_index = overlay.index.get
+    set_in_index = overlay.index.set
     changed_answers = sessions.unwritten_answers  # by session; these will be written to the store
     revision = overlay.revision + 1  # the revision of the next put
     added_bytes = created_keys = 0
@@ -126,12 +128,17 @@ def apply_plain_puts(
                 rights = auth.rights_of(data[:IDENTITY_BYTES])
                 if rights is None:
                     break
-                last_user_header, user_id, writable_keys = data[:_AS_USER_BYTES], rights.user_id, rights.write
-                last_session, readable_keys = -1, rights.read
+                last_user_header = data[:_AS_USER_BYTES]
+                user_id = rights.user_id
+                writable_keys = rights.write
+                last_session = -1
+                readable_keys = rights.read
                 writable_start, writable_stop = _NO_KEYS
-            kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
+            kind = data[IDENTITY_BYTES]
+            data = data[_AS_USER_BYTES:]
         elif kind == _AS_USER and len(data) >= _AS_USER_BYTES:  # authentication is off: each identity has all rights
-            kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
+            kind = data[IDENTITY_BYTES]
+            data = data[_AS_USER_BYTES:]
         size = len(data)
         if kind == _SESSION_CALL and size > _CALL_BYTES:
             # These are the checks of `Sessions.check_call`, in the same order. A repeated `seq` must change nothing.
@@ -145,9 +152,11 @@ def apply_plain_puts(
                 session_answers = sessions.record_call(session)  # marks the session as used
                 if session_answers is None:  # the session does not exist, or its answers are not cached
                     break
-                answers, last_session = session_answers, session
+                answers = session_answers
+                last_session = session
+                answer_by_seq = answers.items
                 # All answers below the sequence number `acknowledged` have been deleted.
-                answer_by_seq, acknowledged = answers.items, answers.acknowledged
+                acknowledged = answers.acknowledged
             if seq in answer_by_seq or seq < acknowledged or seq < first_incomplete:
                 break
             if first_incomplete > acknowledged:
@@ -157,7 +166,8 @@ def apply_plain_puts(
                 break
             key_offset = _CALL_BYTES
         elif kind == _PUT and size > 2:
-            tag, key_length = data[0], data[1]
+            tag = data[0]
+            key_length = data[1]
             key_offset = 2
             seq = 0  # the command is not part of a session
         else:
@@ -187,7 +197,9 @@ def apply_plain_puts(
         # From here on, this does the same as `Overlay.put`.
         old_meta = get_from_index(overlay, key)
         if old_meta is None:  # the key does not exist
-            replaced_id, create_revision, version = NO_CHANGE_ID, revision, 1
+            replaced_id = NO_CHANGE_ID
+            create_revision = revision
+            version = 1
         else:
             _, _, create_revision, version, lease = _unpack_meta(old_meta)
             if lease:  # the put would have to detach the key from its lease

@@ -81,7 +81,8 @@ class PrefixQuotas:
         self._rebuild_index()
 
     def _rebuild_index(self) -> None:
-        self._cached_key_start, self._cached_quotas = b"", []
+        self._cached_key_start = b""
+        self._cached_quotas = []
         self.prefixes = tuple(sorted(self.by_prefix))
         self._prefix_lengths = sorted({len(prefix) for prefix in self.prefixes})
         self._incomplete_quotas = [
@@ -99,7 +100,8 @@ class PrefixQuotas:
             self.by_prefix[prefix] = StoredQuota(quota=PrefixQuota(prefix=prefix), uncounted=prefix)
             self._rebuild_index()
         stored = self.by_prefix[prefix]
-        stored.quota.max_keys, stored.quota.max_bytes = request.max_keys, request.max_bytes
+        stored.quota.max_keys = request.max_keys
+        stored.quota.max_bytes = request.max_bytes
         _save_quota(overlay, stored)
         return None
 
@@ -118,7 +120,8 @@ class PrefixQuotas:
         writes = list(writes)
         if not any(isinstance(write, PutRequest) and write.key.startswith(self.prefixes) for write in writes):
             return None
-        added_keys, added_bytes = Counter[bytes](), Counter[bytes]()  # by prefix
+        added_keys = Counter[bytes]()  # by prefix
+        added_bytes = Counter[bytes]()  # by prefix
         for key, size in _sizes_after(reader, writes):
             quotas = self._quotas_of(key) if key else ()
             key_meta = reader.live(key) if quotas else None
@@ -149,13 +152,15 @@ class PrefixQuotas:
         """
         pending = overlay.pending
         if replaced_change_id == NO_CHANGE_ID:
-            added_keys, added_bytes = 1, size
+            added_keys = 1
+            added_bytes = size
         else:
             record_key = RECORD_PREFIX + replaced_change_id
             old_record = pending[record_key] if record_key in pending else overlay.get_from_store(record_key)
             if old_record is None:
                 return None  # a missing record means that the database is damaged, which the general path reports
-            added_keys, added_bytes = 0, size - (len(old_record) - RECORD_HEAD_BYTES)
+            added_keys = 0
+            added_bytes = size - (len(old_record) - RECORD_HEAD_BYTES)
         # Protobuf creates a wrapper object on each access to `stored.quota`, so the loops use cached references.
         key_start = key[: self._prefix_lengths[-1]]
         if key_start != self._cached_key_start:

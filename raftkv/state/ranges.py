@@ -149,7 +149,8 @@ def _fill_in_key_order(
     reader: Reader, request: RangeRequest, cutoff: bytes, response: RangeResponse, output: Output
 ) -> Steps[None]:
     start, stop = key_interval(request.key, request.range_end)
-    room, has_filters = _limit_of(request), _has_filters(request)
+    room = _limit_of(request)
+    has_filters = _has_filters(request)
     selected: list[Pair] = []
     selected_cost = count = 0
     for found, cost in reader.scan(start, stop, cutoff, 1 if has_filters else LISTED_KEYS_PER_COST):
@@ -160,12 +161,14 @@ def _fill_in_key_order(
             selected += pairs[:room]
             count = yield from reader.count(start, stop, cutoff)
             break
-        count, room = count + len(found), room - len(pairs)
+        count = count + len(found)
+        room = room - len(pairs)
         selected += pairs
         selected_cost += max(cost, len(pairs))
         if selected_cost >= VALUES_AT_ONCE:
             yield from output.add(reader, selected, request.keys_only, response.kvs)
-            selected, selected_cost = [], 0
+            selected = []
+            selected_cost = 0
     response.count = count
     yield from output.add(reader, selected, request.keys_only, response.kvs)
 
@@ -179,7 +182,8 @@ def _first_in_index(reader: Reader, request: RangeRequest, limit: int) -> Steps[
         return pairs
     if request.sort_target != RangeRequest.CREATE or request.min_mod_revision or request.max_mod_revision:
         return None
-    oldest, newest = request.min_create_revision, request.max_create_revision or _LIMIT_MAX
+    oldest = request.min_create_revision
+    newest = request.max_create_revision or _LIMIT_MAX
     is_descending = request.sort_order == RangeRequest.DESCEND
     keys = yield from reader.index.by_creation(start, stop, oldest, newest, limit, descending=is_descending)
     return None if keys is None else [(key, key_meta) for key in keys if (key_meta := reader.live(key))]
@@ -194,7 +198,8 @@ def _fill_sorted(
     if is_ordered and limit <= VALUES_AT_ONCE and cutoff == reader.now:
         first = yield from _first_in_index(reader, request, limit + 1)
         if first is not None:
-            response.count, response.more = (yield from reader.count(start, stop, cutoff)), len(first) > limit
+            response.count = yield from reader.count(start, stop, cutoff)
+            response.more = len(first) > limit
             yield from output.add(reader, first[:limit], request.keys_only, response.kvs)
             return
     has_filters = _has_filters(request)
@@ -209,8 +214,10 @@ def _fill_sorted(
         yield from best.offer(pairs[: candidates_max - best.offered])
         if output.bytes + len(best.heap) * output.sorted_key_bytes > output.bytes_max:
             raise TooLarge
-    response.count, response.more = count, best.offered > limit
-    pairs, batch_cost = [], 0
+    response.count = count
+    response.more = best.offered > limit
+    pairs = []
+    batch_cost = 0
     for key, key_meta in (yield from best.take()):
         if key is None:
             record = reader.record(key_meta[:CHANGE_ID_BYTES])
@@ -220,7 +227,8 @@ def _fill_sorted(
         pairs.append((key, key_meta))
         if (batch_cost := batch_cost + 1 + len(key) // BYTES_PER_COST) >= VALUES_AT_ONCE:
             yield from output.add(reader, pairs, request.keys_only, response.kvs)
-            pairs, batch_cost = [], 0
+            pairs = []
+            batch_cost = 0
     yield from output.add(reader, pairs, request.keys_only, response.kvs)
 
 
@@ -257,7 +265,9 @@ class _Best:
 
     def offer(self, pairs: list[Pair]) -> Steps[None]:
         """Consider the next keys in key order."""
-        heap, values, field = self.heap, self._values, _SORT_FIELD.get(self._target)
+        heap = self.heap
+        values = self._values
+        field = _SORT_FIELD.get(self._target)
         rank: Any
         for key, key_meta in pairs:
             self.offered += 1
@@ -272,7 +282,8 @@ class _Best:
 
     def take(self) -> Steps[list[tuple[bytes | None, bytes]]]:
         """Return (key, metadata) in the requested order. The key is None if it is long."""
-        found, values = [], self._values
+        found = []
+        values = self._values
         while self.heap:
             found.append(heapq.heappop(self.heap)[2:])
             values.cost += 1
@@ -288,16 +299,20 @@ class _ValueRank:
     __slots__ = ("_key_length", "_key_meta", "_start", "_values")
 
     def __init__(self, values: _Values, key_length: int, key_meta: bytes) -> None:
-        self._values, self._key_length, self._key_meta = values, key_length, key_meta
+        self._values = values
+        self._key_length = key_length
+        self._key_meta = key_meta
         self._start = self._value()[:_VALUE_START_BYTES]
 
     def _value(self) -> bytes:
         return self._values.read(self._key_length, self._key_meta)
 
     def _compare(self, other: Any) -> int:
-        ours, theirs = self._start, other._start
+        ours = self._start
+        theirs = other._start
         if ours == theirs and len(ours) == _VALUE_START_BYTES:
-            ours, theirs = self._value(), other._value()
+            ours = self._value()
+            theirs = other._value()
         return self._values.sign * int((ours > theirs) - (ours < theirs))
 
     def __eq__(self, other: object) -> bool:

@@ -145,7 +145,8 @@ class Encoder(Output):
         if read is None:
             return [response.SerializeToString()]
         keys_field = response.DESCRIPTOR.fields_by_name[_KEYS_FIELD[type(response)]]
-        self._parts, self._keys_tag = [], varint(keys_field.number << 3 | 2)
+        self._parts = []
+        self._keys_tag = varint(keys_field.number << 3 | 2)
         self._is_list = isinstance(response, RangeResponse)
         yield SEEK_COST
         found = response if isinstance(response, RangeResponse) else RangeResponse()
@@ -161,7 +162,8 @@ class Encoder(Output):
         self, reader: Reader, pairs: list[Pair], keys_only: bool, target: RepeatedCompositeFieldContainer[KeyValue]
     ) -> Steps[None]:
         """Like `Output.add`, but add the keys to the pieces, and take from the index those that it has encoded."""
-        known, key_metas = reader.index.encoded, list(map(_meta_of, pairs))
+        known = reader.index.encoded
+        key_metas = list(map(_meta_of, pairs))
         encoded = [b""] * len(pairs) if keys_only else list(map(known.by_meta.get, key_metas, repeat(b"")))
         missing = [] if all(encoded) else [position for position, each in enumerate(encoded) if not each]
         bytes_before = self.bytes
@@ -200,7 +202,8 @@ class Encoder(Output):
             pieces += (self._keys_tag, memoryview(each := encoded.pop())[1:])
             if (size := size + len(each)) >= PART_BYTES or not encoded:
                 self._parts.append(b"".join(pieces))
-                pieces, size = [], 0
+                pieces = []
+                size = 0
 
 
 def _embedded(field_number: int, parts: list[bytes]) -> list[bytes]:

@@ -115,7 +115,9 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
         BumpOverflow: the numbers are too high. Nothing has changed.
     """
     old = read_state_header(store)
-    index, term, revision = old.applied_index + bump, old.applied_term + bump, old.revision + bump
+    index = old.applied_index + bump
+    term = old.applied_term + bump
+    revision = old.revision + bump
     # ENTRY_INDEX_MAX is the highest index that fits into a session id. Leave half of that range for new entries.
     if index > ENTRY_INDEX_MAX // 2 or max(revision, term) > _NUMBER_MAX:
         raise BumpOverflow(

@@ -51,7 +51,8 @@ class KeySpaceSize:
         if stored is not None and len(stored) == INDEX_AND_SIZE.size:
             index, size = INDEX_AND_SIZE.unpack(stored)
             if index == applied_index:
-                self.bytes, self.known = size, True
+                self.bytes = size
+                self.known = True
 
     @property
     def written_bytes(self) -> int:

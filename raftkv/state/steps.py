@@ -51,5 +51,6 @@ def in_steps(found: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[list
         cost += 1 + len(key) // BYTES_PER_COST
         if cost >= STEP_COST:
             yield pairs, cost
-            pairs, cost = [], 0
+            pairs = []
+            cost = 0
     yield pairs, cost

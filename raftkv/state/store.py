@@ -131,7 +131,8 @@ class MemoryStore:
             self._keys = list(self._keys)
             self._shared = False
         self._write_count += 1
-        values, keys = self._values, self._keys
+        values = self._values
+        keys = self._keys
         for key, value in puts:
             if key not in values:
                 insort(keys, key)
@@ -147,7 +148,8 @@ class MemoryStore:
     def copy(self) -> MemoryStore:
         """Return an independent database with the same content. Both share the memory until either is modified."""
         other = MemoryStore()
-        other._values, other._keys = self._values, self._keys
+        other._values = self._values
+        other._keys = self._keys
         self._shared = other._shared = True
         return other
 
@@ -169,7 +171,8 @@ class MemoryView:
         return _iterate(self._values, self._keys, start, stop, reverse)
 
     def close(self) -> None:
-        self._values, self._keys = {}, []
+        self._values = {}
+        self._keys = []
 
 
 def _iterate(

@@ -233,7 +233,8 @@ def rehearse(reader: Reader, request: TxnRequest) -> Steps[None]:
     past_reader = reader if is_read_only(request) else reader.without_index()
     for each in ranges_of(request):
         yield put_count  # its own puts may lie in the range
-        cutoff, reads_values = reader.now, isinstance(each, Compare) and each.target == Compare.VALUE
+        cutoff = reader.now
+        reads_values = isinstance(each, Compare) and each.target == Compare.VALUE
         if isinstance(each, RangeRequest):
             reads_values = each.sort_target == RangeRequest.VALUE
             if each.revision > 0:  # it will be a past revision by then, and reading that also visits deleted keys
@@ -349,7 +350,8 @@ def _check_operations(reader: Reader, branch: Branch, lease_exists: LeaseExists)
 
     Such a put can pass this check and still fail; see `_deletes_required_key`.
     """
-    requires_key, range_refusal = False, None
+    requires_key = False
+    range_refusal = None
     for op in _operations(branch):
         if op.HasField("request_put"):
             request = op.request_put
@@ -391,7 +393,9 @@ def _deletes_required_key(branch: Branch) -> Steps[bool]:
 
 def _put(overlay: Overlay, request: PutRequest, compact_revision: int) -> int:
     """Make a put that has passed all checks, and return its cost."""
-    key, value, lease = request.key, request.value, request.lease
+    key = request.key
+    value = request.value
+    lease = request.lease
     if _requires_key(request):
         key_meta = overlay.live(key)
         assert key_meta is not None, "a put requires a key that does not exist"
@@ -435,7 +439,8 @@ def _run_branch(
             op_response.response_txn.header.SetInParent()
             yield from _run_branch(overlay, nested_branch, compact_revision, op_response.response_txn, builder)
         elif kind == "request_put":
-            put, put_response = op.request_put, op_response.response_put
+            put = op.request_put
+            put_response = op_response.response_put
             put_response.header.revision = overlay.revision + 1
             if put.prev_kv:
                 yield from builder.read(overlay.reader(compact_revision), put, put_response)

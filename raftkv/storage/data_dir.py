@@ -115,7 +115,8 @@ def make_private(data_dir: Path) -> None:
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not (data_dir / "log").exists():
         _make_path_durable(data_dir.resolve())
-    found, mask = entries(data_dir, STORE | TRANSFERS), umask_for(data_dir)
+    found = entries(data_dir, STORE | TRANSFERS)
+    mask = umask_for(data_dir)
     for file in found.files:
         with contextlib.suppress(FileNotFoundError):  # a node that still runs here has renamed its marker
             restrict_permissions(file, mask)
@@ -140,7 +141,8 @@ def remove_node(data_dir: Path) -> None:
     # First remove all that would make a missing log look like damage.
     log_marker.remove_markers(data_dir)
     remove_own_files(data_dir, SCRATCH | TRANSFERS)
-    watermark, found = data_dir / "log.watermark", entries(data_dir, STORE)
+    watermark = data_dir / "log.watermark"
+    found = entries(data_dir, STORE)
     for file in found.files:
         if file != watermark:
             file.unlink()
@@ -154,7 +156,8 @@ def remove_node(data_dir: Path) -> None:
 
 def write_peers(data_dir: Path, addresses: Sequence[str]) -> None:
     """Note whom the node can ask if its databases are ever damaged. The node runs without this note, too."""
-    unfinished, line = data_dir / f"{PEERS_NAME}.tmp", " ".join(addresses).encode()
+    unfinished = data_dir / f"{PEERS_NAME}.tmp"
+    line = " ".join(addresses).encode()
     with contextlib.suppress(OSError):
         write_own_file(unfinished, b"%b\n%08x" % (line, crc32c(line)))
         unfinished.replace(data_dir / PEERS_NAME)

@@ -43,4 +43,5 @@ class RecentWrites:
 
     def clear(self) -> None:
         """Free the notes. No view may be open."""
-        self.newer, self.older = {}, {}
+        self.newer = {}
+        self.older = {}

@@ -102,7 +102,8 @@ def create_log(
     """
     with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=False)) as state:
         converted = convert_state(state)
-    index, term = converted.applied_index, converted.applied_term
+    index = converted.applied_index
+    term = converted.applied_term
     with closing(LogStore.open(staging_dir / "log", identity, create=True)) as log:
         # `vote=0` means that the node has not voted in this term.
         log.install(SnapshotMeta(index, term, conf), HardState(term, vote=0, commit=index), FIRST_STATE_NAME)

@@ -113,7 +113,8 @@ def staging_inside(target: Path) -> Iterator[Path]:
 def move_into(target: Path, staging_dir: Path) -> Path | None:
     """Durably replace the node's files in `target` with those of `staging_dir`. Return where the old ones are now."""
     _check_stopped(target)
-    marker, replaced = target / UNFINISHED_RESTORE_NAME, None
+    marker = target / UNFINISHED_RESTORE_NAME
+    replaced = None
     write_own_file(marker, b"")
     sync_directory(target)
     ballast.remove(target)

@@ -203,7 +203,8 @@ def claim_successor(data_dir: Path, store: StoreId, *, is_empty: bool) -> StoreI
         store: the id that it has now.
         is_empty: whether its log has no entries. If it has, an operator has put data there since the move.
     """
-    unnamed, named = data_dir / REJOINING_FILE, _successor_marker(data_dir, store)
+    unnamed = data_dir / REJOINING_FILE
+    named = _successor_marker(data_dir, store)
     if is_empty and is_plain_file(unnamed):
         unnamed.rename(named)  # if a power cut undoes this, the next start repeats it
     remove_own_file(unnamed)

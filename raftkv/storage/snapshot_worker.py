@@ -31,7 +31,9 @@ from raftkv.storage.snapshots.received_file import build_state
 from raftkv.storage.snapshots.state_copy import CopyContent, opened_copy
 from raftkv.storage.state_store import StateStore
 
-_STDIN, _STDOUT = 0, 1  # file descriptors
+# These are file descriptors.
+_STDIN = 0
+_STDOUT = 1
 
 NICENESS: Final = 10
 """The worker runs at a lower priority than the node. Under load, the worker still gets about a tenth of a CPU."""

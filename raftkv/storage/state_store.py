@@ -146,7 +146,8 @@ class StateStore:
             StoreDamaged: the database cannot be opened.
             CorruptRecord: the stored data is corrupt.
         """
-        repaired, is_damaged = None, has_compaction_met_damage(path)
+        repaired = None
+        is_damaged = has_compaction_met_damage(path)
         try:
             if has_database(path) and not is_locked(path):
                 repair_manifest(path)
@@ -204,7 +205,8 @@ class StateStore:
         """
         with self._write_lock:
             if (newest := self._newest_open_reader) > self._recent_writes.forgotten_view:
-                puts, deletes = list(puts), list(deletes)
+                puts = list(puts)
+                deletes = list(deletes)
                 self._recent_writes.add_all(chain(map(itemgetter(0), puts), deletes), newest)
             batch = self._engine.batch(sync=False)
             put = batch.put
@@ -325,7 +327,8 @@ class StateStore:
         Returns:
             The thread that waits for the views.
         """
-        self._retired, self.damage.on_found = True, None
+        self._retired = True
+        self.damage.on_found = None
         thread = threading.Thread(target=self._remove, name="raftkv-retired-state", daemon=True)
         thread.start()
         return thread
@@ -368,7 +371,8 @@ class StateStore:
 
         This waits for a running `sync` or `compact`. No other method may be running in another thread.
         """
-        self._retired, self.damage.on_found = True, None
+        self._retired = True
+        self.damage.on_found = None
         with self._maintenance_lock:
             self._engine.close()
 

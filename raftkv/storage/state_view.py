@@ -69,7 +69,8 @@ class StateView:
         Raises:
             CorruptRecord: the stored data is corrupt.
         """
-        writes, number = self._writes, self._number
+        writes = self._writes
+        number = self._number
         try:
             if number <= writes.forgotten_view:
                 value = self._get_with_cursor(key)
@@ -101,7 +102,11 @@ class StateView:
 
         A `stop` of None is unbounded.
         """
-        last_key, size, unpaused, has_more = None, 1, 0, True  # batches grow, because many callers want few pairs
+        last_key = None
+        # Batches grow, because many callers want few pairs.
+        size = 1
+        unpaused = 0
+        has_more = True
         while has_more:
             pairs: list[tuple[bytes, bytes]] = []
             try:
@@ -111,7 +116,8 @@ class StateView:
                 raise
             yield from pairs
             if has_more:
-                last_key, size = pairs[-1][0], min(2 * size, READ_BATCH_SIZE)
+                last_key = pairs[-1][0]
+                size = min(2 * size, READ_BATCH_SIZE)
                 if (unpaused := unpaused + len(pairs)) >= READ_BATCH_SIZE:
                     unpaused = 0
                     time.sleep(PAUSE_S)
@@ -156,8 +162,12 @@ class StateView:
         reverse: bool,
     ) -> bool:
         """Add the next `size` pairs after `last_key` to `pairs`, or fewer large ones. Return False at the end."""
-        cursor, key, bytes_left = self._cursor, last_key or start, READ_BATCH_BYTES
-        step, get_key, get_value = cursor.prev if reverse else cursor.next, cursor.key, cursor.value
+        cursor = self._cursor
+        key = last_key or start
+        bytes_left = READ_BATCH_BYTES
+        step = cursor.prev if reverse else cursor.next
+        get_key = cursor.key
+        get_value = cursor.value
         # No key of the range can follow this one, and a further step might pass a million deleted keys.
         final_key = stop[:-1] if stop and not reverse and stop.endswith(b"\0") else None
         with self._lock:
@@ -186,7 +196,8 @@ class StateView:
     def _move_on(self, start: bytes, stop: bytes | None, last_key: bytes | None, reverse: bool) -> None:
         """Move the cursor to the key that follows `last_key`, or to the first one of the range."""
         self._check_open()
-        cursor, position, self._position = self._cursor, self._position, None
+        cursor = self._cursor
+        position, self._position = self._position, None
         if last_key is not None:
             if position != last_key:
                 cursor.seek(last_key)

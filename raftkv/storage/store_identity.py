@@ -85,11 +85,13 @@ def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedI
     Raises:
         StoreDamaged: the store has had an identity, but neither file can tell it.
     """
-    path, spare_path = data_dir / FILE_NAME, data_dir / SPARE_NAME
+    path = data_dir / FILE_NAME
+    spare_path = data_dir / SPARE_NAME
     # A restored store has no identity yet, and neither has one from the first raftkv version.
     if new or not (path.exists() or spare_path.exists() or marked_batches(data_dir)):
         return ClaimedIdentity(_write(data_dir, watermark, Store(_new_id())), copied=False)
-    saved, spare = _read(path), _read(spare_path)
+    saved = _read(path)
+    spare = _read(spare_path)
     if saved is None:
         if spare is None:
             raise StoreDamaged(path, "the file is damaged or missing, and has no usable spare", DAMAGED_STORE_ADVICE)
@@ -145,7 +147,8 @@ def _read(path: Path) -> _Saved | None:
         store = Store(int(fields["store"], 16), tuple([int(origin, 16) for origin in fields["origins"]]))
         if not all(0 <= store_id < 1 << 64 for store_id in (store.id, *store.origins)):
             return None
-        (born, watermark_born), (inode, watermark_inode) = fields["born"], fields.get("inodes", (0, 0))
+        born, watermark_born = fields["born"]
+        inode, watermark_inode = fields.get("inodes", (0, 0))
         return _Saved(store, [*map(int, (born, watermark_born, inode, watermark_inode))])
     except (FileNotFoundError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return None

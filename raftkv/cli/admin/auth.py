@@ -95,7 +95,8 @@ def disable(settings: Settings) -> None:
 def status(settings: Settings) -> None:
     """Show whether authentication is on."""
     response = call_cluster(settings, methods.AUTH_STATUS, auth_pb2.AuthStatusRequest())
-    enabled, revision = str(response.enabled).lower(), str(response.authRevision)
+    enabled = str(response.enabled).lower()
+    revision = str(response.authRevision)
     lines = [f"Authentication Status: {enabled}", f"AuthRevision: {revision}"]
     print_response(settings, response, lines, ("Enabled", "AuthRevision"), [(response.enabled, response.authRevision)])
 

@@ -80,7 +80,8 @@ def print_results(run: Run, settings: Settings, *, interrupted: bool) -> None:
 
 def _facts(run: Run, settings: Settings, interrupted: bool) -> dict[str, Any]:
     """Return the JSON output."""
-    result, latency = run.result, run.result.latency
+    result = run.result
+    latency = run.result.latency
     data = {"keys": run.keys.key_count, "value_bytes": run.keys.value_bytes}
     latency_s = {"mean": latency.mean_s, **{f"p{each}": latency.percentile_s(each) for each in PERCENTS}}
     cpu_share = result.cpu_s / result.elapsed_s
@@ -135,7 +136,8 @@ def _warnings(run: Run, cpu_share: float) -> Iterator[str]:
 
 
 def _lines(run: Run, facts: dict[str, Any]) -> Iterator[str]:
-    plan, result = run.plan, run.result
+    plan = run.plan
+    result = run.result
     title, unit = _describe(run)
     load = [_counted(plan.callers, "caller"), _counted(plan.clients, "client")]
     load.append("closed loop" if plan.rate is None else f"{plan.rate:,} per second")

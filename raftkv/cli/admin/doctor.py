@@ -69,7 +69,8 @@ def doctor(settings: Settings) -> int:
     from raftkv.cli.admin.doctor_survey import survey_cluster
 
     survey = survey_cluster(settings)
-    members, findings = _member_rows(survey), list(_for_this_terminal(diagnose(survey), survey))
+    members = _member_rows(survey)
+    findings = list(_for_this_terminal(diagnose(survey), survey))
     problem_count = sum(finding.severity != "note" for finding in findings)
     rows = (
         [

@@ -168,7 +168,8 @@ def _silent(survey: Survey) -> Iterator[Finding]:
             yield Finding("needs_root", "critical", summary, _AS_ROOT, (answer.address,), details=(answer.error,))
     explained = {answer.address for answer in survey.answers if answer.is_refused or answer.status}
     for member in survey.members:
-        name, attempts = name_of(member), survey.attempts_at(member)
+        name = name_of(member)
+        attempts = survey.attempts_at(member)
         if survey.answer_of(member) or any(answer.is_refused for answer in attempts):
             continue
         explained.update(answer.address for answer in attempts)
@@ -212,7 +213,8 @@ def _from_table(row: Condition, name: str, detail: str) -> Finding:
     remedy = row.remedy.replace("NAME", shlex.quote(name)) if name else row.remedy
     if detail and name and not detail.startswith(f"{name} "):
         detail = f"{name}: {detail}"
-    names, details = (name,) if name else (), (detail,) if detail else ()
+    names = (name,) if name else ()
+    details = (detail,) if detail else ()
     return Finding(row.name, row.severity, row.summary, remedy, names, row.manual, details)
 
 
@@ -279,7 +281,8 @@ def _exposure(survey: Survey) -> Iterator[Finding]:
                 remedies.append("Restart the nodes with --cert-file, --peer-cert-file and their keys and CA.")
             if "authentication" in text:
                 remedies.append("Run `raftkv user add root`, `raftkv user grant-role root root`, `raftkv auth enable`.")
-            summary, page = "Other machines can reach an unprotected port.", "docs/operate/security.md"
+            summary = "Other machines can reach an unprotected port."
+            page = "docs/operate/security.md"
             yield Finding("exposed", "warning", summary, " ".join(remedies), (name,), page, (f"{name}: {text}",))
 
 

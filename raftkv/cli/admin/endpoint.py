@@ -165,7 +165,8 @@ def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
     from raftkv.cli.long_calls import call_each_endpoint
     from raftkv.client.methods import HASH_KV
 
-    addresses, request = target_endpoints(settings, all_members), maintenance_pb2.HashKVRequest(revision=rev)
+    addresses = target_endpoints(settings, all_members)
+    request = maintenance_pb2.HashKVRequest(revision=rev)
     responses, exit_code = _report_errors(call_each_endpoint(settings, addresses, HASH_KV, request, "hashing"))
     rows = [(endpoint, str(response.hash)) for endpoint, response in responses]
     print_answer(

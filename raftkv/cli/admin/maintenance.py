@@ -47,7 +47,8 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
     response = call_cluster(settings, ALARM, request, RoutingPurpose.WRITE if disarm else RoutingPurpose.READ)
     document = output.as_json(response)  # it has only etcd's fields
     alarm_names = {number: name for name, number in maintenance_pb2.AlarmType.items()}
-    lines, member_alarms = [], []
+    lines = []
+    member_alarms = []
     for entry, shown in zip(response.alarms, document.get("alarms", ()), strict=True):
         name = alarm_names.get(entry.alarm, str(entry.alarm))  # a newer node may know more alarms
         member_alarms.append((entry.memberID, name))
@@ -74,7 +75,9 @@ def defrag(settings: Settings, all_members: bool) -> int:
     from raftkv.client.errors import RaftkvError
     from raftkv.client.methods import DEFRAGMENT
 
-    failed, request, addresses = False, maintenance_pb2.DefragmentRequest(), target_endpoints(settings, all_members)
+    failed = False
+    request = maintenance_pb2.DefragmentRequest()
+    addresses = target_endpoints(settings, all_members)
     for endpoint, result in call_each_endpoint(settings, addresses, DEFRAGMENT, request, "defragmenting"):
         if isinstance(result, RaftkvError):
             failed = True

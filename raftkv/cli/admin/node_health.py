@@ -34,11 +34,15 @@ class Health:
 async def check_health(node: NodeClient) -> Health:
     """Check a node. An alarm makes it unhealthy where it also fails the node's /health."""
     node.headers = PROBE_HEADERS
-    member, alarms = 0, None
+    member = 0
+    alarms = None
     with contextlib.suppress(AuthError):  # unlike the alarm list, the status needs no quorum, but it may need root
         status = await node.status()
-        member, alarms = status.header.member_id, alarms_in(status.errors)
-    errors, took_s, was_key_read = [], None, False
+        member = status.header.member_id
+        alarms = alarms_in(status.errors)
+    errors = []
+    took_s = None
+    was_key_read = False
     try:
         took_s, was_key_read = await timed_read(node)
         if alarms is None:

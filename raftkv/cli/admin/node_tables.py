@@ -36,7 +36,8 @@ def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[s
             continue
         name = name_by_id.get(status.header.member_id) or f"{status.header.member_id:x}"
         numbers = map(str, (status.raftTerm, status.raftIndex, status.raftAppliedIndex))
-        size, errors = output.format_size(status.dbSize), ", ".join(status.errors)
+        size = output.format_size(status.dbSize)
+        errors = ", ".join(status.errors)
         rows.append([name, address, role_of(status), version_text(status), size, *numbers, errors])
     columns = ("NAME", "ENDPOINT", "ROLE", "VERSION", "DB SIZE", "TERM", "COMMIT", "APPLIED", "ERRORS")
     return role_table(columns, rows, right_aligned=(4, 5, 6, 7))
@@ -52,9 +53,11 @@ def member_lines(settings: Settings, members: Sequence[Member], standings: Seque
     rows = []
     for member, standing in zip(members, standings, strict=True):
         if (status := statuses.get(member.ID)) is not None:
-            role, version = role_of(status), version_text(status)
+            role = role_of(status)
+            version = version_text(status)
         else:
-            role, version = role_without_status(member, refused), "-"
+            role = role_without_status(member, refused)
+            version = "-"
             standing = standing or ("learner" if member.isLearner else "")
         urls = (",".join(member.peerURLs), ",".join(member.clientURLs) or "-")
         rows.append([member.name or "-", f"{member.ID:x}", role, version, *urls, standing])

@@ -73,7 +73,8 @@ def check_command(command: str) -> int:
 
 def lock_variables(lock_key: bytes, fence: int) -> dict[str, str]:
     """Return the environment variables that give the command a lock's key and fencing token."""
-    key, fencing_token = os.fsdecode(lock_key), str(fence)
+    key = os.fsdecode(lock_key)
+    fencing_token = str(fence)
     return {
         "RAFTKV_LOCK_KEY": key,
         "RAFTKV_FENCE": fencing_token,
@@ -127,7 +128,8 @@ class Child:
             stderr: a file descriptor to use instead of raftkv's stderr.
             reaper: the result of `adopting_orphans`.
         """
-        stdin, variables = None if inherit_stdin else asyncio.subprocess.DEVNULL, {**os.environ, **environment}
+        stdin = None if inherit_stdin else asyncio.subprocess.DEVNULL
+        variables = {**os.environ, **environment}
         if sys.platform == "win32":
             program = shutil.which(command[0]) or command[0]  # Windows itself would find only an .exe
             start = asyncio.create_subprocess_exec(program, *command[1:], stdin=stdin, stderr=stderr, env=variables)

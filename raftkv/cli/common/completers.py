@@ -80,7 +80,8 @@ def nodes(ctx: click.Context, incomplete: str) -> Iterable[str]:
 @_completer
 def targets(ctx: click.Context, incomplete: str) -> Iterable[str]:
     """Return the possible targets of a `raftkv cluster` command: the node names, `leader`, `followers` and `all`."""
-    ignored_param, empty_prefix = ctx.command.params[0], ""
+    ignored_param = ctx.command.params[0]
+    empty_prefix = ""
     names = nodes(ctx, ignored_param, empty_prefix)
     return [*names, "leader", "followers", "all"] if names else []
 

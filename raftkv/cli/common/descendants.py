@@ -114,7 +114,8 @@ def find_bystanders() -> frozenset[psutil.Process]:
 
     A shell makes `tee` a child of raftkv in `raftkv ... > >(tee log)`, and an earlier command may have left a daemon.
     """
-    session, below = os.getsid(0), {os.getpid()}
+    session = os.getsid(0)
+    below = {os.getpid()}
     rows = _read_table(session) or []
     for row in rows:
         if row.parent_pid in below:
@@ -143,9 +144,12 @@ class Descendants:
         adopts_orphans: bool,
         bystanders: frozenset[psutil.Process],
     ) -> None:
-        self._command, self._marks = command, _marks_in(variables)
-        self._session, self._own_group = session, own_group
-        self._adopts_orphans, self._bystanders = adopts_orphans, bystanders
+        self._command = command
+        self._marks = _marks_in(variables)
+        self._session = session
+        self._own_group = own_group
+        self._adopts_orphans = adopts_orphans
+        self._bystanders = bystanders
         self._known: dict[psutil.Process | None, Descendant] = {}
 
     def find(self) -> list[Descendant]:
@@ -162,7 +166,8 @@ class Descendants:
         by_pid: dict[int, Descendant] = {}
         found = []
         for row in rows:
-            parent, is_command = by_pid.get(row.parent_pid), row.process.pid == command_pid
+            parent = by_pid.get(row.parent_pid)
+            is_command = row.process.pid == command_pid
             if is_command or parent is not None or self._is_orphan_of_command(row):
                 by_pid[row.process.pid] = each = self._describe(row, parent, living)
                 if is_command or (row.session == self._session and not row.is_zombie):
@@ -207,7 +212,8 @@ class Descendants:
     def _describe(self, row: _Row, parent: Descendant | None, living: set[psutil.Process]) -> Descendant:
         process = row.process
         earlier = self._known.get(process, Descendant(process.pid))
-        name, title = earlier.name, earlier.title
+        name = earlier.name
+        title = earlier.title
         with contextlib.suppress(OSError, psutil.Error):
             name = process.name()
             title = " ".join(process.cmdline()).strip() or title  # it is empty while the process exits

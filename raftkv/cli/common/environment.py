@@ -110,7 +110,8 @@ def find_suspects(
         may_block = suggestion is not None and setting_by_bare_name[suggestion] not in given
         suggestion = spellings.get(_closest_name(bare_name, [*setting_by_bare_name, *spellings]) or "", suggestion)
         if would_start_alone and _is_member_list_with_node(value, node):
-            suggestion, may_block = "INITIAL_CLUSTER", True
+            suggestion = "INITIAL_CLUSTER"
+            may_block = True
         blocks_first_start = may_block and suggestion is not None and setting_by_bare_name[suggestion] not in given
         hint = f"; did you mean {PREFIX}{suggestion}?" if suggestion else "; `raftkv node --help` lists the settings"
         suspects.append(SuspectVariable(variable, f"{variable!r} is not a raftkv variable{hint}", blocks_first_start))

@@ -53,7 +53,9 @@ def warn_of_options_after_command(ctx: click.Context, args: list[str], own_argum
     """Warn if options follow COMMAND without `--`. COMMAND comes after `own_arguments` positional arguments."""
     params = ctx.command.get_params(ctx)
     with_value = {name for each in params if isinstance(each, click.Option) and not each.is_flag for name in each.opts}
-    words, argument_count, options = iter(args), 0, []
+    words = iter(args)
+    argument_count = 0
+    options = []
     for word in words:
         if word == "--":
             break

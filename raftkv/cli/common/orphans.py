@@ -22,7 +22,8 @@ def adopting_orphans() -> Iterator[Reaper | None]:
     if not _set_subreaper(True):
         yield None
         return
-    loop, reaper = asyncio.get_running_loop(), Reaper()
+    loop = asyncio.get_running_loop()
+    reaper = Reaper()
     loop.add_signal_handler(signal.SIGCHLD, reaper.reap)
     try:
         yield reaper

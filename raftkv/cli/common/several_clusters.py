@@ -61,7 +61,8 @@ _WARNING = _Warning()
 @contextlib.contextmanager
 def watching() -> Iterator[None]:
     """Print the warning if a client of the SDK finds another cluster during the block, which is one command."""
-    _WARNING.cluster_ids, _WARNING.is_printed = {}, False
+    _WARNING.cluster_ids = {}
+    _WARNING.is_printed = False
     logging.getLogger("raftkv").addHandler(_WARNING)
     try:
         yield

@@ -37,7 +37,9 @@ class Stopper:
     """Signals the processes of one command. `own_group` is the process group that raftkv has created for it, if any."""
 
     def __init__(self, command: asyncio.subprocess.Process, descendants: Descendants, own_group: int | None) -> None:
-        self._command, self._descendants, self._own_group = command, descendants, own_group
+        self._command = command
+        self._descendants = descendants
+        self._own_group = own_group
         self._asked: set[Descendant] = set()  # these have had SIGTERM
         self._killed: set[Descendant] = set()
         self._nested: set[Descendant] = set()

@@ -70,15 +70,18 @@ def resolve_tls_settings(endpoints: Sequence[str], flag_values: Mapping[str, str
         click.UsageError: a file is missing or not valid. The message names its flag or variable.
     """
     # Both dicts are keyed by option name. A source is the flag or environment variable that supplied the path.
-    paths, sources = {}, {}
+    paths = {}
+    sources = {}
     for name in _FILE_OPTIONS:
         path = flag_values[f"tls_{name}"]
         if path is not None:
-            paths[name], sources[name] = path, f"--{name}"
+            paths[name] = path
+            sources[name] = f"--{name}"
             continue
         for source in (f"RAFTKV_{name.upper()}", f"ETCDCTL_{name.upper()}"):
             if value := read_env_variable(source):
-                paths[name], sources[name] = value, source
+                paths[name] = value
+                sources[name] = source
                 break
     given_flags = [f"--{name}" for name in _FILE_OPTIONS if sources.get(name) == f"--{name}"]
     if given_flags:

@@ -76,7 +76,8 @@ def run_on_schedule(
                 runner = _Runner(command, environment, limits, warning, reaper)
                 await runner.run_until_signal(client, argument_bytes(name), task_options, signals)
 
-    log, handler = logging.getLogger("raftkv"), _Warnings(logging.WARNING)
+    log = logging.getLogger("raftkv")
+    handler = _Warnings(logging.WARNING)
     handler.addFilter(lambda record: not is_about_another_cluster(record))  # every command has a warning for that
     log.addHandler(handler)
     try:
@@ -164,7 +165,9 @@ class _Runner:
         limit_s = self._limits.runtime_s and self._limits.runtime_s + self._limits.grace_s + KILL_WAIT_S
         scheduled = ScheduledTask(client, name, self._work, max_runtime=limit_s, **task_options)
         scheduled._after_run = self._after_run
-        schedule, has_announced, was_permitted = scheduled._schedule, False, False
+        schedule = scheduled._schedule
+        has_announced = False
+        was_permitted = False
         while not self._is_stopping:
             try:
                 next_time = await schedule.next_time(client)  # the task would not mention a wrong endpoint
@@ -186,7 +189,8 @@ class _Runner:
 
     async def _work(self, run: ScheduledRun) -> None:
         variables = {"RAFTKV_JOB_TIME": run.time.isoformat(), **lock_variables(run.guard.key, run.guard.token)}
-        stderr, self._is_in_run = StderrRelay(), True
+        stderr = StderrRelay()
+        self._is_in_run = True
         try:
             self._child = child = await Child.start(
                 self._command,
@@ -246,7 +250,8 @@ class _Runner:
 
 async def _is_permitted(client: AsyncClient, keys: JobKeys) -> bool:
     """Return whether the user may run the job. The cluster also checks the branch that it does not take."""
-    never, candidates = Key(keys.done).version < 0, keys.election + b"/"
+    never = Key(keys.done).version < 0
+    candidates = keys.election + b"/"
     try:
         await client.txn().when(never).then(Get(candidates, prefix=True), Put(candidates), Put(keys.done)).commit()
     except PermissionDenied:

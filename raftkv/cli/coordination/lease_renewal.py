@@ -52,13 +52,15 @@ def renewals(settings: Settings, lease_id: int) -> Generator[lease_pb2.LeaseKeep
     call_timeout_s = settings.timeout_s / 4  # leaves time to try other nodes
     try:
         while True:
-            started_at, call_timeout_s = time.monotonic(), max(CALL_TIMEOUT_MIN_S, call_timeout_s)
+            started_at = time.monotonic()
+            call_timeout_s = max(CALL_TIMEOUT_MIN_S, call_timeout_s)
             response = run_coroutine(_renew(client._context.pool, lease_id, call_timeout_s, timeout_s))
             yield response
             ttl_s = response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)  # only raftkv sends `ttl_ms`
             if ttl_s <= 0:
                 return
-            timeout_s, call_timeout_s = None, ttl_s * RENEW_TIMEOUT_FRACTION
+            timeout_s = None
+            call_timeout_s = ttl_s * RENEW_TIMEOUT_FRACTION
             run_coroutine(asyncio.sleep(started_at + ttl_s * RENEW_INTERVAL_FRACTION - time.monotonic()))
     finally:
         run_coroutine(client.close())
@@ -69,13 +71,16 @@ async def _renew(
 ) -> lease_pb2.LeaseKeepAliveResponse:
     """Renew the lease once, at whichever node answers."""
     pool.ensure_open()
-    retries, fault, address = Retries(pool, None), NO_ANSWER, None
+    retries = Retries(pool, None)
+    fault = NO_ANSWER
+    address = None
     with contextlib.suppress(TimeoutError):
         async with time_limits.timeout(timeout_s):
             while True:
                 await pool.login.ensure_logged_in()
                 with Attempt(pool, await pool.pick(RoutingPurpose.STALE_READ, retries.tried)) as attempt:
-                    address, outcome = attempt.endpoint.address, await _renew_at(attempt, lease_id, call_timeout_s)
+                    address = attempt.endpoint.address
+                    outcome = await _renew_at(attempt, lease_id, call_timeout_s)
                     if not isinstance(outcome, Fault):
                         attempt.answered(outcome.header)
                         return outcome

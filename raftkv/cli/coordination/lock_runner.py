@@ -102,7 +102,8 @@ async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock], no
 async def _acquire(lock: Lock, signals: Signals, note_after_s: float | None) -> None:
     """Acquire the lock. If a signal arrives first, cancel the attempt and raise Interrupted."""
     acquire_task = asyncio.ensure_future(lock.acquire())
-    logger, errors = logging.getLogger("raftkv"), logging.StreamHandler()
+    logger = logging.getLogger("raftkv")
+    errors = logging.StreamHandler()
     errors.setLevel(logging.ERROR)
     errors.addFilter(lambda record: not is_about_another_cluster(record))  # every command has a warning for that
     logger.addHandler(errors)  # the SDK names a key that will never leave the queue by itself

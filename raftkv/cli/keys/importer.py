@@ -64,7 +64,8 @@ class Importer:
 
     def check(self, show: ShowProgress) -> None:
         """Fill in `counts`."""
-        done, largest = 0, Entry(0, b"", b"")
+        done = 0
+        largest = Entry(0, b"", b"")
         writes: list[Entry] = []
         for batch in self._batches("entries"):
             writes.clear()
@@ -89,7 +90,8 @@ class Importer:
             entry = Entry(*row)
             if batch and (len(batch) == TXN_OPS_MAX or size + _size(entry) > BATCH_BYTES):
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(entry)
             size += _size(entry)
         if batch:

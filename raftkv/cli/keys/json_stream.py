@@ -31,7 +31,9 @@ class JsonStream:
     def __init__(self, source: BinaryIO) -> None:
         self.line = 1
         self._source = source
-        self._text, self._position, self._is_complete = "", 0, False
+        self._text = ""
+        self._position = 0
+        self._is_complete = False
         start = source.read(4)
         if start.startswith(b"\x1f\x8b"):
             raise BadInput(1, "the file is compressed; pipe it through `gzip -dc`")

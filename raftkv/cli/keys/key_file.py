@@ -80,8 +80,10 @@ class KeyFile:
 
     def _check_values(self) -> None:
         """Reject etcd's entries if none has a value, because importing them would empty every key."""
-        line, has_values = self._first_etcd_line, self._has_etcd_values
-        self._first_etcd_line, self._has_etcd_values = 0, False
+        line = self._first_etcd_line
+        has_values = self._has_etcd_values
+        self._first_etcd_line = 0
+        self._has_etcd_values = False
         if line and not has_values and self._format is None:
             raise BadInput(
                 line, "no key has a value, as with `etcdctl get --keys-only`; if they are empty, pass --format etcd"
@@ -90,7 +92,8 @@ class KeyFile:
     def _etcd_response(self) -> Iterator[Entry]:
         stream = self._stream
         self._check_values()
-        line, has_keys = stream.line, False
+        line = stream.line
+        has_keys = False
         fields: dict[str, Any] = {}
         for _ in stream.items("{}"):
             name = stream.value()
@@ -110,7 +113,8 @@ class KeyFile:
             self.warnings.add("the file has only some of the keys that matched, because `etcdctl get` had a --limit")
 
     def _entry(self, default_format: str | None) -> Entry:
-        line, fields = self._stream.line, self._stream.value()
+        line = self._stream.line
+        fields = self._stream.value()
         try:
             if not isinstance(fields, dict):
                 raise ValueError("expected an object with a key and a value")
@@ -122,13 +126,16 @@ class KeyFile:
             if unknown := fields.keys() - _FIELDS[file_format]:
                 raise ValueError(f"unknown field {min(unknown)!r}; expected {', '.join(sorted(_FIELDS[file_format]))}")
             if file_format == "raftkv":
-                key, value = _text_or_base64(fields, "key"), _text_or_base64(fields, "value")
+                key = _text_or_base64(fields, "key")
+                value = _text_or_base64(fields, "value")
             elif file_format == "etcd":
-                key, value = _base64(fields, "key"), _base64(fields, "value") if "value" in fields else b""
+                key = _base64(fields, "key")
+                value = _base64(fields, "value") if "value" in fields else b""
                 self._first_etcd_line = self._first_etcd_line or line
                 self._has_etcd_values |= bool(value)
             else:
-                key, value = _text(fields, "key"), b"" if fields.get("value", "") is None else _base64(fields, "value")
+                key = _text(fields, "key")
+                value = b"" if fields.get("value", "") is None else _base64(fields, "value")
             if not key:
                 raise ValueError("the key is empty")
         except ValueError as error:

@@ -152,7 +152,8 @@ def _conditional_put(
     from raftkv.client.errors import RaftkvError
     from raftkv.client.methods import LEASE_REVOKE, TXN
 
-    expected, guards = options["if_revision"] or 0, options["guards"]
+    expected = options["if_revision"] or 0
+    guards = options["guards"]
     txn = kv_pb2.TxnRequest()
     txn.compare.add(key=request.key, target=kv_pb2.Compare.MOD, result=kv_pb2.Compare.EQUAL, mod_revision=expected)
     txn.success.add(request_put=request)
@@ -196,7 +197,8 @@ def range_request(key: str, range_end: str | None, options: dict[str, Any]) -> k
     start, end = parse_key_range(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
     if options["print_value_only"] and options["keys_only"]:
         raise click.UsageError("--keys-only and --print-value-only are mutually exclusive; choose one")
-    order, target = options["order"], options["sort_by"]
+    order = options["order"]
+    target = options["sort_by"]
     return kv_pb2.RangeRequest(
         key=start,
         range_end=end,

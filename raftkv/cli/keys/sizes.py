@@ -24,7 +24,8 @@ _COLUMNS = ("KEYS", "CURRENT", "HISTORY", "TOTAL", "NAME")
 def print_sizes(settings: Settings, client: Client, name: bytes, recursive: bool) -> bool:
     """Print the sizes in the folder `name`, or else that of the key. Return whether there were any."""
     prefix = name if not name or name.endswith(b"/") else name + b"/"
-    total, table = KeyUsage(), []
+    total = KeyUsage()
+    table = []
     for row in _rows(client, name, prefix, recursive):
         if settings.output == "json":
             kind = "folder" if not recursive and b"/" in row.name[len(prefix) :] else "key"
@@ -72,7 +73,8 @@ def _scan(client: Client, request: SizesRequest) -> Iterator[KeyUsage]:
             elif last is not None:
                 yield last
             last = row
-        request.key, request.change = part.next_key, part.next_change
+        request.key = part.next_key
+        request.change = part.next_change
     if last is not None:
         yield last
 

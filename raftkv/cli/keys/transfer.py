@@ -97,7 +97,8 @@ def _export(
                 summary["keys"] += len(page.kvs)
                 summary["bytes"] += len(lines)
                 summary["leased"] += sum(kv.lease != 0 for kv in page.kvs)
-                summary["revision"], total = page.header.revision, total or page.count
+                summary["revision"] = page.header.revision
+                total = total or page.count
                 show(summary["keys"], total)
         except RaftkvError as error:
             write(INCOMPLETE_LINE)

@@ -206,7 +206,8 @@ def _up_command(layout: Layout) -> str:
         words += ["--config", shell_word(layout.settings.file)]
         with contextlib.suppress(LocalClusterError):  # options may have overridden the file
             topology = read_topology(Path(layout.settings.file))
-            count, port = len(layout.nodes), layout.nodes[0].client_port
+            count = len(layout.nodes)
+            port = layout.nodes[0].client_port
             words += [] if topology.nodes in (None, count) else [f"--nodes {count}"]
             words += [] if topology.base_port in (None, 0, port) else [f"--base-port {port}"]
             words += [] if topology.tls in (None, layout.tls) else ["--tls" if layout.tls else "--no-tls"]
@@ -474,7 +475,8 @@ def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable
         from raftkv.local.control import ask_cluster
         from raftkv.local.layout import command_text
 
-        directory, target = _resolve_directory(directory), _joined(targets)
+        directory = _resolve_directory(directory)
+        target = _joined(targets)
         if not targets:
             other = {"stop": "down", "kill": "down", "restart": "start"}.get(name)
             hint = f" Or did you mean `{command_text(other, directory)}`?" if other else ""

@@ -103,7 +103,9 @@ def _show_step(step: dict[str, Any], output_format: str, directory: Path) -> Non
 def _print_step(step: dict[str, Any], directory: Path) -> None:
     from raftkv.local.layout import command_text
 
-    event, node, duration = step["event"], step.get("node", ""), f"{step.get('took_s', 0):.1f} s"
+    event = step["event"]
+    node = step.get("node", "")
+    duration = f"{step.get('took_s', 0):.1f} s"
     match event:
         case "begun":
             click.echo(f"upgrading {step['nodes']} nodes to {step['to']}, one by one")

@@ -87,13 +87,15 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
         flags = {"--endpoints": ",".join(settings.endpoints)} | flags
         flags |= {f"--{name.removeprefix('RAFTKV_').lower()}": path for name, path in files.items()}
     client_flags = "".join(f" {flag} {shell_word(value)}" for flag, value in flags.items())
-    endpoints, client_arguments = settings.endpoints, settings.tls_and_login_arguments
+    endpoints = settings.endpoints
+    client_arguments = settings.tls_and_login_arguments
     if directory is not None:
         directory = directory.expanduser().absolute()
         layout, supervisor = read_state_file(directory)  # `supervisor` is None if the cluster was stopped
         if layout is None or not supervisor:
             raise ClusterNotRunning(directory)
-        endpoints, client_arguments["tls"] = tuple(map(layout.client, layout.nodes)), layout.client_tls()
+        endpoints = tuple(map(layout.client, layout.nodes))
+        client_arguments["tls"] = layout.client_tls()
         client_flags = layout.client_flags()
 
     def connect(addresses: Sequence[str]) -> AsyncClient:

@@ -128,7 +128,9 @@ async def _kill_leaders(
     load = Load(client, prefix="demo/")
     async with load:
         await load.wait_writes(100)
-        writes_before, reads_before, started_at = len(load.writes), len(load.reads), time.monotonic()
+        writes_before = len(load.writes)
+        reads_before = len(load.reads)
+        started_at = time.monotonic()
         await asyncio.sleep(STEADY_LOAD_S)
         elapsed_s = time.monotonic() - started_at
         rates = (
@@ -154,7 +156,8 @@ async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: NodeLogR
     errors_before = load.errors.total()
     node_logs.mark()  # ignore everything logged before this kill
     # The load generator records monotonic time, while the node logs use wall-clock time.
-    killed_at_monotonic, killed_at_wall = time.monotonic(), time.time()
+    killed_at_monotonic = time.monotonic()
+    killed_at_wall = time.time()
     await cluster.kill(leader)
     _print_title(f"\nKill {round_label}: SIGKILL to {leader} (pid {pid}), the leader of term {term}")
     with contextlib.suppress(TimeoutError):

@@ -274,7 +274,8 @@ class Customers:
         self.port = port
         self.orders: dict[str, Json] = {}
         self.answers: list[tuple[str, bytes]] = []
-        self.enough, self.closed = threading.Event(), threading.Event()
+        self.enough = threading.Event()
+        self.closed = threading.Event()
         self.numbers = itertools.count()
         self.threads = ThreadPoolExecutor(2 * count)
         self.shopping: list[Future[None]] = [self.threads.submit(self.shop) for _ in range(count)]
@@ -355,7 +356,8 @@ def disturb(cluster: LocalCluster, workers: Workers, customers: Customers, kills
 
 def audit(client: Client, bank: Bank, customers: Customers) -> bool:
     """Compare what the customers were told with the cluster and the bank. Returns whether all is right."""
-    orders, answers = customers.orders, {id: json.loads(answer) for id, answer in customers.answers}
+    orders = customers.orders
+    answers = {id: json.loads(answer) for id, answer in customers.answers}
     sagas = {state.id: state for state in blocking.Saga(client, "orders").states()}
     sold = {id: order for id, order in orders.items() if answers[id]["status"] == "completed"}
     left = {item: STOCK[item] - sum(o["count"] for o in sold.values() if o["item"] == item) for item in STOCK}

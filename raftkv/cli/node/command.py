@@ -44,7 +44,8 @@ class _AliasedOption(click.Option):
         self._aliases = aliases
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        names, negations = self.opts, self.secondary_opts
+        names = self.opts
+        negations = self.secondary_opts
         self.opts, self.secondary_opts = [name for name in names if name not in self._aliases], []
         try:
             return super().get_help_record(ctx)
@@ -62,7 +63,8 @@ def _option_for_field(field: Field[Any]) -> click.Option:
         value_type = bool
     elif "duration" in metadata:
         # metadata["duration"] is the default value as text, such as "10m".
-        value_type, default = Duration(allow_zero=not metadata["least"]), metadata["duration"]
+        value_type = Duration(allow_zero=not metadata["least"])
+        default = metadata["duration"]
     elif "choices" in metadata:
         value_type = click.Choice(metadata["choices"])
     elif "least" in metadata:  # numeric fields declare their minimum value as "least"
@@ -115,12 +117,15 @@ def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | N
             value = ",".join(f"{member}={address}" for member, address in value.items())
         metadata = fields_by_name[name].metadata
         if isinstance(fields_by_name[name].default, bool):
-            is_valid, expected = isinstance(value, bool), "true or false"
+            is_valid = isinstance(value, bool)
+            expected = "true or false"
         # A duration may also be a string such as "5s".
         elif "least" in metadata and not ("duration" in metadata and isinstance(value, str)):
-            is_valid, expected = isinstance(value, int | float) and not isinstance(value, bool), "a number"
+            is_valid = isinstance(value, int | float) and not isinstance(value, bool)
+            expected = "a number"
         else:
-            is_valid, expected = isinstance(value, str), "a string"
+            is_valid = isinstance(value, str)
+            expected = "a string"
         if not is_valid:
             raise click.UsageError(f"{path}: {key} must be {expected}, not {value!r}", ctx)
         values[name] = value

@@ -91,7 +91,8 @@ class _Builder:
         entries: dict[str, Entry] = {}
         for event in self._children():
             anchors_before = self._anchor_count
-            key, value = self._value(event, depth), self._value(next(self._events), depth)
+            key = self._value(event, depth)
+            value = self._value(next(self._events), depth)
             if not isinstance(key, str):
                 raise _invalid(event, "a key must be text")
             if key != "<<":

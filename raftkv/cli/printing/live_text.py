@@ -25,7 +25,8 @@ def screen_size(stream: TextIO) -> os.terminal_size:
 
 def _extent(line: str, columns: int) -> tuple[int, int]:
     """Return how many rows the terminal wraps `line` into, and how many cells of the last one it fills."""
-    rows, cells = 1, 0
+    rows = 1
+    cells = 0
     for character in click.unstyle(line):
         if unicodedata.category(character) not in ("Mn", "Me", "Cf"):  # these take no cell
             width = 2 if unicodedata.east_asian_width(character) in ("W", "F") else 1

@@ -360,7 +360,8 @@ class BlockingBaseLock(Block):
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
         """Decorate a function, so that each call acquires the lock, as `with` does."""
         check_function(function, self._wrapped._name, is_async=False)
-        template, loop_thread = self._wrapped._unacquired_copy(), self._loop_thread
+        template = self._wrapped._unacquired_copy()
+        loop_thread = self._loop_thread
 
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -43,7 +43,8 @@ def keep_while_blocked(client: AsyncClient, lease: Lease) -> None:
 def _start(client: AsyncClient) -> _StandIn | None:
     if has_green_threads():  # a green thread cannot run a second loop
         return None
-    loop, other_loop = asyncio.get_running_loop(), LoopThread().loop
+    loop = asyncio.get_running_loop()
+    other_loop = LoopThread().loop
     if loop is other_loop:  # a blocking client's work runs in other threads
         return None
     stand_in = _StandIn(client, loop)

@@ -42,7 +42,8 @@ class Attempt:
     def answered(self, header: ResponseHeader | None = None) -> None:
         """Record a response, which may be an error. A stream may have many."""
         self._holds_trial = False
-        view, endpoint = self._pool.view, self.endpoint
+        view = self._pool.view
+        endpoint = self.endpoint
         if self._channel is not endpoint.channel:  # the connection was replaced, and may have led to another node
             view.on_revision(0 if header is None else header.revision)
             return
@@ -54,7 +55,9 @@ class Attempt:
 
     def failed(self, fault: Fault) -> bool:
         """Record a fault. Return whether the node has rejected the token, and the client will log in again."""
-        view, endpoint, kind = self._pool.view, self.endpoint, fault.kind
+        view = self._pool.view
+        endpoint = self.endpoint
+        kind = fault.kind
         if fault is STREAM_ENDED or (self._channel is not endpoint.channel and not kind.is_final):
             return False  # it says nothing about the current connection
         if kind.blames_endpoint:

@@ -42,7 +42,8 @@ class NodeCall:
         self, attempt: Attempt, method: str, error: grpc.aio.AioRpcError, *, may_retry: bool = True
     ) -> None:
         """Record a failed attempt. Back off and log in if it may be retried, and otherwise raise the call's error."""
-        pool, fault = self._context.pool, fault_from_rpc_error(error)
+        pool = self._context.pool
+        fault = fault_from_rpc_error(error)
         earlier_failures, self._failure_count = self._failure_count, self._failure_count + 1
         will_log_in = attempt.failed(fault)
         # Before the login, a node takes the client for the user in its certificate, who may have no rights.

@@ -145,7 +145,8 @@ class Retries:
             if fault is STREAM_ENDED or (is_local and self._pool.view.has_alternative(self.tried)):
                 return 0.0
         pause_s = backoff_s(self.policy or _DEFAULT, self._backoff_count, RANDOM.random())
-        self._backoff_count, self.tried = self._backoff_count + 1, ()
+        self._backoff_count = self._backoff_count + 1
+        self.tried = ()
         return max(pause_s, fault.retry_after_s)
 
     def stream_pause_s(self, fault: Fault, endpoint: Endpoint) -> float:
@@ -154,7 +155,8 @@ class Retries:
             return self.decide_login(remaining_s=None).delay_s
         if self.count or fault.retry_after_s:
             return self.pause_s(fault, endpoint)
-        self.count, self.tried = 1, () if fault is STREAM_ENDED else (endpoint,)
+        self.count = 1
+        self.tried = () if fault is STREAM_ENDED else (endpoint,)
         return 0.0
 
     def decide(

@@ -54,7 +54,8 @@ class SessionRoute:
 
     def has_better(self) -> bool:
         """Return whether the stream should move. If it is crowded out, prepare the bypass."""
-        view, home = self._pool.view, self.home
+        view = self._pool.view
+        home = self.home
         if self.endpoint is home:
             if self._is_crowded():
                 self._pool.monitor.open_bypass(home)

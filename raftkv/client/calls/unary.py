@@ -53,11 +53,14 @@ async def invoke(
         InvalidRequest, ConditionFailed: the server refused the request.
         Closed: the client is closed.
     """
-    loop, view = pool.ensure_open(), pool.view
+    loop = pool.ensure_open()
+    view = pool.view
     pool.counters.calls += 1
     deadline = None if timeout.total is None else loop.time() + timeout.total
     is_mutation = purpose is RoutingPurpose.WRITE or purpose is RoutingPurpose.LEADER
-    retries, may_move, cancellations = Retries(pool, retry), timeout.attempt is not None, cancellation_count()
+    retries = Retries(pool, retry)
+    may_move = timeout.attempt is not None
+    cancellations = cancellation_count()
     trace_metadata = (("traceparent", header),) if (header := traceparent.get()) else ()
     is_login = method.path == AUTHENTICATE.path
     try:
@@ -149,7 +152,8 @@ def _retry_delay_s(
     retries: Retries,
 ) -> float:
     """Record a failed attempt. Return the delay before the next one, or raise the call's error."""
-    endpoint, address = attempt.endpoint, attempt.endpoint.address
+    endpoint = attempt.endpoint
+    address = attempt.endpoint.address
     if pool.closed:
         perhaps_done = may_have_executed(NO_ANSWER, is_mutation=is_mutation)
         raise closed_in_flight_error(perhaps_done=perhaps_done, endpoint=address, attempts=retries.count + 1) from None

@@ -52,7 +52,8 @@ def resolve_endpoints(
     if endpoints is None:
         for name in ENDPOINT_VARIABLES:
             if env_value := read_env_variable(name, environment):
-                endpoints, source = env_value, name
+                endpoints = env_value
+                source = name
                 break
         else:
             return (DEFAULT_ENDPOINT,)
@@ -163,7 +164,8 @@ def _parse_host_port(address: str, text: str, source: str) -> tuple[str, int]:
         host, bracket, after_host = address.partition("]")
         if not bracket or (after_host and not after_host.startswith(":")):
             raise ConfigError(source, f"{text!r}: expected [IPv6 address]:port")
-        host, port_text = host + "]", after_host[1:] if after_host else str(DEFAULT_PORT)
+        host = host + "]"
+        port_text = after_host[1:] if after_host else str(DEFAULT_PORT)
     elif address.count(":") > 1:
         raise ConfigError(source, f"{text!r}: an IPv6 address must be in brackets: [address]:port")
     else:

@@ -54,7 +54,8 @@ class LeaderSearch:
 
     async def follow(self, endpoint: Endpoint) -> None:
         """Ask a newly connected node for its status, and again on request or while the status is inconclusive."""
-        view, retries = self._pool.view, 0
+        view = self._pool.view
+        retries = 0
         await self._pool.budget.spend(is_vital=True)
         while not endpoint.is_in_other_cluster:
             requested = self._requested
@@ -70,10 +71,16 @@ class LeaderSearch:
 
     async def _fetch_status(self, endpoint: Endpoint) -> bool:
         """Return whether the node has told its status."""
-        view, login, members = self._pool.view, self._pool.login, self._pool.members
-        metadata, was_logged_in, generation, is_hidden = login.metadata, not login.is_required, view.generation, False
+        view = self._pool.view
+        login = self._pool.login
+        members = self._pool.members
+        metadata = login.metadata
+        was_logged_in = not login.is_required
+        generation = view.generation
+        is_hidden = False
         headers = metadata if was_logged_in else metadata + PROBE_HEADERS  # a node may insist on the login
-        status, started_at = StatusResponse(), endpoint.clock()
+        status = StatusResponse()
+        started_at = endpoint.clock()
         try:
             if self._is_status_denied or not members.names:  # the leader is to be announced by its name
                 # For etcd, a linearizable list proves that there is a leader.
@@ -102,7 +109,8 @@ class LeaderSearch:
 
     async def await_successor(self) -> None:
         """Have one more node tell who leads, once that leader works."""
-        pool, leader = self._pool, self._pool.view.leader()
+        pool = self._pool
+        leader = self._pool.view.leader()
         others = [each for each in pool.view.nodes if each is not leader and each not in self._asked]
         if others := [each for each in others if each.is_usable() and not (each.suspect or each.is_learner)]:
             self._asked.add(endpoint := RANDOM.choice(others))
@@ -114,7 +122,8 @@ class LeaderSearch:
 
     async def end_holds(self) -> None:
         """End a hold on writes if etcd's leader still works: it may be draining, or unreachable only for us."""
-        pool, view = self._pool, self._pool.view
+        pool = self._pool
+        view = self._pool.view
         while True:
             await self.writes_held.wait()
             self.ask_all()
@@ -133,7 +142,8 @@ class LeaderSearch:
 
     async def _has_leader(self, endpoint: Endpoint) -> bool:
         """Return whether a linearizable read succeeds. etcd asks the leader before it checks the permission."""
-        view, login = self._pool.view, self._pool.login
+        view = self._pool.view
+        login = self._pool.login
         options = {"timeout": timing.HOLD_WRITES_S, "metadata": (token := login.metadata)}
         if not endpoint.is_ready():
             return False

@@ -74,7 +74,8 @@ class Login:
         self.retry_after_s = 0.0
         self._pool: Final = pool
         self._authenticate: Final = authenticate
-        self._on_login, self._explain_timeout = on_login, explain_timeout
+        self._on_login = on_login
+        self._explain_timeout = explain_timeout
         self._done_event: asyncio.Event | None = None  # signals the end of the login in progress; None while idle
         self._last_login_error: RaftkvError | None = None  # the error of the last login
 
@@ -151,9 +152,11 @@ class Login:
                 await asyncio.sleep(max(RETRY_DELAY_S, error.retry_after_s))
         else:
             self.metadata = ((TOKEN_HEADER, token),) if token else ()
-            self.is_required, self._last_login_error = False, None
+            self.is_required = False
+            self._last_login_error = None
             self._on_login()
-        self._done_event, self.retry_after_s = None, 0.0
+        self._done_event = None
+        self.retry_after_s = 0.0
         done_event.set()
 
     def timeout_error(self) -> DeadlineExceeded:

@@ -215,7 +215,8 @@ class MemberTracker:
         An address that is not yet an endpoint gets the token only if it asks for one and TLS has verified the node.
         """
         request = MemberListRequest(linearizable=linearizable)
-        pool, is_ours = self._pool, endpoint in self._pool.view.nodes
+        pool = self._pool
+        is_ours = endpoint in self._pool.view.nodes
         token = pool.login.metadata
         for metadata in (token,) if is_ours else dict.fromkeys(((), token if pool.settings.tls else ())):
             try:
@@ -245,7 +246,8 @@ class MemberTracker:
         given = [each for each in pool.view.nodes if each.address in self._given and each.member_id]
         if given and all(self._advertised.get(each.address) == each.member_id for each in given):
             return True
-        ours, lease_id = next(filter(Endpoint.is_healthy, pool.view.nodes), None), secrets.randbits(62) + 1
+        ours = next(filter(Endpoint.is_healthy, pool.view.nodes), None)
+        lease_id = secrets.randbits(62) + 1
         if ours is None:
             return False
         try:

@@ -119,13 +119,15 @@ class ClusterMonitor:
 
     def on_new_leader(self) -> None:
         """Announce the leader, and let the waits for locks follow it."""
-        pool, view = self._pool, self._pool.view
+        pool = self._pool
+        view = self._pool.view
         if self._announced != (0, 0):
             pool.members.check_soon()
         if self._announced == (view.term, view.leader_id):  # the view forgets its leader when it learns the cluster id
             return
         self._announced = (view.term, view.leader_id)
-        leader, name = view.leader(), pool.members.names.get(view.leader_id, "")
+        leader = view.leader()
+        name = pool.members.names.get(view.leader_id, "")
         LOG.debug("raftkv client: member %x%s leads term %d", view.leader_id, name and f" ({name})", view.term)
         for each in pool.view.nodes:
             if each.long_calls and view.pick(RoutingPurpose.READ) is not each:  # a deposed leader may fall behind
@@ -146,7 +148,8 @@ class ClusterMonitor:
 
     async def _dial_after(self, first: Endpoint) -> None:
         """Put off the other TLS handshakes, so that clients that start together all get one connection first."""
-        pool, started_at = self._pool, first.clock()
+        pool = self._pool
+        started_at = first.clock()
         for _ in range(timing.HEAD_START_STEPS):
             if first.connectivity() is CONNECTING:
                 await asyncio.sleep(NEXT_ADDRESS_DELAY_S / timing.HEAD_START_STEPS)
@@ -180,8 +183,11 @@ class ClusterMonitor:
 
     async def _connect(self, endpoint: Endpoint) -> float:
         """Wait until the endpoint is connected, and return how long the last attempt took."""
-        view, failures, dialed_at = self._pool.view, 0, endpoint.clock()
-        uses_tls, logged_level = self._pool.settings.tls is not None, logging.NOTSET
+        view = self._pool.view
+        failures = 0
+        dialed_at = endpoint.clock()
+        uses_tls = self._pool.settings.tls is not None
+        logged_level = logging.NOTSET
         while (state := endpoint.connectivity(connect=not (self._is_starting or view.has_healthy_node()))) is not READY:
             if state is TRANSIENT_FAILURE:
                 failures += 1
@@ -225,7 +231,8 @@ class ClusterMonitor:
         try:
             await bypass.wait_for_state_change(bypass.connectivity(connect=True))
             if bypass.is_ready():
-                bypass.name, bypass.round_trip_s = endpoint.name, endpoint.round_trip_s
+                bypass.name = endpoint.name
+                bypass.round_trip_s = endpoint.round_trip_s
                 await self._watch(bypass, redials=0)
         finally:
             self._drop_bypass(endpoint, bypass)

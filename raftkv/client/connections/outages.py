@@ -39,7 +39,8 @@ class Outages:
 
     def __init__(self, pool: OutagesPool) -> None:
         self._pool: Final = pool
-        self._local_nodes, self._local_nodes_at = LocalNodes({}, {}), -math.inf
+        self._local_nodes = LocalNodes({}, {})
+        self._local_nodes_at = -math.inf
 
     def cause(self) -> str:
         """Return why no call can succeed, or "" if a node seems to serve."""
@@ -82,7 +83,8 @@ class Outages:
         return DeadlineExceeded(f"the login timed out: {', '.join(pool.addresses)}", code="DEADLINE_EXCEEDED")
 
     def _remedies(self) -> Iterable[str]:
-        pool, local = self._pool, self._local()
+        pool = self._pool
+        local = self._local()
         local_names = set(map(local.name_at, pool.addresses)) - {""}
         settings = " ".join(f"{name}={shlex.quote(value)}" for name, value in local.variables.items())
         if local_names and pool.settings.tls is None and "RAFTKV_CACERT" in local.variables:
@@ -115,7 +117,8 @@ class Outages:
             yield "`raftkv cluster heal` removes injected faults" if knows_all else "see `raftkv cluster status`"
 
     def _list(self, addresses: Iterable[str]) -> str:
-        pool, local = self._pool, self._local()
+        pool = self._pool
+        local = self._local()
         names = {address: pool.members.name_at(address) or local.name_at(address) for address in addresses}
         return ", ".join(f"{name} ({address})" if name else address for address, name in names.items())
 

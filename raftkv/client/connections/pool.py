@@ -242,7 +242,9 @@ class Pool:
 
     def new_endpoint(self, address: str) -> Endpoint:
         """Return an endpoint with the pool's settings. It gets no calls before `set_endpoints` includes it."""
-        channel, on_breaker, on_late = self._new_channel(address), self._breaker_changed, self.monitor.on_late
+        channel = self._new_channel(address)
+        on_breaker = self._breaker_changed
+        on_late = self.monitor.on_late
         return Endpoint(address, channel, breaker=self.settings.breaker, on_breaker=on_breaker, on_late=on_late)
 
     def _new_channel(self, address: str) -> Channel | grpc.aio.Channel:

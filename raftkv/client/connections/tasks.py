@@ -63,7 +63,9 @@ class Tasks:
             on_change: called after a task has ended.
         """
         self._lifecycle: Final = lifecycle
-        self._on_failure, self._on_interrupted, self._on_change = on_failure, on_interrupted, on_change
+        self._on_failure = on_failure
+        self._on_interrupted = on_interrupted
+        self._on_change = on_change
         self._jobs: dict[_Job, None] = {}  # an ordered set
         self._running: dict[asyncio.Task[None], _Job] = {}
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -162,7 +164,8 @@ class Tasks:
     def _cancel(self, job: _Job) -> None:
         if job.is_cancelled:
             return
-        job.is_cancelled, job.restarts = True, False
+        job.is_cancelled = True
+        job.restarts = False
         if job.task is None:
             self._remove(job)
         elif not (loop := job.task.get_loop()).is_closed():

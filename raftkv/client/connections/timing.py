@@ -46,18 +46,21 @@ class AdaptiveTimeout:
 
     def __init__(self) -> None:
         self.seconds = ADAPTIVE_TIMEOUT_MIN_S
-        self._term, self._learned_at = 0, 0.0
+        self._term = 0
+        self._learned_at = 0.0
 
     def on_term(self, term: int) -> None:
         """Forget the delays of an earlier term, and of the failover that ended it."""
         if term != self._term:
-            self._term, self.seconds = term, ADAPTIVE_TIMEOUT_MIN_S
+            self._term = term
+            self.seconds = ADAPTIVE_TIMEOUT_MIN_S
 
     def learn(self, took_s: float, now: float) -> None:
         """Grow in steps, so that one outage teaches little. Shrink by the second, or quick reads hide slow writes."""
         if 2 * took_s > self.seconds or now > self._learned_at + 1:
             wanted_s = max(2 * took_s, 0.9 * self.seconds, ADAPTIVE_TIMEOUT_MIN_S)
-            self.seconds, self._learned_at = min(wanted_s, 3 * self.seconds, ADAPTIVE_TIMEOUT_MAX_S), now
+            self.seconds = min(wanted_s, 3 * self.seconds, ADAPTIVE_TIMEOUT_MAX_S)
+            self._learned_at = now
 
 
 class ProbeMargin:
@@ -74,7 +77,8 @@ class ProbeMargin:
     def learn(self, took_s: float, round_trip_s: float, now: float) -> None:
         """Learn from a probe. After a freeze, `round_trip_s` is its length, and the next probe replaces the margin."""
         kept_s = before_s if (before_s := self.seconds(now)) > 2 * round_trip_s else 0.0
-        self._seconds, self._learned_at = min(max(2 * took_s, kept_s), ADAPTIVE_TIMEOUT_MAX_S), now
+        self._seconds = min(max(2 * took_s, kept_s), ADAPTIVE_TIMEOUT_MAX_S)
+        self._learned_at = now
         if took_s > BUSY_PROBE_S:
             self._slow_at = now
 

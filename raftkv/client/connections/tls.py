@@ -130,7 +130,8 @@ class _Renewal:
             pems = {name: _load_pem(f"tls.{name}", path, _MARKERS[name]) for name, path in self._paths.items()}
             if any(pem != getattr(self._settings, name) for name, pem in pems.items()):
                 settings = replace(self._settings, **pems)  # type: ignore[arg-type]
-                self._context, self._settings = settings._context(), settings
+                self._context = settings._context()
+                self._settings = settings
         except ConfigError as error:  # for example, the certificate is renewed and its key is not yet
             if self._problem != str(error):
                 self._problem = str(error)

@@ -41,7 +41,10 @@ NodeT_contra = TypeVar("NodeT_contra", bound=Node, contravariant=True)
 ROUND_TRIP_MAX_S: Final = 5.0  # at this point, keepalive ends the connection
 UNSENT_WITHIN_S: Final = 10.0  # a write with more time is sent, because by default a node refuses it after 7 s
 # Python 3.11 looks up the members of an enum slowly.
-_UNKNOWN, _RAFTKV, _ETCD, _CLOSED = ServerKind.UNKNOWN, ServerKind.RAFTKV, ServerKind.ETCD, BreakerState.CLOSED
+_UNKNOWN = ServerKind.UNKNOWN
+_RAFTKV = ServerKind.RAFTKV
+_ETCD = ServerKind.ETCD
+_CLOSED = BreakerState.CLOSED
 
 
 class Effects(Protocol[NodeT_contra]):
@@ -153,7 +156,8 @@ class ClusterView(Generic[NodeT]):
 
     def should_move(self, purpose: RoutingPurpose, node: NodeT) -> bool:
         """Return whether a stream at `node` should move to another node because the leader has changed."""
-        wants_leader, leader = prefers_leader(purpose, self._routing, is_etcd=False), self.leader()
+        wants_leader = prefers_leader(purpose, self._routing, is_etcd=False)
+        leader = self.leader()
         if wants_leader is None or leader is None or (node is leader) is wants_leader:
             return False
         targets = [each for each in self.nodes if (each is leader) is wants_leader and each.kind is not _ETCD]
@@ -180,7 +184,8 @@ class ClusterView(Generic[NodeT]):
 
     def _rank(self, node: NodeT, wants_leader: bool | None, avoid: Collection[NodeT]) -> tuple[int, ...]:
         """The lowest rank wins. An open breaker excludes no node, so that a request is tried even if all are open."""
-        is_leader, is_unproven = node.member_id == self.leader_id != 0, node.alive_generation != self.generation
+        is_leader = node.member_id == self.leader_id != 0
+        is_unproven = node.alive_generation != self.generation
         # While another node reports an election, a leader that has not responded may be frozen.
         may_be_frozen = (
             is_unproven
@@ -222,8 +227,12 @@ class ClusterView(Generic[NodeT]):
     def on_connected(self, node: NodeT, took_s: float) -> None:
         """The node has answered a handshake. It may be another server than the last one at its address."""
         node.breaker.connection_ready()
-        node.suspect, node.is_leaderless, node.health, node.kind = False, False, Health.UNKNOWN, _UNKNOWN
-        node.round_trip_s, node.alive_generation = min(took_s, ROUND_TRIP_MAX_S), -1
+        node.suspect = False
+        node.is_leaderless = False
+        node.health = Health.UNKNOWN
+        node.kind = _UNKNOWN
+        node.round_trip_s = min(took_s, ROUND_TRIP_MAX_S)
+        node.alive_generation = -1
         node.lacks_health_service = False
         self._mark_alive(node)
 
@@ -240,7 +249,8 @@ class ClusterView(Generic[NodeT]):
         """The node has reported its health."""
         if health is node.health:
             return
-        node.health, node.knows_leader = health, None
+        node.health = health
+        node.knows_leader = None
         if health is Health.NOT_SERVING:
             self._new_generation()  # a frozen leader cannot report, so it still seems to serve
         node.alive_generation = self.generation
@@ -249,7 +259,8 @@ class ClusterView(Generic[NodeT]):
     def on_probe_answered(self, node: NodeT, took_s: float, *, was_suspect: bool = False) -> None:
         """The node has answered a health check. If it `was_suspect` then, a call may have been answered first."""
         if node.suspect or was_suspect:
-            node.suspect, node.round_trip_s = False, min(took_s, ROUND_TRIP_MAX_S)
+            node.round_trip_s = min(took_s, ROUND_TRIP_MAX_S)
+            node.suspect = False
             node.breaker.connection_ready()
             self._effects.probe(node)  # tells a slow link from a node that has just woken up
             self._changed()
@@ -302,7 +313,9 @@ class ClusterView(Generic[NodeT]):
 
     def on_draining(self, node: NodeT) -> None:
         """The node has refused a request because it is shutting down."""
-        node.health, node.knows_leader = Health.NOT_SERVING, None  # until it reports otherwise or reconnects
+        # The node counts as not serving until it reports otherwise or reconnects.
+        node.health = Health.NOT_SERVING
+        node.knows_leader = None
         self._changed()
         self._effects.move_streams(node)
 
@@ -318,7 +331,10 @@ class ClusterView(Generic[NodeT]):
         """The node has sent a response with this header."""
         if node.is_in_other_cluster:  # `cluster.status()` asks such nodes too
             return
-        member_id, term, leader_id, revision = header.member_id, header.raft_term, header.leader, header.revision
+        member_id = header.member_id
+        term = header.raft_term
+        leader_id = header.leader
+        revision = header.revision
         if revision > self.highest_revision:  # `max` is slower
             self.highest_revision = revision
         if member_id != node.member_id and member_id:
@@ -352,7 +368,9 @@ class ClusterView(Generic[NodeT]):
         if term < self.term or (term == self.term and leader_id in (0, self.leader_id)):
             return
         is_new = leader_id not in (0, self.leader_id)
-        former, self.term, self.leader_id = self.leader(), term, leader_id
+        former = self.leader()
+        self.term = term
+        self.leader_id = leader_id
         self._new_generation()
         if is_new:
             self._effects.on_new_leader()
@@ -365,7 +383,8 @@ class ClusterView(Generic[NodeT]):
         Args:
             has_hidden_leader: etcd has shown that it has a leader, without naming it.
         """
-        is_current, header = generation == self.generation, status.header
+        is_current = generation == self.generation
+        header = status.header
         knows_leader = bool(status.leader or has_hidden_leader)
         node.cluster_id = header.cluster_id
         if not self.cluster_id and knows_leader:  # a node without a leader may have been given other members
@@ -377,7 +396,8 @@ class ClusterView(Generic[NodeT]):
         if node.is_in_other_cluster:
             return
         if node.is_learner is not status.isLearner or (node.is_leaderless and knows_leader):
-            node.is_learner, node.is_leaderless = status.isLearner, node.is_leaderless and not knows_leader
+            node.is_learner = status.isLearner
+            node.is_leaderless = node.is_leaderless and not knows_leader
             self._changed()
         if node.health is Health.NOT_SERVING and node.knows_leader is not knows_leader:
             node.knows_leader = knows_leader
@@ -390,7 +410,8 @@ class ClusterView(Generic[NodeT]):
         if header.raft_term >= self.term:
             self._mark_alive(node)
             if has_hidden_leader and is_current:
-                self.is_leader_hidden, self.leader_id = True, 0
+                self.is_leader_hidden = True
+                self.leader_id = 0
                 self.release_writes()
 
     def release_writes(self) -> None:
@@ -440,7 +461,8 @@ class ClusterView(Generic[NodeT]):
         others = {other.kind for other in self.nodes if other is not node and other.is_usable()}
         cluster_kind = _RAFTKV if _RAFTKV in others else kind
         if (node.kind, self.kind) != (kind, cluster_kind):
-            node.kind, self.kind = kind, cluster_kind
+            node.kind = kind
+            self.kind = cluster_kind
             self._changed()
 
     def _exclude(self, node: NodeT) -> None:

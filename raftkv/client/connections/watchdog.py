@@ -54,7 +54,10 @@ class Watchdog:
         dial_all: Callable[[], None],
     ) -> None:
         """`redials` counts the earlier replacements that have not lasted."""
-        self._pool, self._endpoint, self._group, self.redials = pool, endpoint, group, redials
+        self._pool = pool
+        self._endpoint = endpoint
+        self._group = group
+        self.redials = redials
         self._dial_all = dial_all
         self._started_at = self._probed_at = endpoint.clock()
         self._probe_timeout_s = timing.SILENCE_S
@@ -91,7 +94,8 @@ class Watchdog:
         if not (endpoint.suspect or endpoint.is_leaderless or endpoint.health is Health.NOT_SERVING):
             if self._remedy is not None:
                 self._remedy.cancel()
-            self._remedy, self._must_move_streams = None, False
+            self._remedy = None
+            self._must_move_streams = False
         elif endpoint not in self._pool.view.nodes:  # a bypass is simply given up
             self.ended.cancel()
         elif self._remedy is None and not self.ended.cancelling():
@@ -146,9 +150,13 @@ class Watchdog:
                 await self._probe()
 
     async def _probe(self) -> None:
-        endpoint, view = self._endpoint, self._pool.view
-        connection, epoch, was_suspect = endpoint.connection, endpoint.breaker.connection_epoch, endpoint.suspect
-        self._probed_at, timeout_s = endpoint.clock(), self._probe_timeout_s + self.extra_s
+        endpoint = self._endpoint
+        view = self._pool.view
+        connection = endpoint.connection
+        epoch = endpoint.breaker.connection_epoch
+        was_suspect = endpoint.suspect
+        self._probed_at = endpoint.clock()
+        timeout_s = self._probe_timeout_s + self.extra_s
         must_reach_node = was_suspect or endpoint.pinned_reads  # a proxy may answer a ping itself
         pong = None if connection is None or must_reach_node else connection.try_ping()
         answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS))
@@ -162,7 +170,8 @@ class Watchdog:
 
         try:
             for waits in itertools.count():
-                responses, arrived = endpoint.response_count, arrivals()
+                responses = endpoint.response_count
+                arrived = arrivals()
                 await asyncio.wait([answer], timeout=timeout_s)
                 if answer.done():
                     break
@@ -195,7 +204,9 @@ class Watchdog:
                 endpoint.cancel_streams()
 
     async def _apply_remedies(self) -> None:
-        pool, endpoint, view = self._pool, self._endpoint, self._pool.view
+        pool = self._pool
+        endpoint = self._endpoint
+        view = self._pool.view
         if endpoint.clock() > self._started_at + timing.SETTLED_S:
             self.redials = 0
         silence_s = timing.LOGIN_SILENCE_S if pool.login.is_required else timing.SILENCE_S
@@ -231,7 +242,8 @@ class Watchdog:
                 async with time_limits.timeout(timing.QUESTION_TIMEOUT_S):
                     serves = await _check(fresh, KV_SERVICE, REQUIRE_LEADER)
                 if serves or (serves is not None and self._endpoint.suspect):
-                    self.replacement, fresh.round_trip_s = fresh, fresh.clock() - started_at
+                    fresh.round_trip_s = fresh.clock() - started_at
+                    self.replacement = fresh
         finally:
             if self.replacement is None:
                 await fresh.channel.close()

@@ -30,7 +30,8 @@ class ExpiryLeases:
     """
 
     def __init__(self, ttl_s: float, slack_s: float) -> None:
-        self._ttl_s, self._slack_s = ttl_s, slack_s
+        self._ttl_s = ttl_s
+        self._slack_s = slack_s
         self._grant_task: asyncio.Task[SharedLease] | None = None
         self._usable_until = 0.0  # a key attached after this time would expire too early
         self._key_count = 0
@@ -59,7 +60,8 @@ class ExpiryLeases:
         # The margin lets the grant's own timeout come first, whose error names the cause.
         deadline = None if timeout_s is None else clock_now() + timeout_s + 0.05
         while True:
-            previous, task = self._grant_task, self._current(grant)
+            previous = self._grant_task
+            task = self._current(grant)
             if not task.done():
                 await asyncio.wait([task], timeout=None if deadline is None else deadline - clock_now())
             if not task.done():
@@ -70,10 +72,12 @@ class ExpiryLeases:
                 return task, task.result()
 
     def _current(self, grant: Grant) -> asyncio.Task[SharedLease]:
-        task, now = self._grant_task, clock.now()
+        task = self._grant_task
+        now = clock.now()
         has_failed = task is not None and task.done() and (task.cancelled() or task.exception() is not None)
         if task is None or has_failed or now > self._usable_until or self._key_count >= KEYS_MAX:
-            self._usable_until, self._key_count = now + self._slack_s, 0
+            self._usable_until = now + self._slack_s
+            self._key_count = 0
             task = asyncio.create_task(self._grant(grant, now), name="raftkv lease", context=contextvars.Context())
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # its callers may have left
             self._grant_task = task

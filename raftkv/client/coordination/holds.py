@@ -50,7 +50,8 @@ class Holds:
                 if (kind := op.WhichOneof("request")) in ("request_delete_range", "request_txn"):
                     self.note(getattr(op, kind))
         elif isinstance(request, DeleteRangeRequest):
-            start, end = request.key, request.range_end
+            start = request.key
+            end = request.range_end
             keys = [key for key in self._by_key if start <= key and (key < end or end == b"\0")] if end else [start]
             for key in keys:
                 if hold := self._by_key.get(key):

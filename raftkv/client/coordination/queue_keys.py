@@ -160,7 +160,8 @@ async def read_contenders(
 
 async def _read_first(context: ClientContext, prefix: bytes, timeout: TimeoutArg) -> kv_pb2.RangeResponse:
     response = await context.call(RANGE, oldest_key_request(prefix), RoutingPurpose.READ, timeout)
-    kvs, header = list(response.kvs), response.header
+    kvs = list(response.kvs)
+    header = response.header
     if kvs and not is_contender(prefix, kvs[0].key, kvs[0].lease):
         kvs, header = await read_contenders(context, prefix, timeout)
     return kv_pb2.RangeResponse(header=header, kvs=kvs[:1])
@@ -205,7 +206,8 @@ async def observe_holder(
 ) -> AsyncGenerator[kv_pb2.RangeResponse, None]:
     """Yield a response with the holder's key now, and whenever the holder or its value changes."""
     prefix = context.namespace.prefix + to_bytes(name, "name") + b"/"
-    response, last = await _read_first(context, prefix, first_timeout), None
+    response = await _read_first(context, prefix, first_timeout)
+    last = None
     while True:
         holder = response.kvs[0] if response.kvs else None
         if holder and holder != last:

@@ -143,7 +143,8 @@ class Watch:
 
     def _start(self) -> None:
         if not self._started:
-            loop, queue = self._pool_slot.pool.ensure_open(), self._queue
+            loop = self._pool_slot.pool.ensure_open()
+            queue = self._queue
             self._started = True
             queue.begin()
 

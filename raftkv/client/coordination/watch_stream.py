@@ -134,7 +134,8 @@ class WatchQueue:
 
         Closed is raised immediately. Other failures are raised after the queued batches have been read.
         """
-        failure, batches = self.failure, self._batches
+        failure = self.failure
+        batches = self._batches
         if failure is not None and (batches.empty() or isinstance(failure, Closed)):
             raise failure
         if self.stream is None and batches.empty():
@@ -285,7 +286,8 @@ class WatchStream:
         request.CopyFrom(self._request)
         request.start_revision = next_revision
         stream = type(self)(self._pool_slot, self._namespace, request, self.group, self._retry)
-        stream.history, stream.known_revision = self.history, self.known_revision
+        stream.history = self.history
+        stream.known_revision = self.known_revision
         return stream
 
     def start(self) -> None:
@@ -365,7 +367,8 @@ class WatchStream:
     # --- receiving --------------------------------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        pool, retries = self._pool, self._retries
+        pool = self._pool
+        retries = self._retries
         try:
             while self.failure is None:
                 await pool.login.ensure_logged_in()

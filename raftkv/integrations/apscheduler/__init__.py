@@ -66,9 +66,12 @@ class JobStore(BaseJobStore):
         ttl: Duration | str = 10.0,
         pickle_protocol: int | str = 5,
     ) -> None:
-        self._name, self._protocol = name, int(pickle_protocol)  # options from a configuration file are text
+        self._name = name
+        # Options from a configuration file are text.
+        self._protocol = int(pickle_protocol)
         self._ttl = float(ttl) if isinstance(ttl, str) else ttl
-        self._client, self._owns_client = client or Client(), client is None
+        self._client = client or Client()
+        self._owns_client = client is None
         self._key = JobGroup(self._client, name, ttl=self._ttl).key
         self._dispatcher: Dispatcher | None = None
         self._offered: dict[str, Any] = {}  # from `get_due_jobs` to `get_next_run_time`, under the scheduler's lock
@@ -192,7 +195,9 @@ class JobStore(BaseJobStore):
 
     def _change(self, job_id: str, change: Callable[[State], State]) -> None:
         """Read, change and write a state. The write is conditional, so that a late copy of it does nothing."""
-        client, key, token = self._connection(), self._key(job_id), uuid.uuid4().hex
+        client = self._connection()
+        key = self._key(job_id)
+        token = uuid.uuid4().hex
         unknown: list[OutcomeUnknown] = []
         while len(unknown) < UNKNOWN_OUTCOMES_MAX:
             try:
@@ -200,7 +205,8 @@ class JobStore(BaseJobStore):
                 if (old := State.of(item)).write == token:
                     return
                 new = replace(change(old), write=token)
-                ttl, revision = None if new.job else REMEMBER_S, item.mod_revision if item else 0
+                ttl = None if new.job else REMEMBER_S
+                revision = item.mod_revision if item else 0
                 client.put(key, msgspec.json.encode(new), ttl=ttl, if_revision=revision)
                 return
             except ConditionFailed:

@@ -41,7 +41,9 @@ from raftkv.recipes.blocking import JobGroup, JobPlan
 
 ONE_OFF: Final = "(one-off)"  # the name under which jobs with a date trigger share a history
 WAIT_MAX_S: Final = 1.0
-REST_FACTOR, REST_MAX_S = 10, 0.25  # a burst of changes shares one look at all jobs, which takes the application's GIL
+# A burst of changes shares one look at all jobs, which takes the application's GIL.
+REST_FACTOR = 10
+REST_MAX_S = 0.25
 SHUTDOWN_WAIT_S: Final = 5.0
 NO_OUTCOME: Final = "its executor has reported no outcome"
 CLAIMED_MAX: Final = 16  # firings that wait for the scheduler; they are lost if the process dies
@@ -51,7 +53,9 @@ class _Claimed(BaseTrigger):
     """Replaces the trigger of an offered job, so that even a late scheduler finds only the claimed times."""
 
     def __init__(self, text: str, times: list[datetime], following: datetime | None) -> None:
-        self._text, self._following, self.is_last = text, following, following is None
+        self._text = text
+        self._following = following
+        self.is_last = following is None
         self._after = {before.timestamp(): after for before, after in itertools.pairwise(times)}
 
     def get_next_fire_time(self, previous_fire_time: datetime, now: datetime) -> datetime | None:
@@ -67,7 +71,8 @@ class _RunTimes(list[datetime]):
 
     def __init__(self, times: list[datetime]) -> None:
         super().__init__(times)
-        self._lock, self._submitter = threading.Lock(), threading.get_ident()
+        self._lock = threading.Lock()
+        self._submitter = threading.get_ident()
         self._is_taken = False
 
     def withdraw(self) -> bool:
@@ -118,7 +123,9 @@ class Dispatcher:
     """The thread that campaigns and claims, from a store's start to its shutdown. It also records the outcomes."""
 
     def __init__(self, client: Client, name: str, ttl: Duration, scheduler: Any, alias: str) -> None:
-        self._client, self._scheduler, self._alias = client, scheduler, alias
+        self._client = client
+        self._scheduler = scheduler
+        self._alias = alias
         self._group = JobGroup(client, name, ttl=ttl)
         self._ttl_s = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         self._states: dict[str, tuple[int, State, JobPlan]] = {}  # with their revisions
@@ -331,7 +338,8 @@ class Dispatcher:
     def _claim_each(self, work: list[tuple[str, bool]]) -> bool:
         """Return False if it is time for a new look at the jobs, before the end of `work`."""
         busy: set[str] = set()  # executors
-        deadline, has_claimed = time.monotonic() + 2 * WAIT_MAX_S, False
+        deadline = time.monotonic() + 2 * WAIT_MAX_S
+        has_claimed = False
         for job_id, is_manual in work:
             revision, state, _ = self._states[job_id]
             if job_id in self._claimed or (job_id, state.write) in self._retry_at:
@@ -408,7 +416,8 @@ class Dispatcher:
 
     def _claim(self, job: Any, revision: int, state: State, *, is_manual: bool) -> None:
         now = datetime.now(self._scheduler.timezone)
-        following, undo = job.next_run_time or now, None
+        following = job.next_run_time or now
+        undo = None
         if is_manual:
             times = [now] if self._group.claim_request(job.id) else []
         else:
@@ -421,7 +430,8 @@ class Dispatcher:
             new = replace(state, next=following and following.astimezone(UTC), done=done, claim=uuid.uuid4().hex)
             new = new if following else replace(new, job="")
             is_paused = bool(state.schedule) and self._group.is_paused(job.id)
-            ttl, undo = None if following else REMEMBER_S, (state, new)
+            ttl = None if following else REMEMBER_S
+            undo = (state, new)
             if not self._group.claim(job.id, revision, msgspec.json.encode(new), ttl=ttl) or is_paused:
                 return
         if times:
@@ -462,7 +472,8 @@ class Dispatcher:
         if firing.undo is None:
             self._group.request(firing.job.id)
             return
-        (before, after), key = firing.undo, self._group.key(firing.job.id)
+        (before, after) = firing.undo
+        key = self._group.key(firing.job.id)
         for _ in range(UNKNOWN_OUTCOMES_MAX):
             item = self._client.get(key, serializable=False)
             if (state := State.of(item)) == after:

@@ -42,6 +42,7 @@ class State(msgspec.Struct, frozen=True, omit_defaults=True):
     def load(self, scheduler: Any, alias: str) -> Any:
         job = Job.__new__(Job)
         job.__setstate__(pickle.loads(base64.b64decode(self.job)))
-        job._scheduler, job._jobstore_alias = scheduler, alias
+        job._scheduler = scheduler
+        job._jobstore_alias = alias
         job.next_run_time = self.next and self.next.astimezone(getattr(job.next_run_time, "tzinfo", UTC))
         return job

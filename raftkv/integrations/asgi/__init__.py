@@ -159,10 +159,16 @@ class IdempotencyMiddleware:
             raise ConfigError("cancel_after", f"{cancel_after!r} is neither None nor a number of seconds above 0")
         self._cancel_after_s = seconds
         self.app = app
-        self._client, self._user, self._required, self._store = client, user, required, store
+        self._client = client
+        self._user = user
+        self._required = required
+        self._store = store
         self._methods = {method.upper() for method in methods}
-        self._request_bytes_max, self._response_bytes_max = request_bytes_max, response_bytes_max
-        self._docs_url, self._strict, self._varying = docs_url, strict, {name.lower() for name in varying_headers}
+        self._request_bytes_max = request_bytes_max
+        self._response_bytes_max = response_bytes_max
+        self._docs_url = docs_url
+        self._strict = strict
+        self._varying = {name.lower() for name in varying_headers}
         self._tasks: set[asyncio.Task[None]] = set()  # requests that have outlived their callers
         self._once = partial(
             once, key="id", fingerprint="fingerprint", name=name, keep=keep, ttl=ttl, timeout=0, codec=_Response
@@ -288,7 +294,8 @@ class IdempotencyMiddleware:
 
     async def _receive_lifespan(self, receive: Receive) -> Message:
         """The server does not know of detached handlers, which still need what the application closes at shutdown."""
-        message, loop = await receive(), asyncio.get_running_loop()
+        message = await receive()
+        loop = asyncio.get_running_loop()
         if message["type"] == "lifespan.shutdown":
             await asyncio.sleep(0)  # the server may have just cancelled requests
             if tasks := [task for task in self._tasks.copy() if task.get_loop() is loop]:
@@ -338,7 +345,9 @@ class _Problem(Exception):
     """An error response of the middleware itself."""
 
     def __init__(self, status: int, code: str, detail: str) -> None:
-        self.status, self.code, self.detail = status, code, detail
+        self.status = status
+        self.code = code
+        self.detail = detail
 
     def response(self, docs_url: str) -> _Response:
         fields = {"type": docs_url, "title": HTTPStatus(self.status).phrase, "status": self.status}
@@ -375,9 +384,13 @@ class _Exchange:
         extensions = scope.get("extensions") or {}
         if unrecorded := _UNRECORDED_EXTENSIONS.intersection(extensions):
             scope = {**scope, "extensions": {name: extensions[name] for name in extensions.keys() - unrecorded}}
-        self._app, self._scope, self._server_receive, self._server_send = app, scope, receive, send
+        self._app = app
+        self._scope = scope
+        self._server_receive = receive
+        self._server_send = send
         self._unread_body: bytes | None = body
-        self._store, self._bytes_max = store, response_bytes_max
+        self._store = store
+        self._bytes_max = response_bytes_max
         self.guard: Guard | None = None
         self._task: asyncio.Task[None] | None = None
         self._canceller = Canceller()
@@ -452,7 +465,8 @@ class _Exchange:
 
     def discard(self, *, perhaps_stored: bool) -> None:
         """Drop the response. If it is certainly not stored, `send` raises, so that background tasks do not run."""
-        self._is_discarded, self._is_rejected = True, not perhaps_stored
+        self._is_discarded = True
+        self._is_rejected = not perhaps_stored
 
     async def finish(self) -> None:
         """Let the application go on, and wait for it to end. Raises what the application raises."""

@@ -145,7 +145,8 @@ class Callbacks:
             waiting = sorted((each for each in subscriptions if each.backlog), key=lambda each: each.next_revision)
             if waiting:
                 first = waiting[0]
-                revision, (arrival, _) = first.next_revision, first.backlog[0]
+                revision = first.next_revision
+                (arrival, _) = first.backlog[0]
                 behind = [each for each in subscriptions if each.next_revision < revision]
                 if not behind or time.monotonic() >= arrival + (HOLD_S if self._ask(behind) else BLIND_HOLD_S):
                     others = waiting if behind else subscriptions

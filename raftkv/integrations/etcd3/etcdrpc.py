@@ -30,7 +30,11 @@ __all__ = [
 
 kv_pb2 = rpc_pb2 = sys.modules[__name__]  # the generated modules, from which programs import the same names
 
-NONE, NOSPACE, CORRUPT, LOST_WRITES = 0, 1, 2, 100  # the types of alarms
+# These are the types of alarms.
+NONE = 0
+NOSPACE = 1
+CORRUPT = 2
+LOST_WRITES = 100
 ABSENT: Final = KeyValue(b"", b"", 0, 0, 0)  # protobuf shows a missing message as an empty one
 
 

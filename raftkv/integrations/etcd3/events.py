@@ -12,13 +12,20 @@ class Event:
     """A change of a key. The `prev_` attributes are empty unless the watch has `prev_kv=True`."""
 
     def __init__(self, event: raftkv.Event) -> None:
-        new, old = event.item, event.previous or ABSENT
-        self.key, self.prev_key = new.key, old.key
-        self.value, self.prev_value = new.value, old.value
-        self.create_revision, self.prev_create_revision = new.create_revision, old.create_revision
-        self.mod_revision, self.prev_mod_revision = new.mod_revision, old.mod_revision
-        self.version, self.prev_version = new.version, old.version
-        self.lease, self.prev_lease = new.lease, old.lease
+        new = event.item
+        old = event.previous or ABSENT
+        self.key = new.key
+        self.prev_key = old.key
+        self.value = new.value
+        self.prev_value = old.value
+        self.create_revision = new.create_revision
+        self.prev_create_revision = old.create_revision
+        self.mod_revision = new.mod_revision
+        self.prev_mod_revision = old.mod_revision
+        self.version = new.version
+        self.prev_version = old.version
+        self.lease = new.lease
+        self.prev_lease = old.lease
 
     def __str__(self) -> str:
         return f"{type(self)} key={self.key!r} value={self.value!r}"

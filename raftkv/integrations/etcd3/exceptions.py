@@ -61,7 +61,8 @@ class RevisionCompactedError(Etcd3Exception):
 class _Refused(grpc.RpcError):
     def __init__(self, code: grpc.StatusCode, details: str) -> None:
         super().__init__(details)
-        self._code, self._details = code, details
+        self._code = code
+        self._details = details
 
     def code(self) -> grpc.StatusCode:
         return self._code

@@ -85,7 +85,8 @@ class Lock:
     @translated()
     def release(self) -> bool:
         """Give the lock up. Return False if it was not held any more."""
-        sdk, key = self.etcd_client.sdk, Key(self.key)
+        sdk = self.etcd_client.sdk
+        key = Key(self.key)
         delete = sdk.txn().when(key.value == self.uuid).then(Delete(self.key))
         if self.lease is not None:  # so that a late copy of this request cannot end a later acquisition
             delete.when(key.lease == self.lease.id)

@@ -82,7 +82,10 @@ def Txn(
 class Transactions:
     """`client.transactions`."""
 
-    value, version, create, mod = Value, Version, Create, Mod
+    value = Value
+    version = Version
+    create = Create
+    mod = Mod
     put = staticmethod(Put)
     get = staticmethod(Get)
     delete = staticmethod(Delete)

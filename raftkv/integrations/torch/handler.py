@@ -130,11 +130,17 @@ class Handler(rendezvous.RendezvousHandler):
         return False
 
     def _join(self) -> Round:
-        nodes_min, nodes_max = self._parameters.min_nodes, self._parameters.max_nodes
-        deadline, last_call = self._deadline("join_timeout"), math.inf
-        view, left_id, server, is_spare = self._next_view(None, math.inf), self._last_round_id, None, False
+        nodes_min = self._parameters.min_nodes
+        nodes_max = self._parameters.max_nodes
+        deadline = self._deadline("join_timeout")
+        last_call = math.inf
+        view = self._next_view(None, math.inf)
+        left_id = self._last_round_id
+        server = None
+        is_spare = False
         while not self._closed:
-            round, members = view.intact_round(), view.next_members(nodes_max)
+            round = view.intact_round()
+            members = view.next_members(nodes_max)
             if is_spare:  # standing by has no time limit
                 deadline = self._deadline("join_timeout")
             is_spare = round is not None and self._name not in round.agents and len(round.agents) == round.nodes_max

@@ -49,7 +49,8 @@ class View:
                 self.round = item.decode(Json(Round))
             elif item.key_text.startswith(AGENTS):
                 name = item.key_text.removeprefix(AGENTS)
-                self.agents[name], self.written_at[name] = item.decode(agents), item.mod_revision
+                self.agents[name] = item.decode(agents)
+                self.written_at[name] = item.mod_revision
 
     def intact_round(self) -> Round | None:
         """The round, unless it is broken."""

@@ -129,7 +129,8 @@ class Store(dist.Store):
         return int(self._change(key, lambda old: b"%d" % (int(old or 0) + value)) or 0) + value
 
     def compare_set(self, key: str, expected_value: Text, desired_value: Text) -> bytes:
-        expected, desired = _bytes(expected_value), _bytes(desired_value)
+        expected = _bytes(expected_value)
+        desired = _bytes(desired_value)
         old = self._change(key, lambda old: desired if (old or b"") == expected else old)
         if (old or b"") == expected:
             return desired
@@ -171,7 +172,8 @@ class Store(dist.Store):
         On etcd a write can have an unknown outcome. The comparison makes it safe to repeat, and the token tells whether
         the comparison failed because of an earlier copy.
         """
-        key, token = f"keys/{key}", uuid.uuid4().hex
+        key = f"keys/{key}"
+        token = uuid.uuid4().hex
         with self._write_lock, self._deadline() as deadline:
             item = persist(lambda: self._client.get(key), deadline)
             while True:

@@ -149,7 +149,8 @@ class Injector:
         The leader then loses at most one follower at a time. With three nodes, the first round reroutes n1->n2, n2->n3
         and n3->n1.
         """
-        layout, names = self._layout, self._layout.names
+        layout = self._layout
+        names = self._layout.names
         peers = {node.name: layout.peer(node) for node in layout.nodes}  # node name -> peer address
         self._proxies = ProxyProcess()
         try:

@@ -218,15 +218,18 @@ async def _parse_network_target(
         groups.append([name for name in all_nodes if name not in nodes])
     group_labels = [",".join(group) for group in groups]
     if is_one_way:
-        group_pairs, description = [(groups[0], groups[1])], f"from {group_labels[0]} to {group_labels[1]}"
+        group_pairs = [(groups[0], groups[1])]
+        description = f"from {group_labels[0]} to {group_labels[1]}"
     elif len(groups) == 1:
-        group_pairs, description = [(nodes, all_nodes), (all_nodes, nodes)], f"to and from {group_labels[0]}"
+        group_pairs = [(nodes, all_nodes), (all_nodes, nodes)]
+        description = f"to and from {group_labels[0]}"
     else:
         if duplicate_nodes := [name for name in nodes if sum(name in group for group in groups) > 1]:
             raise LocalClusterError(
                 f"{kind}: {duplicate_nodes[0]} is in two groups; to keep a node connected to all groups, omit it"
             )
-        group_pairs, description = list(itertools.permutations(groups, 2)), f"between {' and '.join(group_labels)}"
+        group_pairs = list(itertools.permutations(groups, 2))
+        description = f"between {' and '.join(group_labels)}"
     links = sorted(
         {
             (sender, receiver)

@@ -71,7 +71,8 @@ class ProxiedLink:
         while RANDOM.random() < self.conditions.drop:  # the packet is lost, so wait for its retransmission
             if await self._wait_for_change(sent_at + retransmit_s):
                 continue  # decide again under the new conditions
-            sent_at, retransmit_s = sent_at + retransmit_s, 2 * retransmit_s
+            sent_at = sent_at + retransmit_s
+            retransmit_s = 2 * retransmit_s
         while (arrival_time := sent_at + self.conditions.delay_s) > now() and await self._wait_for_change(arrival_time):
             pass
         await self.wait_until_restored()
@@ -99,7 +100,8 @@ class Proxy:
     def __init__(self, target: str, port: int, host: str = "127.0.0.1") -> None:
         target_host, target_port = split_host_port(target)
         self._target = (target_host, int(target_port))
-        self._host, self.port = host, port
+        self._host = host
+        self.port = port
         self.address = join_host_port(host, port)
         self.link = ProxiedLink()
         """The link that new connections use."""
@@ -177,7 +179,8 @@ class Proxy:
         if client_address is None:
             return  # the client has already disconnected
         link = await self.link_of(client_address[1])
-        requests, responses = _PacketQueue(link), _PacketQueue(link)
+        requests = _PacketQueue(link)
+        responses = _PacketQueue(link)
         try:
             async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
                 read_task = tasks.create_task(requests.read(reader))

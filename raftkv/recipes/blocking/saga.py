@@ -168,7 +168,8 @@ class Saga(Wrapper):
     ) -> None:
         if self._is_stopping:
             return
-        work_task, stop_task = in_background(work()), in_background(self._stopped.wait())
+        work_task = in_background(work())
+        stop_task = in_background(self._stopped.wait())
         tasks.append(work_task)
         try:
             await asyncio.wait([work_task, stop_task], return_when=asyncio.FIRST_COMPLETED)

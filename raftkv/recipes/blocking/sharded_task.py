@@ -73,7 +73,8 @@ class ShardedTask(Wrapper):
     ) -> None:
         check_client(client, Client)
         check_synchronous("work", work)
-        self._client, self._work = client, work
+        self._client = client
+        self._work = work
         self._wrapped = sharded_task.ShardedTask(client.async_client, name, shards, self._call, owner=owner, ttl=ttl)
         self._has_started = self._is_stopping = False
         self._ended = ctrl_c.Event()

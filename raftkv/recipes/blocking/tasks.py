@@ -284,7 +284,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         if self._keys is None or self._retention is None:
             results.append(self._call_work(leadership))
             return
-        in_loop, runner = self._client.loop_thread.run, leader_task.candidate_value(self._value)
+        in_loop = self._client.loop_thread.run
+        runner = leader_task.candidate_value(self._value)
         self._retention.fence = leadership.guard().token
         recorder = Recorder(self._client.async_client, self._keys, leadership.guard(), runner)
         error: BaseException | None = None
@@ -297,7 +298,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             raise
         finally:
             # Work that polls `stopped` returns early too.
-            was_notified, held = leadership.was_notified or self._was_stop_seen, leadership.is_really_held
+            was_notified = leadership.was_notified or self._was_stop_seen
+            held = leadership.is_really_held
             if not self._client.loop_thread.is_inherited:  # a child that the work has forked records nothing
                 in_loop(
                     leader_task.record_end_of_leadership(

@@ -295,7 +295,9 @@ class BaseCache(abc.ABC, Generic[V]):
         check_client(client, AsyncClient)
         self._client = client
         self._prefix = prefix
-        self._ttl_s, self._miss_ttl_s, self._stale_ttl_s = ttl, min(miss_ttl, ttl), stale_ttl
+        self._ttl_s = ttl
+        self._miss_ttl_s = min(miss_ttl, ttl)
+        self._stale_ttl_s = stale_ttl
         self._jitter = jitter
         self._size_of = size_of
         self._load_timeout_s = load_timeout

@@ -70,7 +70,8 @@ class Cache(BaseCache[V]):
         self._load_value = load
         self._store = store
         self._writer_ttl_s = writer_ttl
-        self._changed_key, self._cleared_key = self._prefix + b"changed", self._prefix + b"cleared"
+        self._changed_key = self._prefix + b"changed"
+        self._cleared_key = self._prefix + b"cleared"
         self._marker_prefix = self._prefix + b"changing/"
 
     async def invalidate(self, key: Text) -> None:

@@ -82,7 +82,9 @@ def estimate_size(value: object) -> int:
     Nested containers and dataclasses are counted with their contents. The attributes of other nested objects are
     skipped, because they could reference most of the program's memory.
     """
-    size, seen_ids, stack = 0, set(), [value, getattr(value, "__dict__", None)]
+    size = 0
+    seen_ids = set()
+    stack = [value, getattr(value, "__dict__", None)]
     while stack:
         current = stack.pop()
         if id(current) in seen_ids:

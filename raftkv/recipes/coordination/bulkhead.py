@@ -50,7 +50,10 @@ class Bulkhead(Named):
         check_client(client, AsyncClient)
         if max_waiting is not None and (type(max_waiting) is not int or max_waiting < 0):
             raise ConfigError("max_waiting", f"{max_waiting!r} is not a non-negative integer")
-        self._client, self._name, self._ttl_s, self._max_waiting = client, name, ttl, max_waiting
+        self._client = client
+        self._name = name
+        self._ttl_s = ttl
+        self._max_waiting = max_waiting
         self._service = to_bytes(service, "service")
         if not self._service or b"/" in self._service:
             raise ConfigError("service", f"{service!r} must not be empty or contain '/'")
@@ -105,7 +108,8 @@ class _Permit(RecipeLock):
         self._bulkhead = bulkhead
 
     def _place(self) -> Place | None:
-        share, may_wait = self._bulkhead._share, self._bulkhead._max_waiting != 0
+        share = self._bulkhead._share
+        may_wait = self._bulkhead._max_waiting != 0
         return self._place_at(share.places, share.permits) if may_wait else None
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:

@@ -92,7 +92,8 @@ class Counter(Named):
         if timeout is not None:
             timeout = check_seconds("timeout", timeout, allow_zero=True)
         amount = self._whole(amount)
-        deadline, guards = Deadline(timeout), guards_of(guards)
+        deadline = Deadline(timeout)
+        guards = guards_of(guards)
         async with self._hold_mutex(deadline):
             current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
             conflicts = 0

@@ -124,7 +124,8 @@ class DoubleBarrier(RecipeLock):
 
     async def _leave(self, acquisition: RecipeAcquisition) -> None:
         while True:
-            oldest, newest = await self._read_party("create"), await self._read_party("-create")
+            oldest = await self._read_party("create")
+            newest = await self._read_party("-create")
             if not oldest.items or not newest.items:
                 break  # our own key is gone
             if oldest.items[0].key != acquisition.key or newest.items[0].key == acquisition.key:

@@ -218,7 +218,8 @@ class JobGroup(Named):
         """
         if (term := self._term) is None:
             return False
-        key, guards = self.key(job), [term.guard]
+        key = self.key(job)
+        guards = [term.guard]
 
         async def write() -> int:
             if state is None:
@@ -295,7 +296,8 @@ class JobGroup(Named):
         """Record in the background that a run of a published job starts. Return a number for `end`."""
         number = next(self._run_numbers)
         if (term := self._term) is not None and job in (term.plans or ()):
-            runner, recorder = job_records.runner_text(candidate_value(self._owner)), self._recorder(term, job)
+            runner = job_records.runner_text(candidate_value(self._owner))
+            recorder = self._recorder(term, job)
             entry = JobRun("running", scheduled.astimezone(UTC), datetime.now(UTC), runner, manual=manual)
             reservation = self._keys(job).reservations + b"%d.%d" % (term.guard.token, number)
             started_at = asyncio.get_running_loop().time()
@@ -333,7 +335,8 @@ class JobGroup(Named):
 
     async def _leave(self, *, reserve: bool) -> None:
         if self._is_campaigning:
-            self._is_campaigning, self._reserves = False, reserve
+            self._is_campaigning = False
+            self._reserves = reserve
             await self._task.__aexit__()
 
     async def _lead(self, leadership: Leadership) -> None:
@@ -342,7 +345,10 @@ class JobGroup(Named):
             while True:  # a watch may end as the process exits, while claims still have to be undone
                 async with contextlib.aclosing(follow_in_place(self._client, self._prefix)) as changes:
                     seen = await anext(changes)
-                    term.states, term.requests, term.reservations, term.changed = {}, {}, {}, None
+                    term.states = {}
+                    term.requests = {}
+                    term.reservations = {}
+                    term.changed = None
                     self._take_in(term, seen)
                     async for seen in changes:
                         self._take_in(term, seen)

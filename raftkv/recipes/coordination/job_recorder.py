@@ -209,7 +209,9 @@ class Recorder:
             found = await self._client.range(keys.runs, prefix=True, keys_only=True, serializable=False)
             numbers = [number for item in found.items if (number := keys.number_of(item.key)) is not None]
             self._first_number, self._stored = max(numbers, default=-1) + 1, len(numbers)
-        record, runs, oldest = self.record, dict(self._unwritten), self._entries - self._keep
+        record = self.record
+        runs = dict(self._unwritten)
+        oldest = self._entries - self._keep
         first = self._first_number or 0
         ops: list[Op] = [] if record == self._written_record else [Put(keys.record, job_records.encode(record))]
         if first + oldest > 0:

@@ -364,7 +364,9 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
     by_key = {item.key: item for item in items}
     if keys.record not in by_key and keys.done not in by_key:
         return None
-    faults, record, done = [], None, None
+    faults = []
+    record = None
+    done = None
     try:
         record = decode_record(by_key[keys.record].value) if keys.record in by_key else None
     except DAMAGE:

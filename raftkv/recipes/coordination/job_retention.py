@@ -52,7 +52,8 @@ class Retention:
             LOG.warning("raftkv job %r: its history stays until the job is removed: %r", self._keys.name, error)
 
     async def _retire(self, fence: int) -> None:
-        client, keys = self._client, self._keys
+        client = self._client
+        keys = self._keys
         queue = keys.election + b"/"
         reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
         result = await client.commit(Branches(then=reads))

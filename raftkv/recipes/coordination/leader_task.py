@@ -100,7 +100,8 @@ class CampaignPolicy:
         if self._leading_since is not None:
             LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             return True
-        now, text = self._clock(), "raftkv leader task %r: cannot reach the cluster, and runs nothing meanwhile: %s"
+        now = self._clock()
+        text = "raftkv leader task %r: cannot reach the cluster, and runs nothing meanwhile: %s"
         if now - self._failed_at > REPEAT_AFTER_S:  # it may be only a failover
             LOG.warning(text, self._name, error)
         elif now - self._reported_at > REPEAT_AFTER_S:
@@ -318,7 +319,8 @@ class LeaderTask(Named, Generic[T]):
         return await self._run(self._campaign_until_done)
 
     async def _run(self, campaign: Callable[[], Awaitable[R]]) -> R:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
         lease = 0
 
         def cancel() -> None:

@@ -70,7 +70,10 @@ class LiveSettings(Named, Generic[T]):
             check_decodable(type)
         except TypeError as error:
             raise ConfigError("type", str(error)) from None
-        self._client, self._name, self._type, self._codec = client, key, type, Json(type)
+        self._client = client
+        self._name = key
+        self._type = type
+        self._codec = Json(type)
         self._latest: tuple[T] | None = None if fallback is None else (fallback,)
         self._error: Exception | None = None
         self._item: KeyValue | None = None  # what was loaded last, valid or not
@@ -162,7 +165,8 @@ class LiveSettings(Named, Generic[T]):
             return self._task
         await self._client.__aenter__()  # never suspends; raises if the client is closed, or of another loop or process
         has_tried = self._has_tried = asyncio.Event()
-        self._item, self._revision = None, 0
+        self._item = None
+        self._revision = 0
         self._task = self._tasks.start(self._follow())
         self._task.add_done_callback(lambda _: has_tried.set())
         self._task.add_done_callback(lambda _: self._wake_waiters())
@@ -230,7 +234,8 @@ class LiveSettings(Named, Generic[T]):
     async def _advance(self, item: KeyValue | None, revision: int) -> None:
         if item != self._item or not self._revision or isinstance(self._error, RaftkvError):
             await self._load(item)
-        self._item, self._revision = item, revision
+        self._item = item
+        self._revision = revision
         self._has_tried.set()
         self._wake_waiters()
 

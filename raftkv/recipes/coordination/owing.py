@@ -89,7 +89,9 @@ def settle(
     """
     began = min(now, known_since if was_removed else max(known_since, now - HANDOVER))
     settled = ledger.settled if ledger.settled <= now else ledger.done  # a skip that lies ahead is decided anew
-    skip_until, kept, not_run = settled, None, []
+    skip_until = settled
+    kept = None
+    not_run = []
 
     if old is not None:
         unfinished = times_between(old, settled, began if was_removed else now)

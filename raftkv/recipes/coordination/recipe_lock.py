@@ -69,7 +69,8 @@ class RecipeAcquisition(Acquisition):
     async def put_key_and_count(self, prefix: bytes, count_prefix: bytes) -> int:
         """Put our key, which is `prefix` plus the lease id. Return the new number of keys under `count_prefix`."""
         self.key = prefix + b"%x" % self.lease.id
-        get_own_key, count_keys = Get(self.key, keys_only=True), Get(count_prefix, prefix=True, count_only=True)
+        get_own_key = Get(self.key, keys_only=True)
+        count_keys = Get(count_prefix, prefix=True, count_only=True)
         put = Put(self.key, self.value, lease=self.lease.id)
         result = await self.commit(
             Branches(

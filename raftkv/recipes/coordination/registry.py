@@ -312,7 +312,8 @@ class Registration:
 
     async def _put(self, acquisition: RecipeAcquisition) -> None:
         """Write the instance's key with the lease of `acquisition`. Raise ConditionFailed if the id is taken."""
-        key, put = Key(self._key), Put(self._key, self._instance.to_json(), lease=acquisition.lease.id)
+        key = Key(self._key)
+        put = Put(self._key, self._instance.to_json(), lease=acquisition.lease.id)
         expected_revision = 0  # the key's mod revision; 0 if there is no key
         while True:
             unchanged = key.mod_revision == expected_revision
@@ -382,5 +383,6 @@ def _update_sorted(keys: list[bytes], instances: list[Instance], key: bytes, ins
     new = [] if instance is None else [instance]
     if instances[start:end] == new:
         return False
-    keys[start:end], instances[start:end] = [key] * len(new), new
+    keys[start:end] = [key] * len(new)
+    instances[start:end] = new
     return True

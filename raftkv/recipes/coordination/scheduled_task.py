@@ -229,7 +229,8 @@ class Shift:
         Raises:
             ConditionFailed: the key `done` does not hold a time (code NOT_A_TIME).
         """
-        name, key = self._schedule.name, self._keys.done
+        name = self._schedule.name
+        key = self._keys.done
         item = await self._until_response(lambda: self._client.get(key, serializable=False))
         if item is None:
             await self._mark_done(self._schedule.times_around(now()).latest)
@@ -253,7 +254,9 @@ class Shift:
 
     async def _take_over(self) -> None:
         """Continue the history, and settle what a change of the schedule has left."""
-        record, runs, done = None, list[JobRun](), self._ledger.done
+        record = None
+        runs = list[JobRun]()
+        done = self._ledger.done
         with contextlib.suppress(RaftkvError):  # such as a role that covers only the keys of earlier releases
             record, runs = await self._until_response(lambda: _read_history(self._client, self._keys))
             if unrecorded := job_records.unrecorded_run(done, record, runs):
@@ -295,7 +298,8 @@ class Shift:
             elif not await self._skip(time):
                 break
         if not self._schedule.at_least_once:
-            request, done = self._request, self._ledger.done
+            request = self._request
+            done = self._ledger.done
             self._undo = Put(request.key, request.value) if request else Put(self._keys.done, done.isoformat())
             await self._claim(time)
         await self._recorder.start(time, manual=self._request is not None)

@@ -129,7 +129,8 @@ class Permit(RecipeLock):
         """Join the queue, and wait for a permit. `acquisition` holds our lease and our key."""
         semaphore = self._semaphore
         await semaphore.agree()
-        queue_prefix, permits = semaphore.places, semaphore.permits
+        queue_prefix = semaphore.places
+        permits = semaphore.permits
         # Put our key under `queue_prefix`, and count all keys there, including ours.
         queue_length = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)
         if queue_length <= permits:

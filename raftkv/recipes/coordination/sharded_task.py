@@ -102,11 +102,14 @@ class ShardedTask(Named):
     ) -> None:
         check_client(client, AsyncClient)
         check_runs_when_called("work", work)
-        self._client, self._name, self._work = client, name, work
+        self._client = client
+        self._name = name
+        self._work = work
         self._prefix = recipe_key_prefix(name, kind="shards")
         self._shards = _check_shards(shards)
         self._is_numbered = isinstance(shards, int)
-        self._owner, self._ttl_s = to_bytes(owner, "owner"), check_ttl(ttl)
+        self._owner = to_bytes(owner, "owner")
+        self._ttl_s = check_ttl(ttl)
         self._worker: _Worker | None = None
         self._background: BackgroundTasks | None = None
 
@@ -153,7 +156,8 @@ class ShardedTask(Named):
         return int(shard) if self._is_numbered and shard.isdecimal() else shard
 
     async def _run(self, user_context: Context, *, is_background: bool) -> None:
-        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
         assert task is not None
         with sigterm.stopping_with(lambda: loop.call_soon_threadsafe(task.cancel)):
             self._worker = _Worker(self, user_context)
@@ -177,7 +181,8 @@ class _Claim:
         self.lease_at_stop = 0
 
     def stop(self) -> None:
-        self.is_stopping, self.lease_at_stop = True, lease_of(self.lock)
+        self.lease_at_stop = lease_of(self.lock)
+        self.is_stopping = True
         # A lost lock or the program's shutdown may have cancelled the function. Doing so again would end its cleanup.
         if self.lock.state is LockState.WAITING or not self.task.cancelling():
             self.task.cancel()
@@ -208,10 +213,12 @@ class _Worker:
     """One run of a `ShardedTask`."""
 
     def __init__(self, task: ShardedTask, user_context: Context) -> None:
-        self._task, self._user_context = task, user_context
+        self._task = task
+        self._user_context = user_context
         self._id = f"{RANDOM.getrandbits(48):012x}"
         self._title = f"raftkv sharded task {task._name!r}"
-        self._tasks, self._failures = BackgroundTasks(self._title), FailureLog()
+        self._tasks = BackgroundTasks(self._title)
+        self._failures = FailureLog()
         self._items: Mapping[bytes, KeyValue] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._joins = _Joins()
@@ -249,7 +256,8 @@ class _Worker:
         self._timer = None
         if self._is_stopping or self._items is None:
             return
-        items, prefix = self._items.values(), self._task._prefix
+        items = self._items.values()
+        prefix = self._task._prefix
         lists = {worker: _decode_list(queue[0]) for worker, queue in _queues(items, prefix + b"worker/").items()}
         queues = {
             shard: [worker for worker in map(_worker_in, queue) if worker in lists]
@@ -262,7 +270,8 @@ class _Worker:
         self._seen_in_use.update(queues)
         is_cold_start = not self._joins.has_settled and len(lists) > 1
         for shard in (_MEMBERSHIP, *self._task._shards):
-            worker, claim = assigned.get(shard), self.claims.get(shard)
+            worker = assigned.get(shard)
+            claim = self.claims.get(shard)
             if claim is None:
                 is_orphan = not queues.get(shard) and (shard in self._seen_in_use or not is_cold_start)
                 if worker == self._id and (shard == _MEMBERSHIP or is_orphan or not must_wait):
@@ -273,7 +282,8 @@ class _Worker:
     def _start(self, shard: str) -> None:
         task = self._task
         if shard == _MEMBERSHIP:
-            name, value = f"worker/{self._id}", json.dumps({"shards": task._shards}, ensure_ascii=False).encode()
+            name = f"worker/{self._id}"
+            value = json.dumps({"shards": task._shards}, ensure_ascii=False).encode()
         else:
             name = "shard/" + quote(shard, safe="").replace(".", "%2E")  # or the lock `a` would wait for `a/b`
             value = candidate_value(task._owner) + _BEFORE_ID + self._id.encode()
@@ -328,7 +338,8 @@ class _Worker:
             raise
 
     async def _keep_working(self, shard: str, lock: Lock) -> None:
-        clock, short_calls = asyncio.get_running_loop().time, 0
+        clock = asyncio.get_running_loop().time
+        short_calls = 0
         work = functools.partial(self._task._work, self._task._as_given(shard), lock)
         while lock.held:
             began_at = clock()

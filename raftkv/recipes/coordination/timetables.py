@@ -183,7 +183,8 @@ def _for_cronsim(expression: str) -> str:
 def _cron_times(expression: str, zone: tzinfo, moment: datetime) -> Times:
     # Search forwards from an earlier time. In the hour that the clocks repeat, a search from `moment` can miss a time.
     backwards = CronSim(expression, moment.astimezone(zone), reverse=True)
-    latest, previous = next(backwards), next(backwards)
+    latest = next(backwards)
+    previous = next(backwards)
     forwards = CronSim(expression, latest)
     while (following := next(forwards)).astimezone(UTC) <= moment:
         previous, latest = latest, following

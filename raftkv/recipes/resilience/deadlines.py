@@ -63,9 +63,12 @@ def time_left() -> float | None:
 
 def remaining_s() -> float:
     """Return the seconds until the earliest enclosing deadline: infinite without one, negative once it has passed."""
-    end, block = math.inf, current_scope.get()  # start at the innermost `deadline` block
+    end = math.inf
+    # The search starts at the innermost `deadline` block.
+    block = current_scope.get()
     while block is not None:
-        end, block = min(end, block.end), block.outer
+        end = min(end, block.end)
+        block = block.outer
     return end - time.monotonic()
 
 

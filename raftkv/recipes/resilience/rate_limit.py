@@ -95,8 +95,11 @@ class TokenBucket:
             batches = {
                 holder: (int(size), float(expires_at)) for holder, (size, expires_at) in fields["batches"].items()
             }
-            rate, tokens, time = float(fields["rate"]), float(fields["tokens"]), float(fields["time"])
-            expires, keep = float(fields.get("expires", 0)), float(fields.get("keep", 0))
+            rate = float(fields["rate"])
+            tokens = float(fields["tokens"])
+            time = float(fields["time"])
+            expires = float(fields.get("expires", 0))
+            keep = float(fields.get("keep", 0))
             return cls(rate, int(fields["burst"]), tokens, time, batches, expires, keep)
         except (KeyError, TypeError, AttributeError, OverflowError) as error:
             raise ValueError(repr(error)) from None
@@ -357,7 +360,9 @@ class RateLimit(Named):
         A failed exchange may lose tokens, but never creates any.
         """
         with self._lock:
-            unused_tokens, demand, elapsed_s = self._batch_tokens, self._demand, clock.now() - self._last_response_at
+            unused_tokens = self._batch_tokens
+            demand = self._demand
+            elapsed_s = clock.now() - self._last_response_at
             self._batch_tokens, self._demand, self._last_exchange_sent_at = 0, 0, -math.inf
         # Extrapolate the recent demand to the next two batch intervals.
         expected_demand = demand * min(BATCH_GROWTH_MAX, 2 * self._batch_interval_s / max(elapsed_s, 1e-6))
@@ -453,7 +458,8 @@ class RateLimit(Named):
             problem = f"other processes use {bucket.rate:g} tokens per second with a burst of {bucket.burst}"
             hint = ", or pass allow_change=True to use this process's limit"
         except ValueError:
-            problem, hint = "the stored value is not a token bucket", ""
+            problem = "the stored value is not a token bucket"
+            hint = ""
         # Forget the value. If the key still exists, the next compare-and-swap fails and returns the current value.
         self._cached_bucket = _NO_BUCKET
         raise ConfigError("rate", f"{problem}; use another name, or delete {quoted(self._key)}{hint}")

@@ -67,12 +67,16 @@ class SafeMode:
         probe_every: Duration = 1.0,
         on: ExceptionFilter = Exception,
     ) -> None:
-        slow, healthy = check_seconds("slow", slow), check_seconds("healthy", healthy)
+        slow = check_seconds("slow", slow)
+        healthy = check_seconds("healthy", healthy)
         probe_every = check_seconds("probe_every", probe_every)
         if within is not None:
             within = check_seconds("within", within)
         self.name = name
-        self._slow_s, self._within_s, self._healthy_s, self._probe_every_s = slow, within, healthy, probe_every
+        self._slow_s = slow
+        self._within_s = within
+        self._healthy_s = healthy
+        self._probe_every_s = probe_every
         self._is_failure = exception_predicate(on)
         self._lock = threading.RLock()  # held while listeners run, so they see changes in order
         self._listeners: Listeners[bool] = Listeners()

@@ -64,7 +64,8 @@ def check_decodable(kind: Any) -> list[Any]:
     """Raise TypeError if no JSON can be read as `kind`, a type or a `Json`. Return the pydantic models in the type."""
     from msgspec import inspect
 
-    models, seen = [], set()
+    models = []
+    seen = set()
     pending: list[Any] = [inspect.type_info(kind._type if isinstance(kind, Json) else kind)]
     while pending:
         part = pending.pop()

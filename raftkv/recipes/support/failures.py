@@ -35,7 +35,8 @@ class FailureLog:
 
     def add(self, error: BaseException, text: str, *arguments: object, source: object = None) -> None:
         """Log `text % arguments` and `error`. Failures of different `source`s do not count as repeats."""
-        kind, now = (source or text, type(error)), time.monotonic()
+        kind = (source or text, type(error))
+        now = time.monotonic()
         if _is_failover(error) or now < self._logged_at.get(kind, -math.inf) + REPEAT_AFTER_S:
             LOG.warning("%s: %r", text % arguments, error)
         else:

@@ -207,7 +207,8 @@ class Ownership:
                     raise OutcomeUnknown(text, code=error.code) from error
                 await asyncio.sleep(RETRY_DELAY_S)
         if revision:
-            self.record, self._record_mod_revision = value, revision
+            self.record = value
+            self._record_mod_revision = revision
             if release:
                 self._mark_released()
         return revision != 0

@@ -95,7 +95,8 @@ def worker_lease(client: AsyncClient, ttl_s: float, key: bytes) -> WorkerLease:
     Renewing a lease needs the right to write all its keys. So with one lease for several names, a permission that is
     revoked for one of them would end the work of all.
     """
-    leases, scope = _worker_leases.setdefault(client.root, {}), (client.namespace + key.partition(b"/.")[0], ttl_s)
+    leases = _worker_leases.setdefault(client.root, {})
+    scope = (client.namespace + key.partition(b"/.")[0], ttl_s)
     if scope not in leases or not leases[scope].usable:
         lease = leases[scope] = WorkerLease(client, ttl_s)
         lease.lease.on_lost(lambda: None if leases.get(scope) is not lease else leases.__delitem__(scope))

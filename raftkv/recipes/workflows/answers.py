@@ -73,7 +73,8 @@ def _return_annotation(function: Callable[..., object]) -> Any:
 
 def _is_beyond_json(annotation: Any) -> bool:
     """Return whether the annotation names a concrete class that the module `json` never encodes."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin is Literal:
         return False
     if origin is Annotated:

@@ -249,7 +249,8 @@ class EventLog(Named):
         if not isinstance(timestamp, (int, float)) or math.isnan(timestamp):
             raise ConfigError("at", f"{at!r} is neither a datetime nor a Unix time in seconds")
         head = await self._read_head()
-        low, high = head.version if head.time_us / 1e6 <= timestamp else 0, head.version
+        low = head.version if head.time_us / 1e6 <= timestamp else 0
+        high = head.version
         while low < high:  # binary search by time
             middle = (low + high) // 2
             (batch,) = await self._read_batches(after=middle, until=middle + 1, limit=1)
@@ -325,7 +326,8 @@ class EventLog(Named):
         """Return the events of `batch` that come after version `after`."""
         _, _, encoded_events = batch.value.partition(b"\n")
         events = self._codec.loads(encoded_events)
-        preceding_version, time = self._version_of(batch) - len(events), _time_of(batch)
+        preceding_version = self._version_of(batch) - len(events)
+        time = _time_of(batch)
         if preceding_version > after:
             raise self._missing_event_error(after + 1)
         return [
@@ -346,7 +348,8 @@ class EventLog(Named):
         anchor = anchor or _Anchor()
         # The next read fetches at most `limit` batches from a range of about `version_span` versions. Both numbers
         # adapt to the previous page, aiming at `PAGE_BYTES` per read.
-        limit, version_span = 16, 1
+        limit = 16
+        version_span = 1
         while after < until:
             try:
                 batches = await self._read_batches(after, min(until, after + version_span), min(limit, until - after))
@@ -410,7 +413,8 @@ class EventLog(Named):
             raise ConfigError("after_time", f"{time!r} is not the `time` of an event")
         if not version:
             return None
-        start, end = self._batch_key(version), self._batch_key(version + BATCH_MAX)
+        start = self._batch_key(version)
+        end = self._batch_key(version + BATCH_MAX)
         batch = next(iter(await self._client.range(start, end, limit=1, serializable=False)), None)
         if batch is None or (time is not None and round(time, 6) != round(_time_of(batch), 6)):
             raise self._replaced_error(version)

@@ -73,7 +73,8 @@ class SnapshotStore:
     async def save(self, name: str, version: int, data: bytes) -> None:
         """Store a snapshot, unless there is one with this name and version."""
         token = secrets.token_hex(8).encode()
-        key, parts_prefix = self._key(b"snapshots", name, version), self._parts_prefix(name, version, token)
+        key = self._key(b"snapshots", name, version)
+        parts_prefix = self._parts_prefix(name, version, token)
         revisions = []
         for number, start in enumerate(range(0, len(data) or 1, PART_BYTES)):  # empty data still gets one part
             put = Put(parts_prefix + b"%06d" % number, data[start : start + PART_BYTES])
@@ -93,7 +94,8 @@ class SnapshotStore:
 
     async def load(self, name: str, until: int) -> LogState[bytes] | None:
         """Return the latest encoded snapshot up to and including version `until`; None if there is none."""
-        start_key, end_key = self._key(b"snapshots", name, version=0), self._key(b"snapshots", name, until + 1)
+        start_key = self._key(b"snapshots", name, version=0)
+        end_key = self._key(b"snapshots", name, until + 1)
         while True:
             latest_snapshot = await self._client.range(start_key, end_key, sort="-key", limit=1, serializable=False)
             if not latest_snapshot.items:

@@ -224,8 +224,10 @@ class Request:
     @cancel_on_caller_deadline
     async def begin(self) -> bytes | None:
         """Return the stored record, or claim the id and return None. Wait while another call owns the id."""
-        config, id = self._config, self._id.encode()
-        owner_key, record_key = config.prefix + b"owners/" + id, config.prefix + b"answers/" + id
+        config = self._config
+        id = self._id.encode()
+        owner_key = config.prefix + b"owners/" + id
+        record_key = config.prefix + b"answers/" + id
         has_waited = False
         try:
             async with raise_on_timeout(
@@ -269,7 +271,8 @@ class Request:
     def encode(self, answer: object) -> bytes:
         """Return the record for the function's answer."""
         # The random token lets this worker recognize its own record if the response to the write is lost.
-        header, body = {"token": self._ownership.token, "fingerprint": self._fingerprint}, b""
+        header = {"token": self._ownership.token, "fingerprint": self._fingerprint}
+        body = b""
         try:
             try:
                 body = encode(self._config.codec, answer, label="answer")
@@ -328,7 +331,8 @@ class Request:
         self._config.client.delay_close(store_task, self._config.ttl_s)
 
     async def _store(self, record: bytes) -> None:
-        attempt, retention_leases = self._attempt, self._config.retention_leases
+        attempt = self._attempt
+        retention_leases = self._config.retention_leases
         try:
             if not await self._ownership.write(
                 record,

@@ -242,7 +242,9 @@ class AdmissionCheck:
 
     def greeting(self, peer: NodeId, *, with_snapshot: bool = False) -> Greeting:
         """Return this node's greeting for `peer`."""
-        raft, log, term_starts = self._raft, self._raft.log, self._evidence.term_starts()
+        raft = self._raft
+        log = self._raft.log
+        term_starts = self._evidence.term_starts()
         return Greeting(
             cluster_id=self._cluster_id,
             address=self._address,
@@ -326,7 +328,9 @@ class AdmissionCheck:
 
     def screen(self, caller: PeerCaller, message: object) -> bool:
         """Return whether a message may be handled. The first message of a leader binds this node to its history."""
-        raft, own, greeting = self._raft, self.history, caller.greeting
+        raft = self._raft
+        own = self.history
+        greeting = caller.greeting
         if not self._may(Act.TALK) or caller not in self.callers or self._is_foreign(caller.node, greeting):
             return False
         other = greeting.history
@@ -386,14 +390,16 @@ class AdmissionCheck:
 
     def cluster_mismatch(self, greeting: Greeting) -> str:
         """Return etcd's error for a peer with another cluster id, or ""."""
-        own, other = self._cluster_id, greeting.cluster_id
+        own = self._cluster_id
+        other = greeting.cluster_id
         return (
             "" if own == other else f"etcdserver: cluster ID mismatch: this node is in cluster {own:x}, not {other:x}"
         )
 
     def _objection(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
         """Return why `sender` may not talk to this node, if anything speaks against it."""
-        raft, machine = self._raft, self._host.machine
+        raft = self._raft
+        machine = self._host.machine
         if mismatch := self.cluster_mismatch(greeting):
             return GreetingRefusal(mismatch)
         if greeting.level < RESTRICTIONS_LEVEL and machine.has_had_restrictions:
@@ -439,7 +445,8 @@ class AdmissionCheck:
     # What a peer's greeting means for this node.
 
     def _hear(self, sender: NodeId, greeting: Greeting) -> None:
-        raft, other = self._raft, greeting.history
+        raft = self._raft
+        other = greeting.history
         if other is not None and other.id and greeting.cluster_id == self._cluster_id:
             if self.history.id == 0 and self._is_recorded_by(greeting) and not self.history.excludes(other):
                 self._bind(other)
@@ -470,7 +477,8 @@ class AdmissionCheck:
 
     def _hear_of_fork(self, peer: NodeId, greeting: Greeting) -> None:
         """Refuse the peer from now on, whatever its term. The side that has a leader goes on."""
-        raft, is_new = self._raft, greeting.store.id not in self._forked_at
+        raft = self._raft
+        is_new = greeting.store.id not in self._forked_at
         self._forked_at[greeting.store.id] = raft.now
         if greeting.leader == peer and raft.leader in (0, peer):
             self._start_over(standing.AHEAD_OF_CLUSTER, (peer, greeting))
@@ -495,7 +503,9 @@ class AdmissionCheck:
 
     def _has_nothing_to_lose(self, rival: NodeId, greeting: Greeting) -> bool:
         """Return whether this node was bound by an attempt to form the cluster, and another attempt has prevailed."""
-        own, other, founders = self.history, greeting.history or LEGACY, self._raft.conf.founders
+        own = self.history
+        other = greeting.history or LEGACY
+        founders = self._raft.conf.founders
         if own.id in (0, LEGACY_ID) or own.origin not in (0, other.origin) or self._has_data or other.is_superseded:
             return False
         if greeting.cluster_id != self._cluster_id or self._follows_formed_cluster:
@@ -510,10 +520,12 @@ class AdmissionCheck:
         """Return whether this node's history is the later of the two."""
         if not self._has_data:
             return not self._follows_formed_cluster  # that cluster's members decide
-        own, other = self.history, greeting.history or LEGACY
+        own = self.history
+        other = greeting.history or LEGACY
         # A history that has a voter on record which went on to begin the other one was there first. A latecomer proves
         # nothing: it may have returned from the later history.
-        claims_rival, is_claimed = rival in self._raft.store_records, self._claims_this_node(greeting)
+        claims_rival = rival in self._raft.store_records
+        is_claimed = self._claims_this_node(greeting)
         if claims_rival != is_claimed and not (other if claims_rival else own).is_latecomer:
             return is_claimed
         return (own.began_s, own.id) > (other.began_s, other.id)
@@ -728,7 +740,8 @@ class AdmissionCheck:
             return self.standing.reason
         if member in self._rivals:
             return standing.OTHER_HISTORY
-        record, greeting = self._raft.store_records.get(member), self._greetings.get(member)
+        record = self._raft.store_records.get(member)
+        greeting = self._greetings.get(member)
         if record is None or greeting is None:
             return ""
         return standing.NOT_ON_RECORD if record.store != greeting.store.id else ""

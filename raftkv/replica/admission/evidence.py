@@ -31,7 +31,8 @@ class Evidence:
 
     def term_starts(self) -> Sequence[TermStart]:
         """Return the first entry of each of the latest committed terms, as far as it is known."""
-        log, starts = self._raft.log, self._term_starts
+        log = self._raft.log
+        starts = self._term_starts
         known_term = starts[-1].term if starts else 0
         starts += [start for start in self._compacted_term_starts() if start.term > known_term]
         term = max(starts[-1].term if starts else 0, log.term(log.first - 1) or 0)
@@ -51,9 +52,12 @@ class Evidence:
 
     def has_forked_from(self, greeting: Greeting) -> bool:
         """Return whether this node and the sender of `greeting` have committed entries that exclude each other."""
-        raft, log = self._raft, self._raft.log
-        own, other = mark_of(log, log.commit), greeting.committed
-        own_starts, other_starts = self.term_starts(), greeting.term_starts
+        raft = self._raft
+        log = self._raft.log
+        own = mark_of(log, log.commit)
+        other = greeting.committed
+        own_starts = self.term_starts()
+        other_starts = greeting.term_starts
         own_by_term = {start.term: start for start in own_starts}
         return (
             any(_differ(own_by_term.get(start.term, start), start) for start in other_starts)
@@ -66,7 +70,9 @@ class Evidence:
 
     def _leader_lacks_entries_of(self, greeting: Greeting) -> bool:
         """A leader has all entries of its own term, and all that were committed before."""
-        raft, log, newest = self._raft, self._raft.log, greeting.newest
+        raft = self._raft
+        log = self._raft.log
+        newest = greeting.newest
         if greeting.term > raft.term:
             return False
         own = mark_of(log, newest.log_index)

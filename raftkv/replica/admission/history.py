@@ -71,7 +71,8 @@ def history_at_start(saved: bytes, log: LogReader, state_hash: int) -> History:
         log: its log.
         state_hash: the rolling hash of its state.
     """
-    last, snapshot = log.last_index(), log.snapshot()
+    last = log.last_index()
+    snapshot = log.snapshot()
     history = History.decode(saved) if saved else None
     if last == 0:
         return History()

@@ -55,7 +55,8 @@ class Deadlines:
 
     def first(self) -> int | None:
         """Return the item with the earliest deadline, or None if there are no items."""
-        heap, heap_times = self._heap, self._heap_times
+        heap = self._heap
+        heap_times = self._heap_times
         while heap:
             heap_time, item = heap[0]
             if heap_times.get(item) != heap_time:
@@ -75,7 +76,9 @@ class Deadlines:
             steps_max: the maximum number of heap entries to examine. The rest are left for the next call.
         """
         due_items: list[int] = []
-        heap, heap_times, deadlines = self._heap, self._heap_times, self._deadlines
+        heap = self._heap
+        heap_times = self._heap_times
+        deadlines = self._deadlines
         while heap and heap[0][0] <= now and steps_max > 0:
             steps_max -= 1
             heap_time, item = heapq.heappop(heap)

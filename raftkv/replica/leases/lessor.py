@@ -210,8 +210,10 @@ class _LeaseTimer:
 
     def renew(self, now: float) -> None:
         self.deadline = max(self.deadline, now + self.ttl_s + self.grace_s)
-        self.hurried_since, self.never_renewed = None, False
-        self.checkpoint_at, self.leeway_s = now + CHECKPOINT_TTL_FRACTION * self.ttl_s, 0.0
+        self.hurried_since = None
+        self.never_renewed = False
+        self.checkpoint_at = now + CHECKPOINT_TTL_FRACTION * self.ttl_s
+        self.leeway_s = 0.0
 
     def checkpoint_proposed(self, now: float, checkpoint_number: int) -> None:
         self.checkpoint_number = checkpoint_number
@@ -294,7 +296,9 @@ class Lessor:
         now = self._clock()
         if term != self._applied_term:
             self._previous_term_s = (self._leader_lost_at or now) - self._applied_term_at
-            self._applied_term, self._applied_term_at, self._leader_lost_at = term, now, None
+            self._applied_term = term
+            self._applied_term_at = now
+            self._leader_lost_at = None
         for change, lease in events:
             if change is LeaseChange.GRANTED_NEVER_RENEWED:
                 self._never_renewed.add(lease)
@@ -330,7 +334,8 @@ class Lessor:
         """
         self.demote()
         self.term = term
-        self._leases, self._session_ttls_ms = leases, session_ttls_ms
+        self._leases = leases
+        self._session_ttls_ms = session_ttls_ms
         self._promoted_at = self._last_take_due_at = self._clock()
         # Clients whose keepalives found no leader need time to send them again.
         self._no_expiry_before = self._promoted_at + GRACE_S
@@ -355,8 +360,10 @@ class Lessor:
     def demote(self) -> None:
         """Stop leading, and forget all timers."""
         self.term = 0
-        self._leases, self._session_ttls_ms = {}, {}
-        self._inherited_leases, self._inherited_sessions = [], []
+        self._leases = {}
+        self._session_ttls_ms = {}
+        self._inherited_leases = []
+        self._inherited_sessions = []
         self._timers = {}
         self._wakeups.clear()
         self._batched_checkpoints.clear()
@@ -399,7 +406,8 @@ class Lessor:
         if timer is not None and not timer.expiring:
             now = self._clock()
             timer.postponed_until = now + timer.ttl_s + timer.grace_s
-            timer.checkpoint_at, timer.leeway_s = now + CHECKPOINT_TTL_FRACTION * timer.ttl_s, 0.0
+            timer.checkpoint_at = now + CHECKPOINT_TTL_FRACTION * timer.ttl_s
+            timer.leeway_s = 0.0
             self._schedule(lease, timer)
 
     def renew(self, lease: int) -> LeaseTimeLeft:

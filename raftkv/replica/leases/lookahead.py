@@ -39,7 +39,8 @@ class Lookahead:
 
     def read_on(self) -> bool:
         """Read the next entries, and return whether the end of the log is reached. Only then ask about leases."""
-        log, bytes_left = self._log, STEP_BYTES
+        log = self._log
+        bytes_left = STEP_BYTES
         while bytes_left > 0 and (entries := log.slice(self._index + 1, log.last + 1, bytes_left)):
             for entry in entries:
                 self._index = entry.index

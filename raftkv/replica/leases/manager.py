@@ -185,7 +185,8 @@ class LeaseManager:
         """Update the lessor after the node has applied entries."""
         host = self._host
         machine = host.machine
-        lease_events, session_events = machine.take_lease_events(), machine.take_session_events()
+        lease_events = machine.take_lease_events()
+        session_events = machine.take_session_events()
         if machine is not self._machine:  # installing a snapshot replaces the state machine object
             self._machine = machine
             self.lessor.state_replaced()
@@ -204,7 +205,8 @@ class LeaseManager:
 
     def renew_while_applying(self, replica: Replica) -> None:
         """Answer the renewals that wait only because a batch of entries takes long to apply."""
-        host, confirmed_round = self._host, replica.confirmed_read_round
+        host = self._host
+        confirmed_round = replica.confirmed_read_round
         if not self._rounds or self._rounds[0].read_round > confirmed_round:
             return
         if host.leader != host.node_id or host.cloned_election:
@@ -221,7 +223,8 @@ class LeaseManager:
 
     def _reply_ahead(self, sender: NodeId, request: LeaseRequest, ahead: Lookahead, replica: Replica) -> LeaseRequest:
         """Like `_reply_to`, without waiting for entries to be applied. Return the part that must wait for that."""
-        lessor, leases = self.lessor, self._host.machine.leases
+        lessor = self.lessor
+        leases = self._host.machine.leases
         answers: list[LeaseTimeLeft] = []
         undecided: list[int] = []
         checkpointed: list[int] = []
@@ -265,7 +268,8 @@ class LeaseManager:
 
     def propose_due_work(self) -> None:
         """On the leader, propose the expiries and checkpoints that are due. Call this ten times per second."""
-        term, host = self.lessor.term, self._host
+        term = self.lessor.term
+        host = self._host
         machine = host.machine
         self._is_due_work_postponed = machine.is_applying  # the timers do not reflect the batch yet
         if not term or machine.is_applying:

@@ -27,7 +27,8 @@ class UnwantedSessions:
 
     def take(self, machine: StateMachine) -> list[int]:
         """Return the next sessions that have no user, or whose stored results take too much space."""
-        auth, owners = machine.auth, machine.session_owners
+        auth = machine.auth
+        owners = machine.session_owners
         if auth.revision != self._checked_auth_revision:
             self._checked_auth_revision = auth.revision
             # While authentication is on, a session without an owner is from before that.

@@ -257,7 +257,9 @@ class Access:
     @contextlib.contextmanager
     def audit(self, method: str, request: bytes, context: Context) -> Iterator[None]:
         """Log the call that the block serves, with its result."""
-        user, result = self.caller(context).user_name, "OK"  # now, because the call may delete the user
+        # The name is read now, because the call may delete the user.
+        user = self.caller(context).user_name
+        result = "OK"
         try:
             yield
         except BaseException as error:

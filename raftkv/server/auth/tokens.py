@@ -113,7 +113,9 @@ class Tokens:
             claims = jwt.decode(
                 token, settings.verifying_key, [settings.method], {"verify_exp": False}, audience=self._cluster_id_hex
             )
-            user, revision, expires = auth.users.get(claims["username"]), int(claims["revision"]), float(claims["exp"])
+            user = auth.users.get(claims["username"])
+            revision = int(claims["revision"])
+            expires = float(claims["exp"])
         except (jwt.PyJWTError, KeyError, TypeError, ValueError):
             return None
         if revision > auth.revision:

@@ -160,7 +160,8 @@ class DiskBudget:
 
     def _preempt_reads(self, missing_bytes: int, *, is_urgent: bool) -> None:
         """End the scrub if the kept tables make up for `missing_bytes`. For urgent work, end clients' reads next."""
-        reads, now = self.long_reads, self._checked_at
+        reads = self.long_reads
+        now = self._checked_at
         if (reads.has_scrub or (is_urgent and reads.has_old(now))) and self._replaced_bytes() >= missing_bytes:
             if reads.has_scrub:
                 reads.end_scrub()
@@ -185,7 +186,8 @@ class DiskBudget:
         self.free_bytes, self.total_bytes = self._disk_space()
         reserve = reserve_bytes(self.total_bytes)
         is_short = self.free_bytes < reserve
-        self._checked_at, self._replaced_bytes = now, replaced_bytes
+        self._checked_at = now
+        self._replaced_bytes = replaced_bytes
         if is_short and now >= self._scrub_released_at and (self.long_reads.has_scrub or self.long_reads.has_old(now)):
             # They may neither be what makes the disk full, nor take more than a third of what a full disk has left.
             allowed_bytes = min(self.free_bytes // 2, reserve - self.free_bytes - 1)
@@ -197,7 +199,8 @@ class DiskBudget:
                     self.long_reads.end_old(now)
                 self._was_used = True
         if self._claims or self._kept or self._was_used:
-            self._released_at, self._was_used = now + RELEASE_S, False
+            self._released_at = now + RELEASE_S
+            self._was_used = False
         for claim in self._claims:
             kept_bytes = _unlent_bytes(reserve, claim.is_shielded) if claim.borrows else reserve
             if claim.interrupt is not None and self.free_bytes < kept_bytes:

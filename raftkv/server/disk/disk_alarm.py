@@ -51,8 +51,12 @@ class DiskAlarm:
         read_barrier: ReadBarrier,
         spawn: Spawn,
     ) -> None:
-        self._storage, self._room, self._propose, self._spawn = storage, room, propose, spawn
-        self._is_leader, self._read_barrier = is_leader, read_barrier
+        self._storage = storage
+        self._room = room
+        self._propose = propose
+        self._spawn = spawn
+        self._is_leader = is_leader
+        self._read_barrier = read_barrier
         self._path = storage.directory / FILE_NAME
         self._has_raised = is_plain_file(self._path)
         self._raises = 0  # tells `_end` whether the alarm was raised again meanwhile
@@ -70,7 +74,9 @@ class DiskAlarm:
 
         `file_bytes` is the size of the state's files.
         """
-        storage, room, budget = self._storage, self._room, self._storage.budget
+        storage = self._storage
+        room = self._room
+        budget = self._storage.budget
         room.has_alarm = any(kind == NOSPACE for _, kind in storage.machine.alarms)
         room.snapshot_bytes = storage.snapshot_bytes()
         budget.is_shielded = budget.is_full and room.verdict != Verdict.NONE and not self._is_leader()
@@ -91,14 +97,16 @@ class DiskAlarm:
         elif now < self._end_at:
             self._end_at = min(self._end_at, now + SETTLE_S)
         elif not self._is_ending:
-            self._is_ending, self._end_at = True, now + RETRY_S
+            self._is_ending = True
+            self._end_at = now + RETRY_S
             self._spawn(self._end(), "end-disk-alarm")
 
     def _note_others(self) -> None:
         machine = self._storage.machine
         changes, machine.nospace_changes = machine.nospace_changes, {}
         if machine is not self._machine:  # an alarm in a snapshot may have been raised again, for another reason
-            self._machine, changes = machine, dict.fromkeys(self._others, False) | changes
+            self._machine = machine
+            changes = dict.fromkeys(self._others, False) | changes
         for member, for_disks in changes.items():
             if member != self._storage.identity.node_id:
                 self._others = self._others | {member} if for_disks else self._others - {member}
@@ -110,7 +118,8 @@ class DiskAlarm:
         elif now < self._take_over_at:
             self._take_over_at = min(self._take_over_at, now + TAKE_OVER_S)
         elif not self._is_ending:
-            self._is_ending, self._take_over_at = True, math.inf
+            self._is_ending = True
+            self._take_over_at = math.inf
             self._spawn(self._end_others(), "end-disk-alarm")
 
     async def _end_others(self) -> None:
@@ -147,7 +156,8 @@ class DiskAlarm:
     async def raise_and_refuse(self, *, for_disks: bool) -> None:
         """Raise the alarm, for the disks or for the quota, and then raise `NoSpace`."""
         self._remember(for_disks)
-        self._raises, self._end_at = self._raises + 1, math.inf
+        self._raises = self._raises + 1
+        self._end_at = math.inf
         # Without that verdict, the others do not know of the shortage, and would end the alarm at once.
         is_known = self._room.verdict == Verdict.LACKING and not self._is_full_in_secret
         await self._set(AlarmRequest.ACTIVATE, for_disks=for_disks and is_known)

@@ -65,7 +65,8 @@ class FilePins:
                 await asyncio.sleep(REFRESH_S)
         finally:
             await to_thread_uncancellable(self._pin_exactly, set())  # release all pins
-        self._is_running, self._written_bytes = False, 0
+        self._is_running = False
+        self._written_bytes = 0
 
     def _pin_newest_files(self, directories: Sequence[Path]) -> None:
         count = self._pins_max // len(directories)

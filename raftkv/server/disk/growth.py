@@ -61,7 +61,8 @@ class Growth:
     """The samples of the last weeks, one an hour, and the latest measurement."""
 
     def __init__(self, quota_bytes: int, retention: Retention | None, samples: Iterable[Sample] = ()) -> None:
-        self._quota_bytes, self._retention = quota_bytes, retention
+        self._quota_bytes = quota_bytes
+        self._retention = retention
         self.samples = sorted(samples)
         self._latest = self.samples[-1] if self.samples else None
 

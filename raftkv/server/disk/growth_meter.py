@@ -62,7 +62,9 @@ class GrowthMeter:
         """`protected_share` returns the fraction of the history that the retention setting keeps from compaction."""
         self._storage = storage
         self._protected_share = protected_share
-        self._clock, self._wall_clock, self._thread_clock = clock, wall_clock, thread_clock
+        self._clock = clock
+        self._wall_clock = wall_clock
+        self._thread_clock = thread_clock
         self._executor = executor(1, "raftkv-growth")
         self._quota_bytes = config.quota_backend_bytes
         retention = parse_retention(config.auto_compaction_mode, config.auto_compaction_retention)
@@ -83,7 +85,8 @@ class GrowthMeter:
 
     def warning(self) -> str:
         """Say when the quota will be full, or return "" if that is not soon."""
-        forecast, now = self.forecast, self._wall_clock()
+        forecast = self.forecast
+        now = self._wall_clock()
         if forecast is None or forecast.full_at is None or not forecast.is_due(now):
             return ""
         text = f"compaction cannot free {forecast.kept_bytes / self._quota_bytes:.0%} of the quota"
@@ -100,7 +103,9 @@ class GrowthMeter:
             self._job.start(self._measure, machine)
 
     def _is_due(self, machine: StateMachine) -> bool:
-        measured, forecast, now = self._measured, self.forecast, self._wall_clock()
+        measured = self._measured
+        forecast = self.forecast
+        now = self._wall_clock()
         if measured is None or measured.machine is not machine or self._growth.wants_sample(now):
             return True
         assert forecast is not None
@@ -121,7 +126,8 @@ class GrowthMeter:
                 keys = await self._scan(machine)
                 if self._storage.machine is not machine:
                     return
-                self.keys, self.largest = keys, keys.finish()
+                self.largest = keys.finish()
+                self.keys = keys
             self._measured = counters
             self.protected_bytes = int(max(0, machine.size.bytes - self.keys.size) * self._protected_share())
             live_bytes = min(self.keys.size, machine.size.bytes) + machine.bookkeeping_bytes
@@ -135,7 +141,8 @@ class GrowthMeter:
             pass  # `work` leaves a damaged state alone
 
     async def _scan(self, machine: StateMachine) -> LargestFolders:
-        keys, position = LargestFolders(), Position(b"") if machine.size.bytes else None
+        keys = LargestFolders()
+        position = Position(b"") if machine.size.bytes else None
         while position is not None and self._storage.machine is machine:
             step = self._executor.submit(self._step, machine.view(), position, keys)
             position, used_s = await asyncio.wrap_future(step)

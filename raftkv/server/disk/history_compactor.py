@@ -152,7 +152,8 @@ class HistoryCompactor:
         if self._auto_compaction is not None:
             # `compactable` is the highest revision to which the retention setting allows compacting.
             return min(self._auto_compaction.compactable(self._clock(), machine.revision), machine.revision - keep)
-        first, last = max(machine.compact_revision, 1), machine.revision - keep
+        first = max(machine.compact_revision, 1)
+        last = machine.revision - keep
         return (first + last + 1) // 2 if first < last else 0
 
     async def _finish_sweep(self) -> None:

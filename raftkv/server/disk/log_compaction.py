@@ -109,9 +109,11 @@ class LogCompaction:
         self._removed_bytes_at_last_reclaim = None
 
     async def _compact(self) -> None:
-        storage, config = self._storage, self._config
+        storage = self._storage
+        config = self._config
         try:
-            machine, applied_index = storage.machine, storage.machine.applied_index
+            machine = storage.machine
+            applied_index = storage.machine.applied_index
             state_bytes = await asyncio.to_thread(self._sync_state)
             if storage.machine is not machine:
                 return  # a received snapshot has compacted the log meanwhile

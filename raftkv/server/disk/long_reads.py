@@ -89,7 +89,8 @@ class LongReads:
         if new_reads := [read for read in self._reads if read.seen_at is None]:
             memtable = memtable_number()
             for read in new_reads:
-                read.seen_at, read.memtable = now, memtable
+                read.seen_at = now
+                read.memtable = memtable
         kept: dict[str, set[int]] = {}
         for read in reversed(list(self._reads)):
             memtables = kept.setdefault(read.purpose, set())

@@ -187,7 +187,9 @@ class NodeStorage:
 
     def _load_state(self) -> None:
         """Open the state, and check that the log continues it."""
-        path, uncut, was_cut = self.directory / self.log.state_name, self.directory / UNCUT_NAME, False
+        path = self.directory / self.log.state_name
+        uncut = self.directory / UNCUT_NAME
+        was_cut = False
 
         def save() -> None:
             nonlocal was_cut
@@ -283,7 +285,9 @@ class NodeStorage:
 
     def _check_state(self) -> None:
         """Raise if the applied index is outside the log. That happens if the state or log was lost or rolled back."""
-        applied, first, last = self.machine.applied_index, self.log.first_index(), self.log.last_index()
+        applied = self.machine.applied_index
+        first = self.log.first_index()
+        last = self.log.last_index()
         if not first - 1 <= applied <= last:
             raise StoreDamaged(
                 self.state.path,

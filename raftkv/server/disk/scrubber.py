@@ -26,7 +26,9 @@ class Scrubber:
     """Does the work of one node's scrub. Call `close` before the node's storage is closed."""
 
     def __init__(self, storage: NodeStorage, spawn: Spawn, executor: NewExecutor, thread_clock: Clock) -> None:
-        self._storage, self._spawn, self._thread_clock = storage, spawn, thread_clock
+        self._storage = storage
+        self._spawn = spawn
+        self._thread_clock = thread_clock
         self._executor = executor(1, "raftkv-scrub")
         self._unclosed: ScrubPass | None = None
         self._log = structlog.get_logger()

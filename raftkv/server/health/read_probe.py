@@ -117,7 +117,8 @@ class ReadProbe:
         waited_s = self.passed_s if self._is_reading else now - self._updated_at
         self._updated_at = now
         if leader == self._node_id:
-            self._has_led, self.delay = True, ""
+            self._has_led = True
+            self.delay = ""
         follows = leader not in (0, self._node_id)
         is_deposed = follows and self._has_led
         if self.is_excused and read_index:

@@ -60,7 +60,10 @@ class HttpRequest:
     def __init__(self, method: str, target: str, headers: Mapping[str, str]) -> None:
         """Raise ValueError if `target` is not a URL."""
         url = urlsplit(target)
-        self.method, self.path, self.query, self.headers = method, unquote(url.path), url.query, headers
+        self.method = method
+        self.path = unquote(url.path)
+        self.query = url.query
+        self.headers = headers
 
 
 class HttpConnection(Protocol):
@@ -282,7 +285,8 @@ class Http1Connection(asyncio.Protocol):
             event = self._next_event()
             if isinstance(event, h11.Request):
                 request = _request_of(event)
-                self._current_method, self._has_partial_head = request.method, False
+                self._current_method = request.method
+                self._has_partial_head = False
                 self._stop_timer()
                 self._handler_task = asyncio.get_running_loop().create_task(self._serve(request))
             elif event is not h11.NEED_DATA:
@@ -315,7 +319,9 @@ class Http1Connection(asyncio.Protocol):
         if self._handler_task is not None:
             self._handler_task.cancel()
         self._handler_task = self.listener = None
-        self._current_method, self.extra_headers, self.abort_on_half_close = "", (), False
+        self._current_method = ""
+        self.extra_headers = ()
+        self.abort_on_half_close = False
 
     # Sending responses.
 
@@ -369,7 +375,8 @@ class Http1Connection(asyncio.Protocol):
         self._refuse(error.error_status_hint, f"the request {reason}")
 
     def _refuse(self, status: int, reason: str) -> None:
-        self.failure_reason, self._close_after_response = reason, True
+        self.failure_reason = reason
+        self._close_after_response = True
         if self.listener is not None:
             self.listener.on_gone()
         if self._h11.our_state in (h11.IDLE, h11.SEND_RESPONSE):

@@ -164,8 +164,10 @@ class Gateway:
                     pending_bytes = pending_bytes or await connection.read()
                 # Decode in small slices, so that `text` never holds many messages.
                 slice_bytes = SMALL_MESSAGE_BYTES // 2
-                part, pending_bytes = pending_bytes[:slice_bytes], pending_bytes[slice_bytes:]
-                has_more, new_text = bool(part), decoder.decode(part)
+                part = pending_bytes[:slice_bytes]
+                pending_bytes = pending_bytes[slice_bytes:]
+                has_more = bool(part)
+                new_text = decoder.decode(part)
                 new_text = new_text if text else new_text.lstrip()
                 self._reserve_buffer(len(text), len(new_text))
                 text += new_text
@@ -180,7 +182,10 @@ class Gateway:
                             raise
                         break
                     self._free_buffer_bytes += len(text) - len(remaining_text)
-                    text, incomplete_length, attempts, deadline = remaining_text, 0, 0, None
+                    text = remaining_text
+                    incomplete_length = 0
+                    attempts = 0
+                    deadline = None
                     transport.deliver_request(message)
                     await transport.wait_until_consumed()
                 incomplete_length = len(text)
@@ -257,10 +262,13 @@ class _HttpCallTransport:
         self, gateway: Gateway, connection: HttpConnection, route: GatewayRoute, metadata: Mapping[str, str]
     ) -> None:
         self.message_bytes_max = gateway.message_bytes_max
-        self.buffers, self.room, self.response_cost = gateway.buffers, ConnectionRoom(), RESPONSE_COST
+        self.buffers = gateway.buffers
+        self.room = ConnectionRoom()
+        self.response_cost = RESPONSE_COST
         self.received_data_bytes = 0  # a counter that `CallTransport` requires; unused here
+        self.peer_address = connection.peer_address
         # `common_name` comes from the client's TLS certificate, if there is one.
-        self.peer_address, self.common_name = connection.peer_address, connection.common_name
+        self.common_name = connection.common_name
         self.call = Call(self, stream_id=0, headers=metadata, window_bytes=0)  # the connection does flow control
         self._gateway = gateway
         self._connection = connection
@@ -429,7 +437,8 @@ def respond_with_status(connection: HttpConnection, call_status: CallStatus, *, 
 
 def _stream_error(call_status: CallStatus) -> bytes:
     """Return a stream's error as JSON, with the gRPC code in both `code` (etcd 3.6) and `grpc_code` (older etcd)."""
-    code, status = call_status.code.value[0], _http_status(call_status)
+    code = call_status.code.value[0]
+    status = _http_status(call_status)
     error = {
         "grpc_code": code,
         "http_code": status,

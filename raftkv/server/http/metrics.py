@@ -90,7 +90,11 @@ class Metrics:
         client_server: Server,
         tls: NodeTls,
     ) -> None:
-        self._node, self._raft, self._requests, self._peers, self._incoming = node, raft, requests, peers, incoming
+        self._node = node
+        self._raft = raft
+        self._requests = requests
+        self._peers = peers
+        self._incoming = incoming
         self._services = services
         self._server = client_server
         self._tls = tls
@@ -130,15 +134,19 @@ class Metrics:
         connection.respond(HTTPStatus.OK, body, content_type, (("Vary", "Accept-Encoding"), *encoding))
 
     async def _count_keys_if_unknown(self) -> None:
-        node, is_counting = self._node, self._key_counting is not None and not self._key_counting.done()
+        node = self._node
+        is_counting = self._key_counting is not None and not self._key_counting.done()
         if node.machine.key_count.value is None and not is_counting and not node.stopping:
             # Not `Tasks.spawn`, because the metrics port may be scraped before the node has started.
             self._key_counting = asyncio.create_task(self._services.count_keys())
             await asyncio.wait([self._key_counting], timeout=_KEY_COUNT_WAIT_S)
 
     def _consensus_metrics(self) -> Iterator[Metric]:
-        node, measures, raft = self._node, self._node.measures, self._raft
-        status, tick_s = raft.status(), node.config.tick_ms / 1000
+        node = self._node
+        measures = self._node.measures
+        raft = self._raft
+        status = raft.status()
+        tick_s = node.config.tick_ms / 1000
         yield _gauge("etcd_server_has_leader", "1 if this node knows a leader.", bool(node.leader))
         yield _gauge("etcd_server_is_leader", "1 if this node is the leader.", node.leader == node.node_id)
         yield _gauge("etcd_server_is_learner", "1 if this node has no vote.", not status.conf.is_voter(status.id))
@@ -179,8 +187,11 @@ class Metrics:
         yield _counter("raftkv_snapshots", "Snapshot transfers between nodes.", snapshots, "outcome")
 
     def _state_metrics(self) -> Iterator[Metric]:
-        node, machine, status = self._node, self._node.machine, self._node.status()
-        measures, watches = node.measures, self._services.watches
+        node = self._node
+        machine = self._node.machine
+        status = self._node.status()
+        measures = node.measures
+        watches = self._services.watches
         yield _gauge("etcd_server_quota_backend_bytes", "The storage quota.", node.config.quota_backend_bytes)
         yield _gauge("etcd_mvcc_db_total_size_in_bytes", "Database size on disk.", status.state_bytes)
         yield _gauge(
@@ -240,7 +251,8 @@ class Metrics:
 
     def _operation_metrics(self) -> Iterator[Metric]:
         measures = self._node.measures
-        operations, ranges = measures.operations, _by_success(measures.ranges)
+        operations = measures.operations
+        ranges = _by_success(measures.ranges)
         range_count = operations.ranges + sum(histogram.count for histogram in ranges.values())
         yield _counter("etcd_mvcc_range", "Reads of keys, including compares and previous values.", range_count)
         yield _counter("etcd_mvcc_put", "Applied puts, including those of transactions.", operations.puts)
@@ -267,7 +279,8 @@ class Metrics:
         )
 
     def _network_metrics(self) -> Iterator[Metric]:
-        node, server = self._node, self._server
+        node = self._node
+        server = self._server
         links = {f"{link.peer:x}": link for link in self._peers.links()}  # a link is the connection to one peer
         active = {(f"{node.node_id:x}", peer): link.is_connected for peer, link in links.items()}
         yield _gauge("etcd_network_active_peers", "1 while the stream to a peer is open.", active, "Local", "Remote")

@@ -32,7 +32,8 @@ class HttpPorts:
     def __init__(self, node: NodeApi, metrics: Metrics, client_server: Server, tls: NodeTls) -> None:
         config = self._config = node.config
         self._client_server = client_server
-        limits, cors_origins = listeners.client_limits(config), split_list(config.cors)
+        limits = listeners.client_limits(config)
+        cors_origins = split_list(config.cors)
         self._gateway = Gateway(
             client_server.serve,
             limits.message_bytes_max,

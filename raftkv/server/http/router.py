@@ -40,7 +40,8 @@ class HttpRouter:
 
     def attach(self, server: Server) -> None:
         """Serve the requests of `server` that are not gRPC."""
-        server.http1_factory, server.plain_handler = self.create_connection, self._serve_stream
+        server.http1_factory = self.create_connection
+        server.plain_handler = self._serve_stream
 
     async def _serve_stream(self, call: PlainCall, over_limit_error: str) -> None:
         await Http2Stream(call).serve(partial(self._route, over_limit_error=over_limit_error))

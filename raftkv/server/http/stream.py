@@ -15,7 +15,8 @@ class Http2Stream:
     """The server's end of one request. Use it only on the event loop."""
 
     def __init__(self, call: PlainCall) -> None:
-        self.peer_address, self.common_name = call.peer_address, call.common_name
+        self.peer_address = call.peer_address
+        self.common_name = call.common_name
         self.listener: ResponseListener | None = None
         self.abort_on_half_close = False  # unused: HTTP/2 tells the end of a request from a disconnect
         self.buffers: Buffers | None = None  # unused: the call counts its own unsent output
@@ -26,7 +27,8 @@ class Http2Stream:
 
     async def serve(self, handler: Handler) -> None:
         """Run the handler in the current task. The response may continue after this method returns."""
-        call, loop = self._call, asyncio.get_running_loop()
+        call = self._call
+        loop = asyncio.get_running_loop()
         if call.final_status is not None:
             return
         headers = {name: value for name, value in call.headers.items() if not name.startswith(":")}
@@ -39,7 +41,8 @@ class Http2Stream:
         def on_unblocked() -> None:
             loop.call_soon(self._on_writable)  # deferred, because the listener may be in the middle of a write
 
-        call.on_end, call.on_unblocked = self._on_gone, on_unblocked
+        call.on_end = self._on_gone
+        call.on_unblocked = on_unblocked
         self._handler_task = asyncio.current_task()
         try:
             await handler(self, request)

@@ -42,7 +42,8 @@ class RetrySchedule:
             spread_s_max: the maximum extra delay on top of `RETRY_AFTER_S`. Once retries are scheduled that far ahead,
                 the schedule is *full*, and further callers get a random extra delay of 50% to 100% of this maximum.
         """
-        self._clock, self._uniform = clock, uniform
+        self._clock = clock
+        self._uniform = uniform
         self._interval_s = 1 / retries_per_s
         self._spread_s_max = spread_s_max
         self._last_retry_at = 0.0  # the time of the last scheduled retry
@@ -51,7 +52,8 @@ class RetrySchedule:
 
     def next_delay_s(self) -> float:
         """Add one rejected caller to the schedule, and return its retry delay."""
-        now, spread_s_max = self._clock(), self._spread_s_max
+        now = self._clock()
+        spread_s_max = self._spread_s_max
         backlog_s = max(0.0, self._last_retry_at - now)  # how far ahead retries are already scheduled
         if not backlog_s or self._rejection_count % RETRY_GROUP == 0:
             is_full = backlog_s > spread_s_max

@@ -82,11 +82,13 @@ class ReplicatedPool:
     def resolve(self, claim: Claim, id: int) -> None:
         """Record the id that a claim has got; 0 if it was refused."""
         self._unknown_ids -= claim.id is None
-        claim.id, claim.pending_until = id, 0.0
+        claim.id = id
+        claim.pending_until = 0.0
 
     def _forget_ended(self, count: int) -> None:
         """Look at the next few claims, in a circle."""
-        existing, now = self._existing(), self._clock()
+        existing = self._existing()
+        now = self._clock()
         for _ in range(min(count, len(self._claims))):
             claim = self._claims.popleft()
             if claim.pending_until > now or claim.id in existing:

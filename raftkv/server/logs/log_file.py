@@ -9,7 +9,8 @@ import stat
 import sys
 from pathlib import Path
 
-_STDOUT, _STDERR = 1, 2
+_STDOUT = 1
+_STDERR = 2
 
 
 def path_of_stderr() -> str | None:

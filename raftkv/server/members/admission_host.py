@@ -80,7 +80,8 @@ class NodeAdmissionHost:
         return self.admission_check.standing
 
     def _log_standing(self) -> None:
-        previous, current = self._logged, self.admission_check.standing
+        previous = self._logged
+        current = self.admission_check.standing
         if current == previous:
             return
         self._logged = current
@@ -150,7 +151,8 @@ class NodeAdmissionHost:
 
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
         self._log_standing()
-        storage, raft = self._storage, self._raft
+        storage = self._storage
+        raft = self._raft
         facts: dict[str, object] = {
             "cause": set_aside.LOST_WRITES if cause.reason == standing.LOST_WRITES else set_aside.OTHER_HISTORY,
             "committed": has_data,

@@ -292,7 +292,8 @@ class MemberChanges:
     def _check_repairs_without(self, member_id: int) -> None:
         """Raise if the other voters have a majority only with one that is about to give up its data."""
         node = self._node
-        voters, progress = set(node.conf.voters) - {member_id}, node.members.peer_progress()
+        voters = set(node.conf.voters) - {member_id}
+        progress = node.members.peer_progress()
         wrong = voters & node.machine.diverged_members
         if wrong and member_id in node.conf.voters:
             away = {

@@ -296,8 +296,10 @@ class MemberListService:
 
     async def add(self, call: Call) -> None:
         """Handle a call to `ADD_PATH`. The caller is trusted as a peer, but it is not root."""
-        request, node = await call.read() or b"", self._node
-        user, address = call.common_name, call.peer_address
+        request = await call.read() or b""
+        node = self._node
+        user = call.common_name
+        address = call.peer_address
         deadline = asyncio.get_running_loop().time() + node.config.request_timeout_s
         try:
             await node.read_barrier(deadline)  # authentication may have been enabled just now

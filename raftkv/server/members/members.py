@@ -34,8 +34,14 @@ class Members:
         leader: Callable[[], NodeId],
         schedule_turn: Callable[[], None],
     ) -> None:
-        self._config, self._storage, self._raft, self._admission_check = config, storage, raft, admission_check
-        self._peers, self._requests, self._leader, self._schedule_turn = peers, requests, leader, schedule_turn
+        self._config = config
+        self._storage = storage
+        self._raft = raft
+        self._admission_check = admission_check
+        self._peers = peers
+        self._requests = requests
+        self._leader = leader
+        self._schedule_turn = schedule_turn
         self.peer_urls_lock = asyncio.Lock()
         self._conf_changes: list[tuple[int, int, asyncio.Future[bool]]] = []
         """A (term, index, future) tuple for each request that is waiting for a membership change. The future's result

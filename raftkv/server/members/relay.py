@@ -27,7 +27,9 @@ from raftkv.server.peers.incoming import PeerService
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, Peers
 
 CHANGE_PATH: Final = "/raftkv.v1.Peer/ChangeMembers"  # the gRPC method that `MemberChangeService.change` serves
-_METHOD_HEADER, _TIMEOUT_HEADER = "raftkv-method", "raftkv-wait-ms"  # gRPC metadata keys
+# These are keys of gRPC metadata.
+_METHOD_HEADER = "raftkv-method"
+_TIMEOUT_HEADER = "raftkv-wait-ms"
 TIMEOUT_MS_MAX = 600_000
 """The leader caps the timeout of a forwarded request at this value."""
 

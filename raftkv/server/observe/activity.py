@@ -100,17 +100,21 @@ class Activity:
         if term != self._applied_term:
             # A new leader also commits the entries that it has inherited. Those are not its own writes.
             oldest_term = self.raft.log.term(self._applied_index + 1)  # None if a snapshot has skipped that entry
-            self._applied_term, self._awaits_first_write = term, oldest_term is not None
+            self._applied_term = term
+            self._awaits_first_write = oldest_term is not None
             if has_written and oldest_term != term:
                 self._add_event("inherited_write", term)
                 if self.raft.log.term(index - 1) == term:  # there is more than the empty entry that begins a term
                     self._note_first_write(revision, "at most")
-                has_written, self._revision, self.last_write_at = False, revision, self.clock()
+                has_written = False
+                self._revision = revision
+                self.last_write_at = self.clock()
         self._applied_index = index
         if has_written:
             if self._awaits_first_write:
                 self._note_first_write(self._revision + 1)
-            self._revision, self.last_write_at = revision, self.clock()
+            self._revision = revision
+            self.last_write_at = self.clock()
 
     def _note_first_write(self, revision: int, detail: str = "") -> None:
         if self._awaits_first_write and self._applied_term == self._leader_term:
@@ -130,7 +134,8 @@ class Activity:
             if self._leader and self._leader_heard_at:
                 self._add_event("last_heard", self._leader_term, at=self._leader_heard_at, peer=self._leader)
             self._leader_heard_at = 0.0
-            peer, self._leader, self.leader_since = self._leader, event.leader, self.clock()
+            peer, self._leader = self._leader, event.leader
+            self.leader_since = self.clock()
             if event.leader:
                 self._leader_term = event.term
         # Backdate an election victory to the deciding vote. Raft's event arrives only after this node has done its

@@ -19,7 +19,8 @@ class LastBackup:
     ) -> None:
         self._path = data_dir / LAST_BACKUP_NAME
         self._age_max_s = age_max_s
-        self._clock, self._wall_clock = clock, wall_clock
+        self._clock = clock
+        self._wall_clock = wall_clock
         self._started_at = clock()
         self.time = 0
         """In seconds since 1970; 0 if no backup is known."""
@@ -35,11 +36,13 @@ class LastBackup:
     def overdue(self) -> str:
         """Describe by how much --backup-max-age is exceeded, or return "" if it is not."""
         if not self.time:
-            age_s, text = self._clock() - self._started_at, "it has run for {} s without a backup"
+            age_s = self._clock() - self._started_at
+            text = "it has run for {} s without a backup"
         elif (age_s := self._wall_clock() - self.time) >= 0:
             text = "its last backup is {} s old"
         else:  # a clock that was once ahead must not silence the alert
-            age_s, text = -age_s, "its last backup is dated {} s in the future"
+            age_s = -age_s
+            text = "its last backup is dated {} s in the future"
         if not 0 < self._age_max_s < age_s:
             return ""
         return f"{text.format(int(age_s))}, and the limit is {self._age_max_s:.0f} s"

@@ -128,4 +128,5 @@ class Measures:
             if self._leader_term:
                 self.failovers.observe(now - self.leader_heard_at)
             self.leader_changes += 1
-            self._leader_term, self.leader_heard_at = term, now
+            self._leader_term = term
+            self.leader_heard_at = now

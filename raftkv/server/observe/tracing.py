@@ -72,7 +72,8 @@ class RequestTrace:
         self.trace_id = match[1] if match else ""
         self.is_sampled = bool(match and int(match[2], 16) & 1)  # W3C's flag that asks for the trace to be recorded
         self.is_finished = False
-        self._method, self._node = method, node
+        self._method = method
+        self._node = node
         self._started_at = self._clock()
         self._steps: list[tuple[str, str, float, float]] = []  # (step name, node name, start time, end time)
         self._context_tokens: list[Token[RequestTrace | None]] = []
@@ -90,7 +91,8 @@ class RequestTrace:
 
     def finish(self, error: str = "") -> bytes:
         """Finish the trace and return the encoded steps, which the caller appends to the serialized response."""
-        self.is_finished, now = True, self._clock()
+        self.is_finished = True
+        now = self._clock()
         if not self.is_sampled:
             return b""
         log = structlog.get_logger().bind(trace_id=self.trace_id, method=self._method)
@@ -196,7 +198,9 @@ class CommandTracer:
             for group in decode_batch_or_empty(entry.data) if entry.kind is EntryKind.NORMAL else ():
                 for _, _, payload in group.commands:
                     if (timing := self.timings.get((group.origin, crc32(payload)))) is not None:
-                        timing.index, timing.proposed_at, timing.synced_at = entry.index, self._clock(), 0.0
+                        timing.index = entry.index
+                        timing.proposed_at = self._clock()
+                        timing.synced_at = 0.0
 
     def synced(self, index: int) -> None:
         """Record that the local log is durable up to `index`."""
@@ -206,13 +210,15 @@ class CommandTracer:
 
     def before_send(self, messages: Sequence[tuple[NodeId, object]]) -> None:
         """Send the `TraceRequest` and `TraceReply` messages that must precede the outgoing `messages`."""
-        raft, now = self._raft, self._clock()
+        raft = self._raft
+        now = self._clock()
         for peer, message in messages:
             # A `Forward` message carries a follower's commands to the leader.
             for command in message.commands if isinstance(message, Forward) else ():
                 checksum = crc32(command.payload)
                 if (timing := self.timings.get((raft.node_id, checksum))) is not None:
-                    timing.forwarded_at, timing.index = now, 0
+                    timing.forwarded_at = now
+                    timing.index = 0
                     self._send(peer, TraceRequest(checksum))
         if raft.leader == raft.node_id:
             for (origin, checksum), timing in list(self.timings.items()):
@@ -254,7 +260,8 @@ class CommandTracer:
 
 def _add_leader_steps(trace: RequestTrace, arrived_at: float, stages: TraceReply, leader: str) -> None:
     """Add the leader's steps to `trace`. `arrived_at` is when the command reached the leader, by this node's clock."""
-    proposed_at, committed_at = arrived_at + stages.proposed_us / 1e6, arrived_at + stages.committed_us / 1e6
+    proposed_at = arrived_at + stages.proposed_us / 1e6
+    committed_at = arrived_at + stages.committed_us / 1e6
     trace.add("propose", arrived_at, proposed_at, leader)
     if stages.synced_us:
         trace.add("disk", proposed_at, arrived_at + stages.synced_us / 1e6, leader)

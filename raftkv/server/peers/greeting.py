@@ -117,7 +117,8 @@ def to_status(refusal: GreetingRefusal) -> CallStatus:
 
 def from_status(status: CallStatus) -> GreetingRefusal:
     """Return the refusal in the status of a call. What this version cannot read is left out."""
-    trailers, refusal = dict(status.trailers), GreetingRefusal(status.reason)
+    trailers = dict(status.trailers)
+    refusal = GreetingRefusal(status.reason)
     with contextlib.suppress(ValueError):
         refusal = refusal._replace(greeting=from_headers(trailers))
         refusal = refusal._replace(verdict=Verdict(trailers.get("raftkv-verdict", "")))

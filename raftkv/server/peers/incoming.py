@@ -79,7 +79,8 @@ class IncomingStreams:
         if stream is None:
             return False
         last_peer, last_message_count, last_data_bytes = self._last_check
-        message_count, data_bytes = self._message_counts.get(peer, 0), stream.received_data_bytes
+        message_count = self._message_counts.get(peer, 0)
+        data_bytes = stream.received_data_bytes
         self._last_check = (peer, message_count, data_bytes)
         return peer == last_peer and message_count == last_message_count and data_bytes > last_data_bytes
 
@@ -125,12 +126,10 @@ class PeerService:
         await self._serve(caller, call)
 
     async def _serve(self, caller: PeerCaller, call: Call) -> None:
-        sender, parse, handle_messages, count_message = (
-            caller.node,
-            raft_pb2.PeerBatch.FromString,
-            self._on_messages,
-            self._streams.received,
-        )
+        sender = caller.node
+        parse = raft_pb2.PeerBatch.FromString
+        handle_messages = self._on_messages
+        count_message = self._streams.received
 
         last_bytes: bytes | None = None
         last_messages: list[PeerMessage] = []
@@ -145,7 +144,8 @@ class PeerService:
             if batch.messages:
                 messages = codec.from_batch(batch)
                 if len(messages) == 1 and type(messages[0]) is Heartbeat and not messages[0].token:
-                    last_bytes, last_messages = message, messages
+                    last_bytes = message
+                    last_messages = messages
                 handle_messages(caller, messages)
             elif batch.greeting:
                 _, greeting = self._identify(batch.greeting)

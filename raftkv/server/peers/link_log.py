@@ -69,7 +69,8 @@ class LinkLog:
     def connected(self, address: str) -> None:
         """Log that the peer has accepted the stream."""
         # `end` marks a problem as resolved. It returns a summary as log fields, or {} if nothing was logged.
-        refused_summary, unreachable_summary = self._refused_log.end(), self._unreachable_log.end()
+        refused_summary = self._refused_log.end()
+        unreachable_summary = self._unreachable_log.end()
         if refused_summary or unreachable_summary:
             self._log.info(
                 "peer_connected",

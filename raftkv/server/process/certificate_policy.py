@@ -50,7 +50,8 @@ class CertificatePolicy:
         if crl == self._crl:
             return False
         try:
-            self._revoked_serials, self._crl = _serials_in(crl), crl
+            self._revoked_serials = _serials_in(crl)
+            self._crl = crl
         except ValueError:
             problem = f"{self.crl_file!r} is not a complete certificate revocation list in PEM or DER format"
             raise ConfigError(self._crl_setting, problem) from None

@@ -29,7 +29,11 @@ RECLAIM_INTERVAL_S = 20.0
 COLLECTED_BLOCKS_MAX = 500_000
 """With more allocated blocks, a full garbage collection could take over 15 ms. A node starts with about 250,000."""
 _DISCOUNTED_KEYS_MAX = 400_000  # all that fit into the default index
-_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8  # `mallopt` parameters from <malloc.h>
+# These are the parameters of `mallopt` from <malloc.h>.
+_M_TRIM_THRESHOLD = -1
+_M_TOP_PAD = -2
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
 
 
 def tune() -> None:

@@ -115,7 +115,8 @@ async def confirm(
             problems.clear()
             answers = await _first(needed, [ask(address_of(url)) for each in witnesses for url in each.peerURLs[:1]])
     except TimeoutError:
-        answers, needed = [], 1
+        answers = []
+        needed = 1
     if len(answers) < needed:
         details = "; ".join(f"{address}: {problem or 'confirmed'}" for address, problem in problems.items())
         raise DataKept(

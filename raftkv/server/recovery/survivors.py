@@ -198,8 +198,10 @@ def _check_comparable(candidates: Sequence[_OpenedSurvivor]) -> None:
     conflict = recovery.find_conflict([candidate.facts for candidate in candidates])
     if conflict is None:
         return
-    one, other = candidates[conflict.position], candidates[conflict.other]
-    path, other_path = one.survivor.path, other.survivor.path
+    one = candidates[conflict.position]
+    other = candidates[conflict.other]
+    path = one.survivor.path
+    other_path = other.survivor.path
     if conflict.reason == "cluster":
         problem = f"belongs to cluster {one.facts.cluster:x}, but {other_path} belongs to {other.facts.cluster:x}"
         raise StoreForeign(path, problem, "specify directories from a single cluster")
@@ -216,7 +218,8 @@ def _rebuild_state(
 
     If the state is damaged but the log was never compacted, the state is rebuilt from the log alone.
     """
-    log, survivor = best.log, best.survivor
+    log = best.log
+    survivor = best.survivor
     state_name = survivor.newest_state() if log is None else log.state_name
     notes: list[str] = []
     if log is not None and log.last_index() == 0:
@@ -251,7 +254,8 @@ def _replay(
     Args:
         source_path: the path to show in error messages instead of the temporary `target`.
     """
-    log, damage = best.log, list(best.damage)
+    log = best.log
+    damage = list(best.damage)
     with _opened_state(target, source_path) as state:
         unfinished.undo(state)
         mended = mend(state)  # before the log, whose commands would build on a key that has come back
@@ -259,7 +263,8 @@ def _replay(
         known_commit_index = machine.applied_index
         conf_changed = False
         if log is not None:
-            first, last = log.first_index(), log.last_index()
+            first = log.first_index()
+            last = log.last_index()
             if first - 1 <= machine.applied_index <= last:
                 known_commit_index = max(known_commit_index, log.hard_state.commit)
                 conf_changed = _apply_missing_entries(log, machine)

@@ -44,7 +44,8 @@ class NodeConditions:
         self._admission_check = admission_check
         self._server = client_server
         self._tls = tls
-        self._corruption_check, self._storage = corruption_check, storage
+        self._corruption_check = corruption_check
+        self._storage = storage
 
     def active(self) -> list[ActiveCondition]:
         """Return the conditions that hold now. A name recurs if it holds for several members or certificates."""
@@ -79,10 +80,13 @@ class NodeConditions:
             yield ActiveCondition("scrub_overdue")
 
     def _resources(self) -> Iterator[ActiveCondition]:
-        space, quota_bytes, server = self._node.space, self._node.config.quota_backend_bytes, self._server
+        space = self._node.space
+        quota_bytes = self._node.config.quota_backend_bytes
+        server = self._server
         if space.disk.is_full or space.disk.is_low:
             name = "disk_full" if space.disk.is_full else "disk_low"
-            free_mib, wanted_mib = space.disk.free_bytes >> 20, -(-space.disk.wanted_bytes >> 20)
+            free_mib = space.disk.free_bytes >> 20
+            wanted_mib = -(-space.disk.wanted_bytes >> 20)
             yield ActiveCondition(name, f"{free_mib} MiB are free, and writes and maintenance need {wanted_mib} MiB")
         if (used_bytes := self._node.status().state_bytes_in_use) > DATABASE_FULL * quota_bytes:
             yield ActiveCondition("database_full", f"{used_bytes} of {quota_bytes} bytes are in use")
@@ -94,7 +98,8 @@ class NodeConditions:
             yield ActiveCondition("connections_full", f"the limit is {server.connections_max} connections")
 
     def _members(self) -> Iterator[ActiveCondition]:
-        node, status = self._node, self._raft.status()
+        node = self._node
+        status = self._raft.status()
         if node.node_id in status.conf.members() and not status.conf.is_voter(node.node_id):
             yield ActiveCondition("learner")
         for peer, progress in sorted(status.progress.items()):

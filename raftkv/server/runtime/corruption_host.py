@@ -88,7 +88,8 @@ class NodeCorruptionHost(RaftView):
 
     def on_corrupt_state(self, verdict: StateHashVerdict) -> None:
         """Log that this node's state is corrupt and, if that is safe, mark its data directory to be rebuilt."""
-        storage, raft = self._storage, self._raft
+        storage = self._storage
+        raft = self._raft
         # `verdict.hash` is the majority's state hash at the log index `verdict.index`.
         local_hash = storage.machine.hashes.at(verdict.index) or 0
         can_rebuild = self.can_rebuild() and verdict.sentence is Sentence.REPAIR

@@ -50,10 +50,18 @@ class NodeHealth:
         activity: Activity,
         slow_log: SlowLog,
     ) -> None:
-        self._node, self._replica, self._raft, self._driver = node, replica, replica.raft, driver
-        self._log_writer, self._requests, self._admission_host = log_writer, requests, admission_host
-        self._leader_probe, self._serving_status, self._read_probe = leader_probe, serving_status, read_probe
-        self._activity, self._slow_log = activity, slow_log
+        self._node = node
+        self._replica = replica
+        self._raft = replica.raft
+        self._driver = driver
+        self._log_writer = log_writer
+        self._requests = requests
+        self._admission_host = admission_host
+        self._leader_probe = leader_probe
+        self._serving_status = serving_status
+        self._read_probe = read_probe
+        self._activity = activity
+        self._slow_log = slow_log
         self._log = structlog.get_logger().bind(node=node.config.name)
         self._first_state = FirstState(replica, node.machine.applied_index, self.update)
         self._commit_watch = CommitWatch(node.config)
@@ -83,9 +91,14 @@ class NodeHealth:
             asyncio.get_running_loop().call_soon(self._requests.fail_all, verdict.out_of_service)
 
     def _gather_facts(self) -> Facts:
-        node, raft, probe, status = self._node, self._raft, self._read_probe, self._serving_status
+        node = self._node
+        raft = self._raft
+        probe = self._read_probe
+        status = self._serving_status
         standing = self._admission_host.update()
-        machine, leader, awaited = node.machine, node.leader, self._replica.awaited_index
+        machine = node.machine
+        leader = node.leader
+        awaited = self._replica.awaited_index
         has_backlog = raft.commit - machine.applied_index > node.config.apply_lag_max and not probe.is_excused
         probe.update(
             leader, machine.applied_index, awaited, machine.is_applying, lacks_entries=awaited > raft.log.stable

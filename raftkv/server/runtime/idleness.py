@@ -50,11 +50,13 @@ class Idleness:
 
     def ticks_to_sleep(self) -> int:
         """Return the number of ticks until the node must wake up. A result of 1 or less means that it cannot sleep."""
-        raft, log = self._raft, self._raft.log
+        raft = self._raft
+        log = self._raft.log
         # The node is busy if its log has changed, or if an entry is not yet durable (`stable`) or not yet applied. It
         # is also busy while there is no leader, and during a leadership transfer.
         if not self._last_index == log.last == log.stable == log.applied:
-            self._last_index, self._log_changed_at_tick = log.last, raft.now
+            self._last_index = log.last
+            self._log_changed_at_tick = raft.now
         if not raft.leader or raft.lead_transferee:
             self._busy_at_tick = raft.now
         if raft.now - self._busy_at_tick < IDLE_AFTER_TICKS or raft.now - self._log_changed_at_tick < SETTLE_TICKS:
@@ -63,7 +65,9 @@ class Idleness:
 
     def ticks_until_due(self, elapsed_ticks: int = 0) -> int:
         """Return the length of an idle node's sleep, of which `elapsed_ticks` are over."""
-        raft, config, ticks_max = self._raft, self._raft.config, elapsed_ticks + SLEEP_TICKS_MAX
+        raft = self._raft
+        config = self._raft.config
+        ticks_max = elapsed_ticks + SLEEP_TICKS_MAX
         if raft.role is Role.LEADER:
             return min(ticks_max, config.heartbeat_ticks - raft.heartbeat_elapsed)
         # `learned_timeout` is the election timeout, adapted to the observed gaps between heartbeats. It is 0 at first.

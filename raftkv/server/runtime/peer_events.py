@@ -42,8 +42,12 @@ class PeerEvents:
         self._raft = replica.raft
         self._peers = peers
         self._admission_check = admission_check
-        self._leases, self._corruption_check, self._leader_probe = leases, corruption_check, leader_probe
-        self._health, self._turn_scheduler, self._tasks = health, turn_scheduler, tasks
+        self._leases = leases
+        self._corruption_check = corruption_check
+        self._leader_probe = leader_probe
+        self._health = health
+        self._turn_scheduler = turn_scheduler
+        self._tasks = tasks
 
     def name_of(self, peer: NodeId) -> str:
         """Return the name of a member, or "" if it is unknown."""

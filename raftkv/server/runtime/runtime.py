@@ -116,17 +116,33 @@ class Runtime:
         tracer: CommandTracer,
         slow_log: SlowLog,
     ) -> None:
-        self._node, self._storage, self._replica, self._raft = node, storage, replica, replica.raft
-        self._turn_scheduler, self._tasks, self._log_writer = turn_scheduler, tasks, log_writer
+        self._node = node
+        self._storage = storage
+        self._replica = replica
+        self._raft = replica.raft
+        self._turn_scheduler = turn_scheduler
+        self._tasks = tasks
+        self._log_writer = log_writer
         self._peers = peers
         self._incoming = incoming
         self._peer_events = peer_events
         self._admission_check = admission_check
-        self._requests, self._leases, self._members, self._commit_notices = requests, leases, members, commit_notices
-        self._snapshot_sender, self._compaction, self._file_pins = snapshot_sender, compaction, file_pins
-        self._corruption_check, self._health, self._activity = corruption_check, health, activity
-        self._tracer, self._slow_log = tracer, slow_log  # `_tracer.timings` is empty unless a command is being timed
-        self._config, self._measures, self._clock = node.config, node.measures, node.clock
+        self._requests = requests
+        self._leases = leases
+        self._members = members
+        self._commit_notices = commit_notices
+        self._snapshot_sender = snapshot_sender
+        self._compaction = compaction
+        self._file_pins = file_pins
+        self._corruption_check = corruption_check
+        self._health = health
+        self._activity = activity
+        # `_tracer.timings` is empty unless a command is being timed.
+        self._tracer = tracer
+        self._slow_log = slow_log
+        self._config = node.config
+        self._measures = node.measures
+        self._clock = node.clock
         self._loop = asyncio.get_running_loop()
         self._log = structlog.get_logger().bind(node=node.config.name)
         self._use_machine(storage.machine)
@@ -176,7 +192,8 @@ class Runtime:
 
     def on_messages(self, caller: PeerCaller, messages: list[PeerMessage]) -> None:
         """Handle a batch of messages from a peer."""
-        sender, store = caller.node, caller.greeting.store
+        sender = caller.node
+        store = caller.greeting.store
         if not self._admission_check.trusts(caller):
             messages = [message for message in messages if self._admission_check.screen(caller, message)]
         if self._ticker.skipped_ticks:

@@ -90,7 +90,8 @@ class Ticker:
         self._timer = self._loop.call_at(self._next_tick_at + skipped_ticks * self._tick_s, self._on_timer)
 
     def _on_timer(self) -> None:
-        now, skipped = self._loop.time(), self.skipped_ticks
+        now = self._loop.time()
+        skipped = self.skipped_ticks
         late_s = max(0.0, now - self._next_tick_at - skipped * self._tick_s)
         due_ticks = int(late_s / self._tick_s) + 1
         # More than one due tick means that the loop has stalled. Postpone the ticks, but only once.

@@ -65,7 +65,9 @@ class KeySampler(Sampler):
 
         This sampler ignores `lease_store_keys`, the part of `writes` that concerns leases.
         """
-        window, start, end = self._window, self._window_start, self._window_end
+        window = self._window
+        start = self._window_start
+        end = self._window_end
         # Most database keys sort after `end`, so that bound is tested first.
         store_keys = [store_key for store_key in writes if end > store_key >= start]
         for store_key in store_keys:
@@ -103,7 +105,8 @@ class KeySampler(Sampler):
         return sample
 
     def _has_key_to_log(self, store_keys: Iterable[bytes]) -> bool:
-        start, end = self._prefix_start, self._prefix_end
+        start = self._prefix_start
+        end = self._prefix_end
         return any(store_key != self._unlogged_key for store_key in store_keys if end > store_key >= start)
 
     def _log_changes(self, writes: StoreWrites) -> None:

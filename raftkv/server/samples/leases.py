@@ -83,7 +83,8 @@ class LeaseSampler(Sampler):
             self._has_changed = True
 
     def sample(self) -> Sample | None:
-        machine, request = self._machine, self._request
+        machine = self._machine
+        request = self._request
         if self._has_changed:
             self._lease_ids = list(islice(machine.leases, request.offset, request.offset + request.limit))
             self._queue_scans()

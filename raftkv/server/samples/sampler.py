@@ -69,7 +69,8 @@ def scan_step(machine: StateMachine, start: bytes, end: bytes, count_max: int) -
 
     Return the entries and the start of the next step. That start equals `end` if the scan is complete.
     """
-    entries, read_bytes = {}, 0
+    entries = {}
+    read_bytes = 0
     for store_key, value in _entries(machine, start, end):
         entries[store_key] = value
         read_bytes += len(store_key)
@@ -124,7 +125,9 @@ class VersionEncoder:
     def encode(self, sample: Sample, change_ids: Sequence[bytes]) -> None:
         """Add the missing versions to `sample`. `change_ids` are all versions that the sample refers to."""
         self._sent_ids.intersection_update(change_ids)
-        reader, versions, read_bytes = self._machine.reader(), sample.new_versions, 0
+        reader = self._machine.reader()
+        versions = sample.new_versions
+        read_bytes = 0
         for change_id in (*change_ids[self._first_row :], *change_ids[: self._first_row]):
             if change_id not in self._sent_ids:
                 if read_bytes >= READ_BYTES_MAX:
@@ -160,10 +163,12 @@ class LeaseEncoder:
     def encode(self, sample: Sample, lease_ids: Sequence[int]) -> None:
         """Fill `sample.lease_ids` and `sample.changed_leases`. The caller adds each lease's keys."""
         sample.lease_ids.extend(lease_ids)
-        times, now = self._expiry_times(lease_ids), self._clock()
+        times = self._expiry_times(lease_ids)
+        now = self._clock()
         for lease in lease_ids:
             expires_at = times.get(lease)
             if lease not in self._sent_ids or expires_at != self._sent_expiry_times.get(lease):
                 remaining_s = None if expires_at is None else expires_at - now
                 sample.changed_leases.add(id=lease, ttl_ms=self._machine.leases[lease].ttl_ms, remaining_s=remaining_s)
-        self._sent_ids, self._sent_expiry_times = set(lease_ids), times
+        self._sent_ids = set(lease_ids)
+        self._sent_expiry_times = times

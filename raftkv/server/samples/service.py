@@ -50,10 +50,13 @@ class SampleService:
 
     async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
         """Send samples until the client disconnects or loses its rights, or the node stops."""
-        request, node, caller = SampleRequest.FromString(raw), self._node, self._access.caller(context)
+        request = SampleRequest.FromString(raw)
+        node = self._node
+        caller = self._access.caller(context)
         if not 1 <= request.limit <= LIMIT_MAX:
             raise InvalidField("limit", f"must be from 1 to {LIMIT_MAX}")
-        loop, has_restarted = asyncio.get_running_loop(), False
+        loop = asyncio.get_running_loop()
+        has_restarted = False
         while True:
             # Start a new sampler whenever `steps` ends. This checks the stream limit and the caller's rights again.
             with contextlib.closing(self._run_sampler(request, caller)) as steps:
@@ -81,7 +84,8 @@ class SampleService:
         if self._stream_count >= STREAMS_MAX:
             raise TooManyRequests("sample_streams", RETRY_AFTER_S)  # the string names the limit that was reached
         # `machine` is the state machine. Its `auth.revision` grows whenever users or roles change.
-        machine, auth_revision = self._node.machine, self._node.machine.auth.revision
+        machine = self._node.machine
+        auth_revision = self._node.machine.auth.revision
         spilled_batches = machine.spilled_batches
         sampler = self._create_sampler(request, caller)
         machine.write_observers.append(sampler.observe)

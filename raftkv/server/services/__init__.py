@@ -51,7 +51,8 @@ class Services:
 
     def __init__(self, server: MethodServer, node: NodeApi, *service_factories: Callable[[Access], Service]) -> None:
         admission = Admission(node.config, node.environment)
-        self.inflight, self.inflight_reads = admission.inflight, admission.inflight_reads
+        self.inflight_reads = admission.inflight_reads
+        self.inflight = admission.inflight
         """Counts in-flight requests, except administrative requests and calls that may wait indefinitely."""
         config = node.config
         self.buffers = server.buffers = Buffers(

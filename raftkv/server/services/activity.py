@@ -95,9 +95,13 @@ class ActivityService:
     async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
         """Send reports until the client disconnects or the node stops. `raw` is a serialized FollowRequest."""
         interval_s = SLOW_INTERVAL_S if FollowRequest.FromString(raw).slow else INTERVAL_S
-        loop, measures, caller = asyncio.get_running_loop(), self._measures, self._access.caller(context)
-        writes, reads = _HistogramDelta(measures.writes), _HistogramDelta(measures.reads)
-        reported_failures, facts_due_at = measures.writes_failed, 0.0
+        loop = asyncio.get_running_loop()
+        measures = self._measures
+        caller = self._access.caller(context)
+        writes = _HistogramDelta(measures.writes)
+        reads = _HistogramDelta(measures.reads)
+        reported_failures = measures.writes_failed
+        facts_due_at = 0.0
         with self._activity.subscribe() as subscription:
             while True:
                 caller.check_root()  # the permission may have been revoked since the call began
@@ -120,7 +124,8 @@ class ActivityService:
     def _facts(self) -> NodeFacts:
         import psutil  # imported lazily to save startup time and memory on nodes that nobody watches
 
-        config, scrub = self._node.config, self._node.scrub.report()
+        config = self._node.config
+        scrub = self._node.scrub.report()
         settings = {name: str(getattr(config, name)).lower() for name in SHARED_SETTINGS}
         settings["auth_token"] = config.auth_token.partition(",")[0].strip()  # the rest names key files
         return NodeFacts(
@@ -145,7 +150,9 @@ class ActivityService:
 
     def _report(self, subscription: Subscription) -> ActivityReport:
         """Return a report of the node's current state and recent activity. Clear `subscription`."""
-        node, activity, raft = self._node, self._activity, self._activity.raft
+        node = self._node
+        activity = self._activity
+        raft = self._activity.raft
         log = raft.log
         report = ActivityReport(
             at=activity.clock(),  # `leader_since` and `written_at` use this clock too

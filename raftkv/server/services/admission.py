@@ -45,7 +45,8 @@ class RateLimiter:
         """
         account = caller.rate_limit_key  # the user id, or the IP address if there is no user
         # `wait_s` returns the time until the account's bucket holds a token; 0 if it holds one already.
-        requests_wait_s, bytes_wait_s = self._requests.wait_s(account), self._bytes.wait_s(account)
+        requests_wait_s = self._requests.wait_s(account)
+        bytes_wait_s = self._bytes.wait_s(account)
         if requests_wait_s or bytes_wait_s:
             limit = "client_requests_per_s" if requests_wait_s > bytes_wait_s else "client_bytes_per_s"
             raise TooManyRequests(limit, max(requests_wait_s, bytes_wait_s, RETRY_AFTER_S))
@@ -77,7 +78,8 @@ class Admission:
     """The limits of one node."""
 
     def __init__(self, config: NodeConfig, environment: Environment) -> None:
-        clock, uniform = environment.clock, environment.random.uniform
+        clock = environment.clock
+        uniform = environment.random.uniform
         rates = (config.client_requests_per_s, config.client_bytes_per_s)
         self.rate_limiter = RateLimiter(*rates, clock) if any(rates) else None
         self.inflight = Inflight(config.inflight_requests_max, config.inflight_bytes_max, clock, uniform)

@@ -99,7 +99,8 @@ class AuthService:
         A member that is out of service logs in only root, who must be able to examine and defragment it. Other
         users with the root role count only where a revocation of that role would arrive.
         """
-        request, verdict = pb.AuthenticateRequest.FromString(raw), self._node.verdict
+        request = pb.AuthenticateRequest.FromString(raw)
+        verdict = self._node.verdict
         if request.name != ROOT:
             has_root_role = ROOT in _copy_user(self._node.machine.auth, request.name).roles
             verdict.check(Needs.LOG if has_root_role else Needs.DATA)
@@ -132,7 +133,8 @@ class AuthService:
             raise AuthNotEnabled
         # Read the auth revision before checking the password. If the password changes during the check, the token will
         # carry a revision from before that change, and will therefore be invalid.
-        user, revision = _copy_user(auth, request.name), auth.revision
+        user = _copy_user(auth, request.name)
+        revision = auth.revision
         attempt = self._passwords.attempt(context.peer_address, request.name, user.password_hash)
         if not await self._passwords.check(attempt, request.password):
             self._report_failure(request, context, "AUTH_FAILED")

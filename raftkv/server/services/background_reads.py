@@ -108,7 +108,8 @@ class BackgroundReads:
             return await self._range(request, context)
 
     async def _range(self, request: RangeRequest, context: Context | None) -> Payload:
-        node, reader = self._node, self._node.machine.reader()
+        node = self._node
+        reader = self._node.machine.reader()
         read = Read(request, reader.cutoff(reader.check_revision(request.revision)))
 
         def lazy_response() -> LazyResponse:
@@ -137,7 +138,9 @@ class BackgroundReads:
             Refused: FUTURE_REVISION or COMPACTED.
         """
         node = self._node
-        durations, started_at = node.measures.ranges, node.clock()  # `timer` would slow down the most common read
+        # `timer` would slow down the most common read.
+        durations = node.measures.ranges
+        started_at = node.clock()
         try:
             response = node.machine.range(request)
         except Refused:
@@ -165,7 +168,8 @@ class BackgroundReads:
         else:
             node.measures.operations.add_txn(request, response, is_read_only=True)
             return encoded
-        reader, builder = self._view_reader(), ResponseBuilder(0)
+        reader = self._view_reader()
+        builder = ResponseBuilder(0)
         await self._check_work(request, reader)
         lazy_response = builder.to_lazy(await self._run(txn.read_txn(reader, request, builder)))
         node.measures.operations.add_txn(request, cast("TxnResponse", lazy_response.response), is_read_only=True)
@@ -228,7 +232,9 @@ class BackgroundReads:
         reader = self._view_reader()
 
         def encode(bytes_max: int, kept_bytes_max: int) -> Steps[tuple[list[bytes] | None, int]]:
-            parts, part, size = [], bytearray(), 0
+            parts = []
+            part = bytearray()
+            size = 0
             for key in keys_of(reader, lease):
                 if (size := size + len(key) + 4) > bytes_max:
                     raise TooLarge
@@ -443,14 +449,18 @@ def _chunks(reader: Reader, request: RangeRequest) -> Generator[RangeResponse, N
     revision = reader.check_revision(request.revision)
     limit = max(0, request.limit)
     count = 0
-    chunk, chunk_bytes, keys_max = RangeResponse(), 0, float(FIRST_CHUNK_KEYS)
+    chunk = RangeResponse()
+    chunk_bytes = 0
+    keys_max = float(FIRST_CHUNK_KEYS)
     for key, key_meta in _keys_in_range(reader, request, revision):
         count += 1
         if request.count_only or (limit and count > limit):
             continue
         if len(chunk.kvs) >= keys_max or chunk_bytes >= CHUNK_BYTES:
             yield chunk
-            chunk, chunk_bytes, keys_max = RangeResponse(), 0, 4 * keys_max
+            chunk = RangeResponse()
+            chunk_bytes = 0
+            keys_max = 4 * keys_max
         value = b"" if request.keys_only else reader.value(key, key_meta)
         reader.fill_key_value(chunk.kvs.add(), key, key_meta, value)
         chunk_bytes += len(key) + len(value) + 32

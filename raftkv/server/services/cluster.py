@@ -92,7 +92,8 @@ class ClusterService:
 
     async def _execute_on_leader(self, caller: Caller, method_name: str, raw: bytes, deadline: float | None) -> bytes:
         """Execute the serialized request `raw` locally if this node is the leader, and otherwise forward it."""
-        node, loop = self._node, asyncio.get_running_loop()
+        node = self._node
+        loop = asyncio.get_running_loop()
         retry_deadline = loop.time() + node.config.request_timeout_s
         if deadline is not None:
             retry_deadline = min(retry_deadline, deadline)

@@ -89,12 +89,10 @@ class ElectionService:
             raise NotElected from None
         response = CampaignResponse()
         leader = response.leader
-        leader.name, leader.key, leader.rev, leader.lease = (
-            request.name,
-            held_key.key,
-            held_key.create_revision,
-            held_key.lease,
-        )
+        leader.name = request.name
+        leader.key = held_key.key
+        leader.rev = held_key.create_revision
+        leader.lease = held_key.lease
         response.header.revision = held_key.revision  # the revision at which the key was found to be the oldest
         fill_header(self._node, response.header)
         return response.SerializeToString()

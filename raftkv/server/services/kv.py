@@ -266,10 +266,13 @@ class KVService:
 
     async def _wait_for_sweep(self, deadline: float | None) -> None:
         """Without a deadline, wait for as long as the sweep advances."""
-        loop, last_position, wait_until = asyncio.get_running_loop(), None, 0.0
+        loop = asyncio.get_running_loop()
+        last_position = None
+        wait_until = 0.0
         while position := self._node.machine.sweep_position:
             if position != last_position:
-                last_position, wait_until = position, deadline or loop.time() + self._node.config.request_timeout_s
+                last_position = position
+                wait_until = deadline or loop.time() + self._node.config.request_timeout_s
             if loop.time() >= wait_until:
                 raise RequestTimeout(TimeoutKind.APPLY, executed="unknown")
             await asyncio.sleep(SWEEP_POLL_S)

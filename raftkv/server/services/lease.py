@@ -154,7 +154,8 @@ class LeaseService:
 
     async def time_to_live(self, raw: bytes, context: Context) -> Payload:
         """Return a lease's remaining time and, if requested, its keys."""
-        caller, request = self._access.caller(context), LeaseTimeToLiveRequest.FromString(raw)
+        caller = self._access.caller(context)
+        request = LeaseTimeToLiveRequest.FromString(raw)
         time_left = await self.ask_time_left(request, deadline_of(context))
         return await self.encode_time_to_live(caller, request, time_left, context)
 
@@ -242,7 +243,9 @@ class LeaseService:
         A long name or value also gives None. The client then sends its own transaction, to which the limits apply.
         """
         request = LeaseGrantRequest.FromString(raw)
-        name, value, lease = request.lock_name, request.lock_value, request.ID
+        name = request.lock_name
+        value = request.lock_value
+        lease = request.ID
         if not name or lease <= 0 or len(name) + len(value) > IN_GRANT_BYTES_MAX:
             return None
         if len(key := contender_key(name, lease)) > self._limits.key_bytes_max:
@@ -257,7 +260,9 @@ class LeaseService:
         # A free lock needs no sorted range, and takes the fast path of `simple_txns`.
         txn.compare.add(key=name + b"/", range_end=name + b"0", target=Compare.CREATE, create_revision=0)
         put = txn.success.add().request_put
-        put.key, put.value, put.lease = key, value, lease
+        put.key = key
+        put.value = value
+        put.lease = lease
         txn.failure.add().request_txn.CopyFrom(join)
         return txn.SerializeToString()
 
@@ -318,7 +323,8 @@ class LeaseService:
 def _encode_statuses(lease_ids: list[int]) -> bytes:
     """Encode the list of a `LeaseLeasesResponse`. This runs in a thread, in parts that each hold the GIL briefly."""
     runs = [sorted(lease_ids[first : first + 10_000]) for first in range(0, len(lease_ids), 10_000)]
-    in_order, parts = heapq.merge(*runs), []
+    in_order = heapq.merge(*runs)
+    parts = []
     while statuses := [LeaseStatus(ID=lease) for lease in islice(in_order, 1000)]:
         parts.append(LeaseLeasesResponse(leases=statuses).SerializeToString())
     return b"".join(parts)

@@ -57,7 +57,9 @@ class LockService:
         _check_fence(request.fence)
         if request.fence and not request.lease:
             raise InvalidField("lease", "must not be 0 when fence is set")
-        name, lease, deadline = request.name, request.lease, deadline_of(context)
+        name = request.name
+        lease = request.lease
+        deadline = deadline_of(context)
         try:
             with self._queue.waiters.hold(caller.rate_limit_key, len(raw)):  # enforces the limits on waiting calls
                 if request.fence:

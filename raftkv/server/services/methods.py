@@ -210,7 +210,9 @@ class MethodRegistry:
     def _unary(
         self, method: ServiceMethod, call: Callable[[bytes, Context], Awaitable[Payload]], counts: MethodCounts
     ) -> Callable[[bytes, Context], Awaitable[Payload]]:
-        node, inflight, rate_limiter = self._node, self._inflight_limit_for(method), self._rate_limiter_for(method)
+        node = self._node
+        inflight = self._inflight_limit_for(method)
+        rate_limiter = self._rate_limiter_for(method)
         # A budget limits how much work may start in one event-loop iteration. Each call takes CALL_COST from it.
         budget = self._admission.write_budget if method.mutates else self._admission.read_budget
         uses_budget = method.inflight_limited or method.waits_for_others
@@ -280,7 +282,8 @@ class MethodRegistry:
         stream: Callable[[bytes, Context], AsyncGenerator[bytes, None]],
         counts: MethodCounts,
     ) -> Callable[[bytes, Context], AsyncGenerator[bytes, None]]:
-        inflight, rate_limiter = self._inflight_limit_for(method), self._rate_limiter_for(method)
+        inflight = self._inflight_limit_for(method)
+        rate_limiter = self._rate_limiter_for(method)
 
         async def handle(request: bytes, context: Context) -> AsyncGenerator[bytes, None]:
             counts.started += 1

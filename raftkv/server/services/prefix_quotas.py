@@ -45,7 +45,9 @@ class PrefixQuotaService:
                 "max_keys", "either max_keys or max_bytes must be positive; delete the quota to remove both limits"
             )
         request.DiscardUnknownFields()
-        node, caller, deadline = self._node, self._access.caller(context), deadline_of(context)
+        node = self._node
+        caller = self._access.caller(context)
+        deadline = deadline_of(context)
         # *Restriction* is the collective term for users, roles and quotas. `propose_restriction` proposes the command
         # only if all members run a raftkv version that supports restrictions.
         await propose_restriction(node, caller, CommandKind.QUOTA_SET, request.SerializeToString(), deadline)
@@ -68,7 +70,8 @@ class PrefixQuotaService:
         """Delete a quota. The keys under its prefix are not deleted."""
         prefix = pb.QuotaDeleteRequest.FromString(raw).prefix
         _check_prefix(prefix)
-        caller, payload = self._access.caller(context), pb.QuotaDeleteRequest(prefix=prefix).SerializeToString()
+        caller = self._access.caller(context)
+        payload = pb.QuotaDeleteRequest(prefix=prefix).SerializeToString()
         result = await propose_restriction(self._node, caller, CommandKind.QUOTA_DELETE, payload, deadline_of(context))
         assert isinstance(result, pb.QuotaDeleteResponse), "expected the result of QUOTA_DELETE"
         return encode_response(self._node, result)
@@ -78,7 +81,8 @@ class PrefixQuotaService:
         key = pb.QuotaListRequest.FromString(raw).key
         caller = self._access.caller(context)
         await self._node.read_barrier(deadline_of(context))
-        rights, quotas = caller.rights(), self._node.machine.visible_quotas
+        rights = caller.rights()
+        quotas = self._node.machine.visible_quotas
         visible_quotas = [
             quotas.by_prefix[prefix].quota
             for prefix in quotas.prefixes

@@ -93,7 +93,8 @@ class StorageQuota:
         Raises:
             Corrupt, NoSpace: the corresponding alarm is active.
         """
-        node, inflight = self._node, self._inflight
+        node = self._node
+        inflight = self._inflight
         machine = node.machine
         if machine.alarms or node.out_of_service:
             self._check_alarms()
@@ -112,7 +113,8 @@ class StorageQuota:
 
         If the write would fit without the other in-flight requests but not with them, first wait for them to finish.
         """
-        node, inflight = self._node, self._inflight
+        node = self._node
+        inflight = self._inflight
         while (used_bytes := node.space.meter.used_bytes() + needed_bytes) < self._limit_bytes:
             if used_bytes + inflight.bytes - self._waiting_bytes < self._limit_bytes + IGNORED_INFLIGHT_BYTES:
                 return True

@@ -89,7 +89,8 @@ class SessionService:
         The routes are built lazily, after all services have registered their counters.
         """
         # The in-flight limits for writes and for reads. Keepalives are exempt from all limits.
-        writes, reads = self._admission.inflight, self._admission.inflight_reads
+        writes = self._admission.inflight
+        reads = self._admission.inflight_reads
         rate_limiter = self._admission.rate_limiter
 
         def route(name: str, handler: RequestHandler, inflight: Inflight | None) -> Route:
@@ -186,7 +187,8 @@ class SessionService:
         # If the request has no lease id, `build_grant_command` picks a random one. Should that id be in use already,
         # the grant is refused.
         command = self._lease.build_grant_command(request.stream.caller, payload)
-        encode, lock = self._lease.encode_result, self._lease.build_lock_command(payload)
+        encode = self._lease.encode_result
+        lock = self._lease.build_lock_command(payload)
         self._mutate(request, message, CommandKind.LEASE_GRANT, command, encode, uses_space=True, lock=lock)
 
     def _grant_and_lock(self, request: StreamRequest, kind: CommandKind, grant: bytes, lock: bytes) -> None:
@@ -231,7 +233,8 @@ class SessionService:
         request.stream.respond_when_done(request, renewal, self._lease.encode_keep_alive_response)
 
     def _lease_time_to_live(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        stream, query = request.stream, LeaseTimeToLiveRequest.FromString(payload)
+        stream = request.stream
+        query = LeaseTimeToLiveRequest.FromString(payload)
 
         async def ask() -> Payload | Read:
             time_left = await self._lease.ask_time_left(query, request.deadline)
@@ -254,7 +257,8 @@ class SessionService:
             resolve(result.session if isinstance(result, SessionOpened) else 0)
             return _encode_open_response(result)
 
-        request.encode_result, request.on_not_executed = encode, partial(resolve, 0)
+        request.encode_result = encode
+        request.on_not_executed = partial(resolve, 0)
         self._node.submit_with_waiter(request, kind, command, request.deadline)
 
     def _close(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
@@ -345,7 +349,8 @@ class SessionService:
 
 def _session_command(message: pb.SessionRequest, kind: CommandKind, payload: bytes) -> tuple[CommandKind, bytes]:
     """Return the command for a mutation, wrapped in a SESSION_CALL if the message has a session and sequence number."""
-    session, seq = message.session, message.seq
+    session = message.session
+    seq = message.seq
     if not (session or seq):
         return kind, payload
     first_incomplete = message.first_incomplete  # the client has the responses to all lower sequence numbers

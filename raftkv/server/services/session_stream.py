@@ -317,7 +317,8 @@ class SessionStreamHandler:
         """Start the deferred requests in order, as the budgets allow."""
         while self._deferred:
             first_message = next(iter(self._deferred.values()))
-            budget, charged_count = self._budget_of(first_message), min(len(self._deferred), REQUESTS_PER_BUDGET_CHECK)
+            budget = self._budget_of(first_message)
+            charged_count = min(len(self._deferred), REQUESTS_PER_BUDGET_CHECK)
             await budget.wait(charged_count + MESSAGE_COST)
             # Requests that arrived during the wait join the batch, so that their responses share a message.
             count = min(len(self._deferred), REQUESTS_PER_BUDGET_CHECK)
@@ -560,7 +561,8 @@ class SessionStreamHandler:
 
     def _count_as_read(self, request: StreamRequest) -> None:
         """Move a paused request to the limit on reads. Otherwise a client that does not read could block all writes."""
-        writes, reads = request.route.inflight, self._admission.inflight_reads
+        writes = request.route.inflight
+        reads = self._admission.inflight_reads
         writes.leave(request.size)
         try:
             reads.enter(request.size)

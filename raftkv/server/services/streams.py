@@ -195,7 +195,8 @@ class Streams:
             self._stall_timer = self._loop.call_later(STALL_S_MAX, self._end_stalled_streams)
         elif not verdict.stuck and self._stall_timer is not None:
             self._stall_timer.cancel()
-            self._stall_timer, self._is_stall_long = None, False
+            self._stall_timer = None
+            self._is_stall_long = False
         # A node whose disk hangs across an election can seem cut off from the new leader.
         self._has_disk_stalled = bool(verdict.stuck) and (self._has_disk_stalled or DISK_STALLED in verdict.reasons)
         if reason := verdict.out_of_service or verdict.stuck:

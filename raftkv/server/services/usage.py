@@ -26,7 +26,10 @@ class UsageService:
     """Serves raftkv.v1.Usage, which etcd does not have."""
 
     def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads, quota: StorageQuota) -> None:
-        self._node, self._access, self._reads, self._quota = node, access, reads, quota
+        self._node = node
+        self._access = access
+        self._reads = reads
+        self._quota = quota
 
     def service(self) -> Service:
         """Return the service, ready to be registered."""
@@ -48,7 +51,8 @@ class UsageService:
     async def largest(self, raw: bytes, context: Context) -> bytes:
         """Return the large folders, as of the node's last measurement."""
         pb.LargestRequest.FromString(raw)
-        response, meter = pb.LargestResponse(), self._node.growth
+        response = pb.LargestResponse()
+        meter = self._node.growth
         if meter.keys is not None:
             response.total.CopyFrom(
                 pb.KeyUsage(keys=meter.keys.count, current_bytes=meter.keys.size, history_bytes=meter.protected_bytes)

@@ -121,7 +121,8 @@ class WatchService:
     async def _serve(self, stream: Stream, caller: Caller) -> None:
         rate_limiter = self._admission.rate_limiter
         buffer = StreamBuffer(self._hub, self._writers.call_soon, self._encode_header, STREAM_BYTES_MAX)
-        buffer.on_overfull, buffer.response_cost = stream.context.set_queued_bytes, stream.context.response_cost
+        buffer.on_overfull = stream.context.set_queued_bytes
+        buffer.response_cost = stream.context.response_cost
         watches = _Watches(
             self._hub,
             buffer,

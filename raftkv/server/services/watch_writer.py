@@ -44,7 +44,8 @@ class WriterQueue:
             self.call_soon(self._run)
 
     def _run(self) -> None:
-        writers, bytes_left = self._writers, ITERATION_BYTES
+        writers = self._writers
+        bytes_left = ITERATION_BYTES
         for _ in range(len(writers)):  # a writer that queues again waits for the next iteration
             writer = writers.popleft()
             writer.is_queued = False
@@ -80,7 +81,8 @@ class WatchWriter:
         self.is_queued = False
         self._is_hurried = False  # whether a turn outside of the queue is scheduled
         self._is_paused = self._is_closed = False
-        buffer.on_events, buffer.on_reply = self._ask_for_turn, self._hurry
+        buffer.on_events = self._ask_for_turn
+        buffer.on_reply = self._hurry
 
     def close(self) -> None:
         """Write nothing more, and start no more tasks."""
@@ -106,7 +108,8 @@ class WatchWriter:
         """Write up to about `TURN_BYTES`. Return the cost in bytes, which is higher for the gateway's JSON."""
         if self._is_paused or self._is_closed:
             return 0
-        buffer, written = self._buffer, 0
+        buffer = self._buffer
+        written = 0
         try:
             while buffer.responses:
                 if written >= TURN_BYTES:

@@ -757,7 +757,8 @@ def _parse_initial_members(config: NodeConfig) -> dict[str, str]:
         raise ConfigError(
             "initial_cluster", f"this node, {config.name}, is not among the members: {', '.join(members)}{hint}"
         )
-    own_address, listen_peer = members[config.name], config.listen_peer
+    own_address = members[config.name]
+    listen_peer = config.listen_peer
     # The node must listen on its address in `initial_cluster`, unless `advertise_peer` is set. Listening on a wildcard
     # such as 0.0.0.0 is also accepted, on any port, because a container's ports may be mapped.
     listen_addresses = listen_peer.split(",")

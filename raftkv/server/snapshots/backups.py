@@ -133,7 +133,8 @@ class Backups:
         outcome: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
 
         async def produce() -> None:
-            storage, machine = self._storage, self._storage.machine
+            storage = self._storage
+            machine = self._storage.machine
             failure: Exception | None = None
             try:
                 async with storage.budget.long_reads.interruptible("this attempt at a backup"):  # both keep tables
@@ -168,7 +169,8 @@ class Backups:
         return stream
 
     async def _produce_in_worker(self, output: socket.socket, portable: bool, compact: bool) -> None:
-        storage, worker = self._storage, WorkerProcess()
+        storage = self._storage
+        worker = WorkerProcess()
         self._has_worker = True
         try:
             async with (

@@ -26,7 +26,8 @@ class CheckedRecords:
         return self._check() if self._needs_check else self._state.iterate(b"", None)
 
     def _check(self) -> Iterator[Entry]:
-        check, has_dropped = StateCheck(stored_header(self._state.iterate)), False
+        check = StateCheck(stored_header(self._state.iterate))
+        has_dropped = False
         for entry in self._state.iterate(b"", None):
             if check.add(*entry) or not self._drops_compacted:
                 yield entry

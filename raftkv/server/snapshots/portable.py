@@ -64,7 +64,9 @@ class PortableBackup:
         self._database = database
         self._appendix_bytes = appendix_bytes
         self._appendix = self.preview()
-        self.meta, self.size, self.digest = self._appendix.meta, database.size, database.digest
+        self.meta = self._appendix.meta
+        self.size = database.size
+        self.digest = database.digest
 
     def preview(self) -> SnapshotParser:
         """Like `Backup.preview`, but the records lack their keys and values."""

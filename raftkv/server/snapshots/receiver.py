@@ -83,7 +83,8 @@ class SnapshotReceiver:
                 self._cancellable_transfer.cancel()  # its sender has disconnected or is no longer the leader
             self._cancellable_transfer = asyncio.current_task()
             async with self._lock:
-                budget, total_bytes = self._storage.budget, header.total_bytes
+                budget = self._storage.budget
+                total_bytes = header.total_bytes
                 budget.resume(self._remove_received)
                 try:
                     # The file and the state that is built from it. Not every file system frees the one for the other.

@@ -131,7 +131,8 @@ class SnapshotSender:
     async def _write_in_worker(self) -> SnapshotFile:
         """Copy the current state, and let a worker process write a snapshot file from the copy."""
         async with copy_of_state(self._storage, COPY_NAME) as (copy, header_record):
-            meta, worker = self._current_meta(), WorkerProcess()
+            meta = self._current_meta()
+            worker = WorkerProcess()
             # In a thread, `create_with` calls the lambda to write the file, and adds the file to the spool. If this
             # task is cancelled, `worker.cancel` kills the worker to unblock the thread.
             return await in_stoppable_thread(
@@ -146,7 +147,9 @@ class SnapshotSender:
 
     async def _send(self, peer: NodeId, index: Index, term: Term) -> None:
         log = structlog.get_logger().bind(peer=f"{peer:x}")
-        snapshot_index, ok, budget = index, False, self._storage.budget
+        snapshot_index = index
+        ok = False
+        budget = self._storage.budget
         budget.resume(self._spool.discard)
         machine = self._storage.machine
         try:

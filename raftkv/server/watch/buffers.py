@@ -275,7 +275,8 @@ class StreamBuffer:
             return
         begin = 0
         while begin < len(events):
-            end, size = begin + 1, len(prefix) + len(_FRAGMENT_FIELD) + len(events[begin])
+            end = begin + 1
+            size = len(prefix) + len(_FRAGMENT_FIELD) + len(events[begin])
             while end < len(events) and size + len(events[end]) < FRAGMENT_BYTES:
                 size += len(events[end])
                 end += 1

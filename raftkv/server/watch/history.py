@@ -212,7 +212,8 @@ class ChunkPlan:
 
     def read_small(self, reader: Reader, cost_max: int) -> HistoryChunk:
         """Like `read`, but raise TooMuchWork if the first revision alone costs more than `cost_max`."""
-        match, is_watched = self._matcher.match, self._matcher.watched_predicate()
+        match = self._matcher.match
+        is_watched = self._matcher.watched_predicate()
         changes: dict[tuple[bytes, bytes | None], list[WatchChange]] = {}
         remaining_revisions = self._revisions_max
         matched_bytes = matched_count = last_revision = 0
@@ -227,7 +228,8 @@ class ChunkPlan:
                 seek_cost=self._seek_cost,
             ):
                 for event in events:
-                    change, is_needed = WatchChange(last_revision, event), False
+                    change = WatchChange(last_revision, event)
+                    is_needed = False
                     for watch in match(event.kv.key):
                         if last_revision >= self._needed_from[watch]:
                             changes.setdefault((watch.key, watch.stop), []).append(change)
@@ -247,7 +249,8 @@ class ChunkPlan:
 
     def _keys_to_look_up(self, reader: Reader) -> list[bytes]:
         """Return the watched keys if their own histories may be cheaper to read than all changes."""
-        watches, revisions = self._needed_from, reader.revision - self.first_revision
+        watches = self._needed_from
+        revisions = reader.revision - self.first_revision
         if len(watches) * REVISIONS_PER_LOOKUP > min(revisions, THREAD_REVISIONS_MAX):
             return []
         return [each.key for each in watches] if all(each.stop == each.key + b"\0" for each in watches) else []
@@ -255,7 +258,8 @@ class ChunkPlan:
     def _pack_first_revision(self, reader: Reader) -> HistoryChunk:
         revision = self.first_revision
         watches = list({_shape_of(watch): watch for watch in self._first_watches}.values())
-        first_watch, matcher = watches[0], Matcher(watches)
+        first_watch = watches[0]
+        matcher = Matcher(watches)
         packs = {watch: _Pack(revision) for watch in watches}
         shared_bytes = 0
         for change_id, record, key in reader.changed_keys(revision, revision):

@@ -302,7 +302,8 @@ class WatchHub:
         if machine is not self._machine or machine.jump_revision > self.revision:
             self._switch_machine(machine)
             return
-        first_revision, revision = self.revision + 1, machine.revision
+        first_revision = self.revision + 1
+        revision = machine.revision
         if self._sorting is not None:
             kept_revision = self._compacted_meanwhile[-1][1] if self._compacted_meanwhile else self._sorted_revision
             if machine.compact_revision > kept_revision:
@@ -322,15 +323,19 @@ class WatchHub:
         # compaction deletes data only later, in the background, and earlier batches compacted only older revisions.
         reader.compact_revision = min(reader.compact_revision, first_revision - 1)
         changes_by_watch: dict[Watcher, list[WatchChange]] = {}
-        watches_of_key, is_watched = self._synced.match, self._synced.watched_predicate()
-        count, prev_kv = revision - first_revision + 1, self._prev_kv_watch_count > 0
-        read_cost_max, cost = READ_COST_MAX / self._synced.lookup_cost, 0
+        watches_of_key = self._synced.match
+        is_watched = self._synced.watched_predicate()
+        count = revision - first_revision + 1
+        prev_kv = self._prev_kv_watch_count > 0
+        read_cost_max = READ_COST_MAX / self._synced.lookup_cost
+        cost = 0
         try:
             for change_revision, events in reader.changes(
                 first_revision, count, prev_kv=prev_kv, key_filter=is_watched, cost_max=read_cost_max
             ):
                 for event in events:
-                    change, watches = WatchChange(change_revision, event), watches_of_key(event.kv.key)
+                    change = WatchChange(change_revision, event)
+                    watches = watches_of_key(event.kv.key)
                     cost += len(watches)
                     if cost + WATCH_COST * max(len(changes_by_watch), len(watches)) > DELIVERY_COST_MAX:
                         return False
@@ -346,7 +351,8 @@ class WatchHub:
 
     def _begin_sorting(self, reader: Reader, first_revision: int, last_revision: int) -> None:
         """Begin to make the synced watches that these revisions concern unsynced. `reader` has a view."""
-        self._unsorted_revision, self._sorted_revision = first_revision, last_revision
+        self._unsorted_revision = first_revision
+        self._sorted_revision = last_revision
         self._sorting = self._sort_out(reader, first_revision, last_revision)
         self._loop.call_soon(self._sorting_step)
 
@@ -374,7 +380,9 @@ class WatchHub:
                 if (cost := cost + step_cost) >= SORTING_STEP_COST:
                     self._loop.call_soon(self._sorting_step)
                     return
-            self._sorting, first_revision = None, self._sorted_revision + 1  # this and later ones came meanwhile
+            self._sorting = None
+            # This revision and the later ones were applied during the sorting.
+            first_revision = self._sorted_revision + 1
             if self._compacted_meanwhile:
                 reader, last_revision = self._compacted_meanwhile.popleft()
                 self._begin_sorting(reader, first_revision, last_revision)
@@ -456,7 +464,8 @@ class WatchHub:
             sink.add_changes(watch, changes, through_revision)
             return size
         deliver_count = len(changes) if free_bytes > 0 else 0
-        size, previous_revision = 0, changes[0].revision
+        size = 0
+        previous_revision = changes[0].revision
         for index in range(deliver_count):
             change = changes[index]
             if size >= free_bytes and change.revision != previous_revision:  # stop only between revisions
@@ -637,7 +646,8 @@ class WatchHub:
                 continue
             changes = chunk.changes_for(watch)
             candidates = chunk.candidates_for(watch)
-            watch.last_turn, watch.is_quiet = self._turn, not candidates or chunk.size <= CHUNK_BYTES_MAX
+            watch.last_turn = self._turn
+            watch.is_quiet = not candidates or chunk.size <= CHUNK_BYTES_MAX
             pacer.count_delivered(candidates)  # the work counts even if nothing is delivered
             if changes:
                 size = self._deliver(watch, changes, chunk.last_revision)

@@ -43,7 +43,8 @@ class Matcher:
         return 1 + (len(self._ranges) + len(self._prefix_lengths)) // 16
 
     def add(self, watch: Watcher) -> None:
-        key, stop = watch.key, watch.stop
+        key = watch.key
+        stop = watch.stop
         if stop == key + b"\0":
             self._single_keys.setdefault(key, {})[watch] = None
         elif (prefix := equivalent_prefix(key, stop)) is not None:
@@ -56,7 +57,8 @@ class Matcher:
             self._ranges.setdefault((key, stop), {})[watch] = None
 
     def discard(self, watch: Watcher) -> None:
-        key, stop = watch.key, watch.stop
+        key = watch.key
+        stop = watch.stop
         if stop == key + b"\0":
             remove_from_group(self._single_keys, key, watch)
         elif (prefix := equivalent_prefix(key, stop)) is not None:
@@ -73,7 +75,10 @@ class Matcher:
 
         The function is called for every changed key, so the common cases get faster, specialized versions.
         """
-        single_keys, prefixes, lengths, ranges = self._single_keys, self._prefixes, self._prefix_lengths, self._ranges
+        single_keys = self._single_keys
+        prefixes = self._prefixes
+        lengths = self._prefix_lengths
+        ranges = self._ranges
         if not lengths and not ranges:
             return single_keys.__contains__
         if len(lengths) == 1 and not ranges:

@@ -22,7 +22,8 @@ class SeekTimer:
     """Times trial seeks, for one thread at a time."""
 
     def __init__(self, clock: Clock, thread_clock: Clock) -> None:
-        self._clock, self._thread_clock = clock, thread_clock
+        self._clock = clock
+        self._thread_clock = thread_clock
         self._slow_s = 0.0
         self._next_trial_at = float("-inf")
 
@@ -33,5 +34,6 @@ class SeekTimer:
             seek()
             if (took_s := self._thread_clock() - started_at) < SLOW_S:
                 return 0
-            self._slow_s, self._next_trial_at = took_s, self._clock() + took_s / TRIALS_SHARE
+            self._slow_s = took_s
+            self._next_trial_at = self._clock() + took_s / TRIALS_SHARE
         return self._slow_s / SCAN_S_PER_COST

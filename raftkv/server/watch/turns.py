@@ -39,7 +39,8 @@ def watches_for_turn(turn: int, lagging: list[Watcher], revision: int, recent_co
         first = min(lagging, key=lambda watch: (watch.last_turn, -watch.next_revision))
     else:
         first = min(lagging, key=attrgetter("next_revision"))
-    begin, end = first.next_revision, first.next_revision + THREAD_REVISIONS_MAX
+    begin = first.next_revision
+    end = first.next_revision + THREAD_REVISIONS_MAX
     return [first, *(watch for watch in lagging if begin <= watch.next_revision < end and watch is not first)]
 
 

@@ -58,7 +58,8 @@ def _free_play(stage: Stage) -> Script:
 def _random_faults(stage: Stage) -> Script:
     stage.end_script()
     yield from _explain(stage, "Random faults occur, as determined by the seed. All are healed after two seconds.")
-    random, names = Random(stage.random.random()), list(stage.process_states)
+    random = Random(stage.random.random())
+    names = list(stage.process_states)
     while stage.now_ms < 2000:
         yield random.randint(20, 250)
         action = random.choice(("kill", "kill", "pause", "mend", "mend", "mend", *FAULTS))

@@ -103,7 +103,9 @@ class Proposer:
     def prepare(self) -> Prepare:
         """Begin a new attempt. Returns the request for all acceptors."""
         self.number = self._highest_seen = next(number for number in self._numbers if number > self._highest_seen)
-        self.value, self._promises, self._accepted_by = None, {}, set()
+        self.value = None
+        self._promises = {}
+        self._accepted_by = set()
         return Prepare(self.number)
 
     def receive(self, acceptor: str, reply: Reply) -> Accept | None:

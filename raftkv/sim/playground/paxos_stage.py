@@ -69,7 +69,8 @@ class PaxosStage(Stage):
     def state_of(self, name: str) -> NodeState:
         """Return a node's state for display. The Raft field `term` shows the node's proposal or promise number."""
         if name in self.acceptors:
-            promised, accepted = self.acceptors[name].promised, self.acceptors[name].accepted
+            promised = self.acceptors[name].promised
+            accepted = self.acceptors[name].accepted
             caption = f"accepted {accepted.number}: {accepted.value}" if accepted else "accepted nothing"
             return NodeState(role="acceptor", term=promised, caption=caption)
         proposer = self.proposers[name]

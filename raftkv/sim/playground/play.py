@@ -80,7 +80,8 @@ def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), l
         raise ValueError(f"time: must be between 0 and {LENGTH_MS_MAX} ms")
     lesson = LESSONS[name]
     stage = lesson.make_stage(seed)
-    runner, violation = _ScriptRunner(stage, lesson.script(stage)), ""
+    runner = _ScriptRunner(stage, lesson.script(stage))
+    violation = ""
     try:
         for time_ms, action, target in sorted(actions, key=lambda timed_action: timed_action[0]):
             runner.advance(time_ms)

@@ -87,7 +87,8 @@ class RaftStage(Stage):
         return [log.term(index + 1) for index in range(max(0, log.last_index() - DISPLAYED_ENTRIES), log.last_index())]
 
     def state_of(self, name: str) -> NodeState:
-        node, raft = self.nodes[name], self.raft(name)
+        node = self.nodes[name]
+        raft = self.raft(name)
         state = NodeState(
             role=raft.role.value,
             term=raft.term,
@@ -101,7 +102,8 @@ class RaftStage(Stage):
 
     def _election_timer(self, name: str) -> tuple[float, float]:
         """Return the start and expiry time of a node's election timer, in milliseconds."""
-        raft, tick_ms = self.raft(name), TICK_MS / self.nodes[name].clock.rate
+        raft = self.raft(name)
+        tick_ms = TICK_MS / self.nodes[name].clock.rate
         # A node that has a leader uses the timeout that it has learned from past heartbeats, if there is one yet.
         timeout = (raft.leader and raft.learned_timeout.ticks) or raft.election_timeout
         start_ms = self.now_ms - raft.election_elapsed * tick_ms
@@ -191,8 +193,10 @@ class _StageCluster(SimCluster):
 
     def transmit(self, node: SimNode, receiver: NodeId, message: PeerMessage) -> None:
         # The page draws the message in `style`, with `label` beside it. An empty style hides the message.
-        style, label = MESSAGE_KINDS.get(type(message).__name__, ""), ""
-        sender_name, receiver_name = _node_name(node.id), _node_name(receiver)
+        style = MESSAGE_KINDS.get(type(message).__name__, "")
+        label = ""
+        sender_name = _node_name(node.id)
+        receiver_name = _node_name(receiver)
         link = (sender_name, receiver_name)
         if isinstance(message, VoteReply | PreVoteReply) and not message.granted:
             style = "refusal"

@@ -22,7 +22,8 @@ UNITS_PER_MS = UNITS_PER_TICK // 10
 LATENCY_RANGE_MS = (12, 15)  # minimum and maximum message latency
 DELAY_MS = 100  # extra latency under the "delay" fault
 DROP_FRACTION = 0.3  # fraction of messages lost under the "drop" fault
-WRITE_MS, SLOW_WRITE_MS = 1, 100  # duration of a write: normally, and under the "slow-disk" fault
+WRITE_MS = 1  # duration of a write
+SLOW_WRITE_MS = 100  # under the "slow-disk" fault
 FAST_CLOCK_RATE = 4.0  # clock rate under the "clock" fault
 
 # kind of fault -> template of the *narration*, the text that tells the viewer what is happening
@@ -99,7 +100,8 @@ class Stage(abc.ABC):
 
     def end_script(self) -> None:
         """Leave scripted mode, and enable timers and automatic clients."""
-        self.scripted, self.should_drop = False, None
+        self.scripted = False
+        self.should_drop = None
         self.conditions_changed()
 
     def has_fault(self, kind: str, name: str) -> bool:

@@ -19,7 +19,8 @@ def agrees_with_store(index: LiveIndex, source: ReadableStore, step_cost: int) -
     for piece, start, stop in index.parts(b"", None):
         if piece.count is None:
             break  # the last piece, of which nothing is known
-        count, unmatched = 0, Counter("" if isinstance(piece, Page) else piece.fingerprints)
+        count = 0
+        unmatched = Counter("" if isinstance(piece, Page) else piece.fingerprints)
         for count, (key, key_meta) in enumerate(stored_pairs(source, start, stop), 1):
             if not isinstance(piece, Page):
                 unmatched[fingerprint(key)] -= piece.fingerprints is not None

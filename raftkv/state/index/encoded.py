@@ -50,7 +50,9 @@ class EncodedKeys:
     def renew(self) -> None:
         """Make room for what is being listed now, if much has been refused."""
         if self._refused_bytes > _REFUSALS_BEFORE_RENEWAL * self._bytes_max:
-            self.by_meta, self.size_bytes, self._refused_bytes = {}, 0, 0
+            self.by_meta = {}
+            self.size_bytes = 0
+            self._refused_bytes = 0
 
 
 def encode_key(key: bytes, key_meta: bytes, value: bytes) -> bytes:

@@ -46,7 +46,8 @@ class Load:
     """Reads the first keys of a summary, while the index goes on changing."""
 
     def __init__(self, start: bytes, stop: bytes | None) -> None:
-        self.start, self.stop = start, stop
+        self.start = start
+        self.stop = stop
         self.found: dict[bytes, bytes | None] = {}
         self.next_key: bytes | None = None
         """The first key that `read` has left out, if any."""
@@ -75,7 +76,8 @@ class LiveIndex:
         self._pieces: list[Page | Summary] = [Summary(b"", None, None, self._owner)]
         self._firsts = [b""]  # the `first` of each piece, for `bisect`
         self._shares_lists = False  # whether a snapshot has these two lists too
-        self._page_bytes, self._summary_bytes = 0, self._pieces[0].size_bytes
+        self._page_bytes = 0
+        self._summary_bytes = self._pieces[0].size_bytes
         self._hand = 0  # the position of the next piece that `trim` looks at
         self._counted_keys = 0  # of all pieces, when the hand last came round
         self._wanted: dict[bytes, None] = {b"": None}  # keys of the summaries to load; snapshots add to it too
@@ -227,7 +229,8 @@ class LiveIndex:
         """Return the index as it is now, for any thread. This costs the next change of each page a copy."""
         self._shares_lists = True
         snapshot = copy.copy(self)
-        self._owner, snapshot._owner = object(), object()
+        self._owner = object()
+        snapshot._owner = object()
         snapshot._load = snapshot._undo = snapshot._before_batch = None
         return snapshot
 
@@ -326,7 +329,8 @@ class LiveIndex:
     def _change_summary(self, number: int, summary: Summary, key: bytes, *, is_new: bool) -> None:
         if summary.count is None:
             return
-        count, known = summary.count + (1 if is_new else -1), summary.fingerprints
+        count = summary.count + (1 if is_new else -1)
+        known = summary.fingerprints
         if count <= 0:
             self._replace(number, number + 1, [Page(summary.first, [], [], self._owner)])
             self._merge_pages(number)
@@ -348,7 +352,8 @@ class LiveIndex:
         self.encoded.renew()
         while self.size_bytes > self.bytes_max and (self._page_bytes or self._has_too_many_summaries()):
             if self._hand >= len(self._pieces):
-                self._hand, self._counted_keys = 0, self.count_at_least(b"", None)
+                self._counted_keys = self.count_at_least(b"", None)
+                self._hand = 0
             number = self._hand
             self._hand += 1
             piece = self._pieces[number]

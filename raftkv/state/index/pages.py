@@ -29,7 +29,10 @@ class Page:
     __slots__ = ("_by_creation", "count", "first", "is_used", "keys", "metas", "owner", "size_bytes")
 
     def __init__(self, first: bytes, keys: list[bytes], metas: list[bytes], owner: object) -> None:
-        self.first, self.keys, self.metas, self.owner = first, keys, metas, owner
+        self.first = first
+        self.keys = keys
+        self.metas = metas
+        self.owner = owner
         self.count = len(keys)
         self.size_bytes = PAGE_OVERHEAD_BYTES + len(first) + sum(map(len, keys)) + KEY_OVERHEAD_BYTES * len(keys)
         self.is_used = False
@@ -64,7 +67,8 @@ class Page:
 
     def remove(self, position: int) -> int:
         """Remove a key, and return the bytes that this frees."""
-        key, key_meta = self.keys.pop(position), self.metas.pop(position)
+        key = self.keys.pop(position)
+        key_meta = self.metas.pop(position)
         self.count -= 1
         if self._by_creation is not None:
             revisions, keys = self._by_creation
@@ -116,7 +120,10 @@ class Summary:
     __slots__ = ("count", "fingerprints", "first", "misses", "owner")
 
     def __init__(self, first: bytes, count: int | None, fingerprints: str | None, owner: object) -> None:
-        self.first, self.count, self.fingerprints, self.owner = first, count, fingerprints, owner
+        self.first = first
+        self.count = count
+        self.fingerprints = fingerprints
+        self.owner = owner
         self.misses = 0
         """How many range reads have gone to the store for these keys."""
 

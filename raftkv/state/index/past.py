@@ -44,13 +44,17 @@ class Difference(NamedTuple):
 
     def growth(self, start: bytes) -> int:
         """Return how many keys the range has gained from `start` on."""
-        created, deleted = self.created, self.deleted
+        created = self.created
+        deleted = self.deleted
         return len(created) - bisect_left(created, start) - len(deleted) + bisect_left(deleted, start)
 
     def extended(self, source: ReadableStore, until: bytes, bytes_max: int) -> Steps[Difference | None]:
         """Return the difference up to a later cutoff, or None if it would take more than `bytes_max`."""
-        start, stop, key_bytes = self.start, self.stop, self.key_bytes
-        created, deleted = self.created[:], self.deleted[:]
+        start = self.start
+        stop = self.stop
+        key_bytes = self.key_bytes
+        created = self.created[:]
+        deleted = self.deleted[:]
         cost = SEEK_COST + (len(created) + len(deleted)) // 256
         for _, record in source.iterate(RECORD_PREFIX + self.until, RECORD_PREFIX + until):
             flags, replaced_id, _, _, _, key_length, _ = RECORD_HEAD.unpack_from(record)
@@ -97,14 +101,16 @@ class Pasts:
 
     def keep(self, past: Past, outdated: Past | None) -> None:
         """Add `past`, which takes the place of `outdated`."""
-        kept, total = [], 0
+        kept = []
+        total = 0
         for each in (past, *(each for each in self._kept[: KEPT_MAX - 1] if each is not outdated)):
             size = _OVERHEAD_BYTES + len(each.start) + len(each.stop or b"")
             size += each.key_bytes if isinstance(each, Difference) else 0
             if total + size <= self.bytes_max:
                 kept.append(each)
                 total += size
-        self._kept, self.size_bytes = kept, total
+        self._kept = kept
+        self.size_bytes = total
 
 
 def find(keys: list[bytes], key: bytes) -> int | None:

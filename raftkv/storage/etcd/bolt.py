@@ -28,7 +28,9 @@ Entry = tuple[bytes, bytes]
 _MAGIC = b"\xed\xda\x0c\xed"
 _FORMAT = 2
 _PAGE = struct.Struct("<QHHI")  # its own number, kind, element count, number of further pages
-_BRANCH, _LEAF, _META_KIND = 1, 2, 4
+_BRANCH = 1
+_LEAF = 2
+_META_KIND = 4
 # Magic, format, page size, flags, root page, sequence, free list's page, page count, transaction.
 _META = struct.Struct("<4sIIIQQQQQ")
 _META_END = _PAGE.size + _META.size + 8  # with the checksum
@@ -182,7 +184,9 @@ class BoltReader:
 
     def _walk(self, root: bytes) -> Iterator[tuple[int, bytes, bytes]]:
         """Yield (flags, key, value) for each entry of a tree."""
-        node, unread_pages, last_key = root, list[int](), b""
+        node = root
+        unread_pages = list[int]()
+        last_key = b""
         while True:
             page, kind, count, _ = _PAGE.unpack_from(node.ljust(_PAGE.size))
             offsets = range(_PAGE.size, _PAGE.size + count * _ELEMENT_BYTES, _ELEMENT_BYTES)
@@ -233,7 +237,8 @@ class BoltPages:
 
     def _write_node(self, kind: int, entries: list[Entry], flags: int) -> Entry:
         """Write a node, and return its entry for the branch above it: its first key and its page number."""
-        elements, data = [], []
+        elements = []
+        data = []
         offset = len(entries) * _ELEMENT_BYTES
         for key, value in entries:
             if kind == _LEAF:
@@ -244,7 +249,8 @@ class BoltPages:
                 data.append(key)
             offset += len(data[-1]) - _ELEMENT_BYTES
         body = b"".join(elements + data)
-        page, pages = self._page_count, -(-(_PAGE.size + len(body)) // PAGE_BYTES)
+        page = self._page_count
+        pages = -(-(_PAGE.size + len(body)) // PAGE_BYTES)
         self._file.write((_PAGE.pack(page, kind, len(entries), pages - 1) + body).ljust(pages * PAGE_BYTES, b"\0"))
         self._page_count += pages
         return entries[0][0] if entries else b"", page.to_bytes(8, "little")
@@ -279,7 +285,8 @@ def _nodes(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
         if len(node) >= 2 and entry_bytes > -size % PAGE_BYTES:
             if previous:
                 yield previous
-            previous, node, size = node, [], _PAGE.size
+            previous, node = node, []
+            size = _PAGE.size
         node.append(entry)
         size += entry_bytes
     yield from (previous, node) if previous and len(node) >= 2 else (previous + node,)

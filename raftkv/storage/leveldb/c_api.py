@@ -216,7 +216,8 @@ class RawIterator:
         self._handle = handle
         self._pointer = 0  # 0 if closed
         self._key: bytes | None = None  # None if not at a record
-        self._size, self._error = c_size_t(), c_char_p()
+        self._size = c_size_t()
+        self._error = c_char_p()
         handle.call(self._create, options)
 
     def valid(self) -> bool:
@@ -331,7 +332,8 @@ class DB:
 
     def get(self, key: bytes, *, verify_checksums: bool = False, fill_cache: bool = True) -> bytes | None:
         options = _READ_OPTIONS_BY_FLAGS[verify_checksums, fill_cache]
-        size, error = c_size_t(), c_char_p()
+        size = c_size_t()
+        error = c_char_p()
         buffer = self._handle.call(_get, self._handle.pointer, options, key, len(key), size, error)
         if error.value is not None:
             raise _take_error(error)

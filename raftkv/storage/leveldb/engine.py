@@ -251,7 +251,8 @@ class Engine:
         if self.size_between(start, AFTER_EVERY_KEY) <= bytes_max:
             return AFTER_EVERY_KEY
         width = len(AFTER_EVERY_KEY)
-        low, high = int.from_bytes(start[:width].ljust(width, b"\0")), int.from_bytes(AFTER_EVERY_KEY)
+        low = int.from_bytes(start[:width].ljust(width, b"\0"))
+        high = int.from_bytes(AFTER_EVERY_KEY)
         while high - low > 1:  # bisects the keys as numbers
             middle = (low + high) // 2
             size = self.size_between(start, middle.to_bytes(width))
@@ -278,7 +279,8 @@ class Engine:
         """Return what identifies the current tables in the manifest. The newest records may not be in any table yet."""
         manifest = current_manifest(self.path)
         while True:  # retry if LevelDB's background thread writes an edit in between
-            manifest_bytes, table_counts = manifest.stat().st_size, [0] * LEVELS
+            manifest_bytes = manifest.stat().st_size
+            table_counts = [0] * LEVELS
             for level, table_count, _ in self._levels():
                 table_counts[level] = table_count
             if manifest.stat().st_size == manifest_bytes:

@@ -33,8 +33,14 @@ from raftkv.storage.leveldb.log_format import DELETION, file_of_record, read_log
 LEVELS = 7
 _LAST_LEVEL = LEVELS - 1  # LevelDB starts no compaction from this level
 # The tags of the fields in an edit of the manifest.
-_EDIT_COMPARATOR, _EDIT_LOG_NUMBER, _EDIT_COMPACT_POINTER, _EDIT_DELETED_TABLE, _EDIT_NEW_TABLE = 1, 2, 5, 6, 7
-_EDIT_NEXT_FILE, _EDIT_LAST_SEQUENCE, _EDIT_PREVIOUS_LOG = 3, 4, 9
+_EDIT_COMPARATOR = 1
+_EDIT_LOG_NUMBER = 2
+_EDIT_COMPACT_POINTER = 5
+_EDIT_DELETED_TABLE = 6
+_EDIT_NEW_TABLE = 7
+_EDIT_NEXT_FILE = 3
+_EDIT_LAST_SEQUENCE = 4
+_EDIT_PREVIOUS_LOG = 9
 _SINGLE_NUMBER_TAGS = (_EDIT_LOG_NUMBER, _EDIT_NEXT_FILE, _EDIT_LAST_SEQUENCE, _EDIT_PREVIOUS_LOG)
 
 
@@ -157,7 +163,8 @@ def cut_manifest(manifest: Path, version: Version) -> set[int]:
         ValueError: the manifest has no such edit.
     """
     os.truncate(manifest, version.manifest_bytes)
-    records, levels = read_log(manifest).records, [set[int]() for _ in range(LEVELS)]
+    records = read_log(manifest).records
+    levels = [set[int]() for _ in range(LEVELS)]
     for record in records:
         _apply_edit(levels, record.payload)
     for record in reversed(records):
@@ -256,18 +263,21 @@ def repair_manifest(path: Path) -> None:
     is missing, the last edit was written completely and was corrupted later. This function leaves such a manifest for
     LevelDB to reject.
     """
-    levels, log_number = [set[int]() for _ in range(LEVELS)], 0
+    levels = [set[int]() for _ in range(LEVELS)]
+    log_number = 0
     existing_file_numbers = {
         int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst|log)", file.name)
     }
     try:
         manifest = current_manifest(path)
         content = read_log(manifest)
-        records, fault = content.records, content.fault
+        records = content.records
+        fault = content.fault
         if fault is None and any(
             is_new and number not in existing_file_numbers for _, number, is_new in _edited_tables(records[-1].payload)
         ):
-            records, fault = records[:-1], "a new table is missing"
+            records = records[:-1]
+            fault = "a new table is missing"
         if fault is None or content.has_later_record or not records:
             return
         for record in records:

@@ -26,7 +26,11 @@ _BLOCK_BYTES = 32768
 _HEADER = struct.Struct("<IHB")  # fragment header: checksum, payload length, type
 _TYPE_OFFSET = 6  # of the type byte in a fragment header
 _BATCH_HEADER = struct.Struct("<QI")  # sequence number, count of operations
-_FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4  # the types of fragments
+# These are the types of fragments.
+_FULL = 1
+_FIRST = 2
+_MIDDLE = 3
+_LAST = 4
 DELETION = 0  # the type of an operation, and of a table's entry
 _OPERATION_BYTES_MIN = 8  # on average, in the batches that raftkv writes
 _MASK_DELTA = 0xA282EAD8
@@ -48,7 +52,8 @@ class LogRecord:
 
     def keys(self) -> Iterator[bytes]:
         """Yield the keys that this batch puts or deletes."""
-        payload, offset = self.payload, _BATCH_HEADER.size
+        payload = self.payload
+        offset = _BATCH_HEADER.size
         while offset < len(payload):
             kind = payload[offset]
             key, offset = read_string(payload, offset + 1)

@@ -62,7 +62,8 @@ def _entries(file: BinaryIO, handle: bytes) -> Iterator[tuple[InternalKey, bytes
     if block[size]:
         raise ValueError("a block is compressed")
     end = size - 4 - 4 * int.from_bytes(block[size - 4 : size], "little")
-    key, offset = b"", 0
+    key = b""
+    offset = 0
     while offset < end:
         shared, offset = read_varint(block, offset)
         rest, offset = read_varint(block, offset)

@@ -153,7 +153,8 @@ class LogIndex:
 
         The newest entry is kept even if it is too large, because it is about to be read.
         """
-        count, size = 0, self._recent_bytes
+        count = 0
+        size = self._recent_bytes
         while size > bytes_max and count < len(self._recent) - 1:
             size -= len(self._recent[count].data) + _ENTRY_OVERHEAD_BYTES
             count += 1

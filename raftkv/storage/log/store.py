@@ -164,7 +164,8 @@ class LogStore:
             if bytes_left < 0:
                 return result
         else:
-            result, bytes_left = [], bytes_max
+            result = []
+            bytes_left = bytes_max
         for entry in cached_entries:
             bytes_left -= len(entry.data)
             if bytes_left < 0 and result:
@@ -303,7 +304,8 @@ class LogStore:
 
         This method blocks. One thread may call it while other threads read and write.
         """
-        low, high = self._reclaimed_index, self._index.first - 1
+        low = self._reclaimed_index
+        high = self._index.first - 1
         stop = high
         while (
             stop > low + 1 and self._engine.size_between(keys.entry_key(low), keys.entry_key(stop)) > RECLAIM_STEP_BYTES
@@ -329,7 +331,8 @@ class LogStore:
         Raises:
             NodeFatal: this write or an earlier write failed.
         """
-        first, last = self._index.first, self._index.last
+        first = self._index.first
+        last = self._index.last
         assert meta.index >= first - 1, f"snapshot at {meta.index} is older than the compacted prefix"
         keeps_suffix = meta.index <= last and self._index.term(meta.index) == meta.term
         assert keeps_suffix or meta.index >= self._tail.commit, (
@@ -367,13 +370,15 @@ class LogStore:
                 self._marker.move_to(self._tail.batch)
 
     def _put_entries(self, batch: leveldb.WriteBatch, tail: Tail, entries: Sequence[Entry]) -> Tail:
-        next_index, last = entries[0].index, self._index.last
+        next_index = entries[0].index
+        last = self._index.last
         assert self._tail.commit < next_index, f"entry {next_index} is committed and cannot be replaced"
         assert self._index.first <= next_index <= last + 1, (
             f"entry {next_index} is compacted or leaves a gap after {last}"
         )
         prev_term = self._index.term(next_index - 1)
-        put, encode = batch.put, keys.encode_entry
+        put = batch.put
+        encode = keys.encode_entry
         for entry in entries:
             term = entry.term
             assert entry.index == next_index, f"expected entry {next_index}, but got entry {entry.index}"
@@ -488,7 +493,8 @@ def _delete_entries(batch: leveldb.WriteBatch, low: int, high: int) -> None:
 
 def _with_hard_state(tail: Tail, hard_state: HardState) -> Tail:
     """Return a copy of `tail` with a newer hard state."""
-    term, vote = hard_state.term, hard_state.vote
+    term = hard_state.term
+    vote = hard_state.vote
     assert term >= tail.term, f"term decreases from {tail.term} to {term}"
     if term == tail.term:
         assert vote == tail.vote or tail.vote == 0, f"a second vote in term {term}"

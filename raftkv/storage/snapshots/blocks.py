@@ -205,7 +205,8 @@ def make_recipe(payload: bytes, digests: bytes) -> tuple[list[int], bytes]:
             missing_parts.append(payload[bounds[number] : bounds[number + 1]])
             new_byte_count += len(missing_parts[-1])
         else:
-            first_piece, piece_count = piece, 1
+            first_piece = piece
+            piece_count = 1
     recipe += (new_byte_count, first_piece if piece_count else 0, piece_count)
     return recipe, b"".join(missing_parts)
 

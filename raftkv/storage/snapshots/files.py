@@ -103,7 +103,8 @@ class SnapshotFile:
 
     def verify(self) -> None:
         """Read the whole file, and raise `SnapshotFailed` if it has changed or cannot be read."""
-        digest, end = hashlib.sha256(), self.size - DIGEST_BYTES
+        digest = hashlib.sha256()
+        end = self.size - DIGEST_BYTES
         for offset in range(0, end, _VERIFY_BYTES):
             digest.update(self.read(offset, min(_VERIFY_BYTES, end - offset)).data)
         if not digest.digest() == self.read(end, DIGEST_BYTES).data == self.digest:

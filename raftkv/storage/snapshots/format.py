@@ -102,7 +102,8 @@ def write_snapshot(file: Writable, view: Records, meta: SnapshotMeta) -> bytes:
         record_count += 1
         if block_bytes >= BLOCK_BYTES_MIN and (block_bytes >= BLOCK_BYTES_MAX or _ends_block(key, record_bytes)):
             write_and_hash(_pack_block_parts(parts))
-            parts, block_bytes = [], 0
+            parts = []
+            block_bytes = 0
             # Release the GIL. A background thread that runs this function would otherwise block the event loop's thread
             # for 5 ms at a time.
             time.sleep(0)
@@ -222,7 +223,9 @@ class SnapshotParser:
 
 def _parse_block(payload: bytes) -> list[tuple[bytes, bytes]]:
     records = []
-    unpack, header_bytes, total = RECORD_HEADER.unpack_from, RECORD_HEADER.size, len(payload)
+    unpack = RECORD_HEADER.unpack_from
+    header_bytes = RECORD_HEADER.size
+    total = len(payload)
     offset = 0
     with contextlib.suppress(struct.error):  # a truncated record header is reported after the loop
         while offset < total:

@@ -6,7 +6,9 @@ import ctypes
 import functools
 from collections.abc import Callable
 
-_KEEP_SIZE, _PUNCH_HOLE = 1, 2  # fallocate flags from <linux/falloc.h>
+# These are the flags of fallocate from <linux/falloc.h>.
+_KEEP_SIZE = 1
+_PUNCH_HOLE = 2
 
 
 def punch_hole_at_start(descriptor: int, length: int) -> None:

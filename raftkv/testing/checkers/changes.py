@@ -53,7 +53,8 @@ class KeyHistory:
                 change.witnesses.append(op)
                 change.version = change.version or op.version
                 if op.kind in ("put", "delete"):
-                    change.writer, change.may_expire = op, bool(op.lease)
+                    change.writer = op
+                    change.may_expire = bool(op.lease)
         self.changes = [by_revision[revision] for revision in sorted(by_revision)]
         self.unobserved_writes = self._assign_unknown_writes()
         """The unknown-outcome writes that match no observed change. They may have been applied unnoticed."""
@@ -82,7 +83,8 @@ class KeyHistory:
             if change.writer is None and matched_counts[change.value] < len(candidates):
                 if change.value is None and has_leased_writes:
                     continue  # a lease expiry could also explain this deletion
-                change.writer, change.is_writer_certain = candidates[0], len(candidates) == 1
+                change.writer = candidates[0]
+                change.is_writer_certain = len(candidates) == 1
                 change.may_expire = change.value in leased_values
                 matched_counts[change.value] += 1
         # Only the number of leftover writes is known, not which ones they are. A write may take effect at any time

@@ -141,7 +141,8 @@ def _observed_lease_ends(evidence: Evidence) -> Iterator[tuple[int, Operation]]:
             # seen before `cutoff_time`. After `cutoff_time`, another write may have removed the key.
             # `earliest_unobserved_delete` is the earliest time at which a write could have removed the key unnoticed.
             # Such a write has an unknown outcome and matches no observed change.
-            observations, cutoff_time = [], key_history.earliest_unobserved_delete
+            observations = []
+            cutoff_time = key_history.earliest_unobserved_delete
             for next_change in key_history.changes[index + 1 : index + 2]:  # the next change, if any
                 if next_change.writer is not None:
                     cutoff_time = min(cutoff_time, next_change.writer.start)

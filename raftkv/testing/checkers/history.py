@@ -66,7 +66,9 @@ class Operation:
         """Mark the operation as successful and record the result that the raftkv client returned."""
         self.outcome = "ok"
         if isinstance(result, KeyValue):
-            self.value, self.revision, self.version = _text(result.value), result.mod_revision, result.version
+            self.value = _text(result.value)
+            self.revision = result.mod_revision
+            self.version = result.version
         elif isinstance(result, PutResult) or (result is not None and result.deleted):
             self.revision = result.revision
 
@@ -150,7 +152,8 @@ class History:
             if operation.outcome != "ok":
                 # If the client is closed while a write is in flight, it sets `perhaps_done` on the error.
                 perhaps_done = isinstance(error, OutcomeUnknown) or getattr(error, "perhaps_done", False)
-                operation.outcome, operation.error = "unknown" if perhaps_done else "failed", type(error).__name__
+                operation.outcome = "unknown" if perhaps_done else "failed"
+                operation.error = type(error).__name__
             raise
         finally:
             operation.end = self.clock()
@@ -189,8 +192,9 @@ class History:
             event_operation = self._add("event", event.key, revision=event.revision, watch=watch.watch, client=client)
             if event.kind == "put":
                 event_operation.answer(event.item)
+            watch.end = event_operation.end
             # More events of this revision may follow, so only the previous revision is known to be complete.
-            watch.end, watch.revision = event_operation.end, max(watch.revision, event.revision - 1)
+            watch.revision = max(watch.revision, event.revision - 1)
 
         return record
 

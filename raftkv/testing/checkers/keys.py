@@ -40,7 +40,8 @@ from raftkv.testing.checkers.changes import Evidence, KeyHistory, ObservedChange
 from raftkv.testing.checkers.history import Operation
 from raftkv.testing.checkers.result import Violation
 
-_START, _END = attrgetter("start"), attrgetter("end")
+_START = attrgetter("start")
+_END = attrgetter("end")
 _NO_BOUND = Operation("get", key="", start=-math.inf, end=math.inf)  # sentinel that imposes no time constraint
 
 
@@ -68,7 +69,8 @@ def _check_changes(key_history: KeyHistory) -> Iterator[Violation]:
     has_unobserved_puts = any(write.kind == "put" for write in key_history.unobserved_writes)
     previous = ObservedChange(revision=0, value=None)
     for change in key_history.changes:
-        first_witness, writer = change.witnesses[0], change.writer
+        first_witness = change.witnesses[0]
+        writer = change.writer
         writes = [op for op in change.witnesses if op.kind in ("put", "delete")]
         if conflicting_witness := next((op for op in change.witnesses if op.value != change.value), None):
             yield Violation("one revision of a key has two values", (first_witness, conflicting_witness))

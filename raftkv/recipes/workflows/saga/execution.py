@@ -112,7 +112,8 @@ class Execution:
             if isinstance(outcome, SagaState):
                 return outcome
             if not isinstance(outcome, (StepRefused, NeedsPerson)):
-                text, number = "saga %r: attempt %d of %d at step %r failed", state.failures + 1
+                text = "saga %r: attempt %d of %d at step %r failed"
+                number = state.failures + 1
                 self._failures.add(outcome, text, state.id, number, step.attempts, step.name, source=step.name)
             new_state = _state_after_failure(state, step, outcome)
         await self._save(new_state)

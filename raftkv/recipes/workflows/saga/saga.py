@@ -332,8 +332,10 @@ class Saga(Named):
 
     async def delete_finished(self, *, older_than: Duration = 0.0) -> int:
         """Delete the sagas that finished at least `older_than` seconds ago, and return how many. Their ids are free."""
-        cutoff, count = time.time() - check_seconds("older_than", older_than, allow_zero=True), 0
-        start, end = self._keys.states_prefix, prefix_end(self._keys.states_prefix)
+        cutoff = time.time() - check_seconds("older_than", older_than, allow_zero=True)
+        count = 0
+        start = self._keys.states_prefix
+        end = prefix_end(self._keys.states_prefix)
         while page := await self._client.range(start, end, limit=DELETE_PAGE_SIZE, serializable=False):
             deletes = tuple(
                 Branches(when=(Key(item.key).mod_revision == item.mod_revision,), then=(Delete(item.key),))

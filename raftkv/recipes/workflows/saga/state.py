@@ -177,7 +177,8 @@ class SagaKeys:
 
     def index_update_ops(self, old: SagaState | None, new: SagaState, keep_s: float | None = None) -> tuple[Op, ...]:
         """Return the operations that update the index keys when state `new` replaces state `old`."""
-        old_key, new_key = self._index_key(old), self._index_key(new)
+        old_key = self._index_key(old)
+        new_key = self._index_key(new)
         if old_key == new_key:
             return ()
         value = str(keep_s) if keep_s and new.status == "stuck" else ""
