@@ -33,10 +33,10 @@ FASTER_DISK_FACTOR = 3
 SLOW_WRITE_TICKS = 4
 """A disk whose writes take less is good enough for a leader, however fast the others are."""
 RISE_SMOOTHING = 2
+"""A sample above the moving average has the weight 1/RISE_SMOOTHING. The average must rise quickly. Otherwise a node
+with a newly slow disk would still look fast, and might become leader."""
 FALL_SMOOTHING = 8
-"""Smoothing of the moving average. A sample above the average has weight 1/RISE_SMOOTHING, and any other sample has
-weight 1/FALL_SMOOTHING. The average must rise quickly. Otherwise a node with a newly slow disk would still look fast,
-and might become leader."""
+"""Any other sample has the weight 1/FALL_SMOOTHING."""
 VOTE_LATENCY_FACTOR = 3
 """The time allowed for a vote, as a multiple of the write latency. One write latency is not enough: the vote may be
 queued behind another write, and the reply also takes time."""

@@ -29,9 +29,10 @@ DOUBLINGS_AFTER_CIRCLE = 10
 FORGET_TIMEOUTS = 1500
 """The doublings are forgotten after this many election timeouts without a run of late writes: 10 minutes by default."""
 SCORE_MIN = 3
+"""A transfer of the leadership needs this score."""
 SCORE_MAX = 12
 TIMELY_WEIGHT = 3
-"""A late write adds 1 to the score, and any other subtracts `TIMELY_WEIGHT`. A transfer needs `SCORE_MIN`."""
+"""A late write adds 1 to the score, and any other write subtracts this much."""
 
 
 class SlowLeader:

@@ -75,9 +75,9 @@ SHUTDOWN_GRACE_S = 5.0
 """The grace period for in-flight requests at shutdown."""
 SHUTDOWN_DELAY_S = 0.3
 """How long a stopping node keeps serving after it reports NOT_SERVING, so that clients can switch to another node."""
-SHUTDOWN_DELAY_MAX_S = 4.0
 SHUTDOWN_DELAY_PER_CLIENT_S = 0.015
 """Many clients get longer, because each may need a TLS handshake with a node that has just been restarted."""
+SHUTDOWN_DELAY_MAX_S = 4.0
 OUTDATED = "the cluster no longer has this member id"
 OUTDATED_CHECK_S = 0.5
 """How often a founder with an empty log asks the other initial members whether it still is a member."""

@@ -73,6 +73,7 @@ class HistoryCompactor:
             ages = revision_ages.load(storage.directory, storage.store.id, storage.machine.revision)
             self._auto_compaction = AutoCompaction(retention, self._clock(), ages)
         self._compaction_lock = asyncio.Lock()  # held by `make_room`
+        # The lock keeps the runs of this job apart, from each other and from the compactions that writes wait for.
         self._early_compaction_job = BackgroundJob("make-room", spawn)
         # The leader compacts early again when the state has reached this size.
         self._next_early_compaction_bytes = 0

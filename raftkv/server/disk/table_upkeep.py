@@ -59,6 +59,7 @@ class TableUpkeep:
         """Start dropping tombstones if many keys have been deleted since the last call."""
         deleted_keys = self._storage.machine.deleted_keys
         if deleted_keys - self._deleted_keys >= TOMBSTONES_MAX:
+            # A run that is under way may have missed these keys, so it is no reason to skip this one.
             self._tombstone_job.start(self._defragmenter.drop_tombstones)
         self._deleted_keys = deleted_keys
 
