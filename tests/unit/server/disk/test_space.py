@@ -70,3 +70,28 @@ async def test_a_defragmentation_waits_for_a_scrub_that_began_during_its_pause(t
             await space.defragmenter.defragment()
         assert scrubs[0].preempt.called
         storage.exit_fatal.assert_not_called()
+
+
+async def test_replaced_tables_are_removed_after_a_snapshot_has_replaced_the_state(tmp_path):
+    """Each state has had one reader, so that their numbers of closed readers are equal."""
+    budget = DiskBudget(lambda: (1 << 40, 1 << 40))
+    tasks = []
+    with (
+        closing(StateStore.open(tmp_path / "state-1", create=True)) as first,
+        closing(StateStore.open(tmp_path / "state-2", create=True)) as second,
+    ):
+        storage = mock.Mock(directory=tmp_path, state=first, budget=budget)
+        space = space_manager(storage, spawn=lambda work, _: tasks.append(asyncio.create_task(work)))
+        first.view().close()
+        space.tables.check()
+
+        storage.state = second
+        second.write([(b"a", b"value")], ())
+        second.compact()
+        with closing(second.view()):
+            second.compact()
+        assert second.replaced_bytes() > 0
+        for _ in range(2):
+            space.tables.check()
+        await asyncio.gather(*tasks)
+        assert second.replaced_bytes() == 0
