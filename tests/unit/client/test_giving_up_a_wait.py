@@ -1,0 +1,36 @@
+"""A program gives a lock up while another of its tasks is still acquiring it. Real nodes, virtual time."""
+
+import asyncio
+
+import pytest
+
+from raftkv import LeaseLost, LockLost, LockState
+from tests.unit.client.test_block_ends import LOCKS
+
+
+@pytest.fixture
+def client(virtual):
+    virtual.run(virtual.start(1))
+    client = virtual.client(timeout=3)
+    yield client
+    virtual.run(client.close())
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+@pytest.mark.parametrize("iterations", [1, 2, 3])
+@pytest.mark.parametrize("how", ["abandon", "release"])
+async def test_a_lock_that_is_given_up_as_its_wait_begins_is_not_acquired(client, kind, iterations, how):
+    lock = LOCKS[kind](client)
+    acquiring = asyncio.create_task(lock.acquire())
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    assert lock.state is LockState.WAITING
+    if how == "abandon":
+        lock.abandon()
+    else:
+        await lock.release()
+    with pytest.raises((LockLost, LeaseLost), match="it was revoked"):
+        await acquiring
+    await asyncio.sleep(5)
+    assert lock.state is LockState.IDLE
+    assert not await client.leases()
