@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from raftkv import LeaseLost, LockLost, LockState
+from raftkv.recipes import Queue
 from tests.unit.client.test_block_ends import LOCKS
 
 
@@ -33,4 +34,15 @@ async def test_a_lock_that_is_given_up_as_its_wait_begins_is_not_acquired(client
         await acquiring
     await asyncio.sleep(5)
     assert lock.state is LockState.IDLE
+    assert not await client.leases()
+
+
+async def test_a_claim_can_be_released_while_it_waits_for_an_item(client):
+    claim = Queue(client, "jobs").take(ttl=60)
+    acquiring = asyncio.create_task(claim.acquire())
+    await asyncio.sleep(1)
+    await claim.release()
+    with pytest.raises(LockLost, match="it was revoked"):
+        await acquiring
+    await asyncio.sleep(5)
     assert not await client.leases()
