@@ -5,11 +5,12 @@ tasks then run only on demand; `shutdown` says why.
 
 The `Phase` says whether the background tasks run, and whether a shutdown is under way. Each arrow is an `Event`:
 
-    UNSTARTED --START--> RUNNING --STOP--> UNSTARTED                                  ordinary operation
+    UNSTARTED --START--> RUNNING                                                      the first call
     RUNNING --CANCEL--> CANCELLED --STOP--> HELD --TICK--> STOPPED                    a shutdown begins
     STOPPED --START--> RESTARTED --STOP--> STOPPED                                    the tasks run on demand
     RESTARTED --CANCEL--> CANCELLED        STOPPED --CANCEL--> HELD                   the program cancels them again
     RESTARTED --TIME_OUT--> RUNNING        STOPPED --TIME_OUT--> UNSTARTED            the program goes on
+    RUNNING --STOP--> UNSTARTED                                                       the pool gives up; END follows
     UNSTARTED, RUNNING --END--> ENDED --CANCEL--> ENDED_IN_SHUTDOWN                   the pool closes or fails
     CANCELLED, HELD, STOPPED, RESTARTED --END--> ENDED_IN_SHUTDOWN
 
@@ -42,7 +43,7 @@ class Phase(enum.Enum):
 
     # Each value is a label, the state of the tasks, and the mode of operation.
     UNSTARTED = "unstarted", "stopped", "ordinary"
-    """New work waits for the tasks to start. They do so with the first call, and at once after a shutdown."""
+    """New work waits for the tasks to start. They do so with the first call, or when a shutdown times out."""
     RUNNING = "running", "started", "ordinary"
     """The tasks run, whether or not anything needs them."""
     CANCELLED = "cancelled", "started", "shutdown"

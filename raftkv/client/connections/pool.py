@@ -8,6 +8,7 @@ The pool's `lifecycle` owns that state, and its module draws the phases of the t
 
     OPEN --a background task fails--> FAILED
     OPEN or FAILED --`close`, once it has waited for the releases--> CLOSED
+    OPEN or FAILED --`close` before the first call, or in a forked child--> CLOSED
     OPEN or FAILED --`give_up`--> GIVEN_UP
 
 What the client knows about the cluster is in the pool's `view`, which the `monitor` keeps up to date.

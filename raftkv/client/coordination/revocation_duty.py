@@ -1,20 +1,24 @@
 """`RevocationDuty` decides whether a client has to revoke one lease, and sends that revocation.
 
-Each `Lease` has one duty, and only the methods of this module change its state:
+Each `Lease` has one duty, and only the methods of this module change its `state`. A new lease starts in NONE:
 
     NONE --begin_grant--> OWED --delegate--> DELEGATED
                           OWED --doubt_grant--> IN_DOUBT --delegate--> DELEGATED
 
-    BORROWED --complete_takeover--> OWED
+The duty is OWED from before the grant is sent, and `confirm_grant` and `rule_out_grant` leave it so. A grant that was
+certainly not executed can be repeated with the same id. A delegated duty goes back in two cases. In the first, the
+program repeats a grant whose outcome was unknown, and the lease gets a new id. In the second, the program has given up
+the lease during its grant. The revocation may have overtaken that grant, so the duty is going to be delegated again:
 
-A new lease starts in NONE, and an existing lease that the client takes over starts in BORROWED. Three cases go back:
+    DELEGATED --begin_grant--> OWED
+    DELEGATED --confirm_grant--> OWED
+    DELEGATED --doubt_grant--> IN_DOUBT
 
-    DELEGATED --begin_grant--> OWED         a failed grant is tried again, with a new id
-    DELEGATED --confirm_grant--> OWED       the lease was given up during its grant, which the revocation may have
-              --doubt_grant--> IN_DOUBT     overtaken, so the lease is going to be delegated once more
+An existing lease that the client takes over starts in BORROWED. The lease of an adopted lock returns to that state
+while the cluster decides who gets the lock:
 
-    OWED --provisionally--> BORROWED --the block succeeds--> OWED
-                            BORROWED --the block fails--> NONE
+    BORROWED --complete_takeover--> OWED --provisionally--> BORROWED --the block succeeds--> OWED
+                                                            BORROWED --the block fails--> NONE
 
 There is no state for a revoked lease. `revoke` leaves the state as it is, and a later call sends the revocation again.
 """
@@ -71,7 +75,8 @@ class RevocationDuty:
         lease_id: the id to revoke. The client chooses it before the grant, so that it can revoke a lease whose grant
             is in doubt. On etcd, a repeated grant gets another id.
         is_adopted: whether the lease existed already, and the client takes it over.
-        is_in_block: whether the end of a block is going to revoke the lease.
+        is_in_block: whether the end of a block is going to revoke the lease. The block's owner sets this, and the
+            renewer clears it when the event loop ends. It has no effect on the `state`.
         found_gone_at: the `clock.now()` time at which `revoke` found the lease gone, although no other request of this
             client can have revoked it. Otherwise it is infinite.
     """
