@@ -6,13 +6,14 @@ import sys
 
 import pytest
 
-from raftkv import AsyncClient
+from raftkv import AsyncClient, Retry
 from tests.unit.client.fake_cluster import FakeCluster
 from tests.unit.client.session_nodes import puts_only, with_sessions
 
 
+@pytest.mark.parametrize("attempts_max", [None, 1])
 @pytest.mark.parametrize("last_key", [None, b"goodbye"])
-def test_a_hook_that_exits_is_not_called_again_during_the_cleanup(last_key):
+def test_a_hook_that_exits_is_not_called_again_during_the_cleanup(last_key, attempts_max):
     failed_attempts = []
 
     def leave(event):
@@ -24,7 +25,8 @@ def test_a_hook_that_exits_is_not_called_again_during_the_cleanup(last_key):
         cluster = FakeCluster()
         table = run(with_sessions(cluster))
         node = cluster.nodes[0]
-        client = AsyncClient(node.endpoint, timeout=60, event_hooks={"attempt_failed": leave})
+        retry = Retry(attempts_max=attempts_max)
+        client = AsyncClient(node.endpoint, timeout=60, retry=retry, event_hooks={"attempt_failed": leave})
         run(client.put("first", ""))
         node.rule = puts_only("break-before", 1)
         puts = asyncio.gather(*(loop.create_task(client.put(key, "")) for key in "ab"), return_exceptions=True)
@@ -42,3 +44,5 @@ def test_a_hook_that_exits_is_not_called_again_during_the_cleanup(last_key):
             run(loop.shutdown_asyncgens())
     assert len(failed_attempts) == 1
     assert len(table.executed) == len(set(table.executed))
+    if attempts_max:
+        assert not {b"a", b"b"} <= set(table.executed)
