@@ -426,11 +426,7 @@ class _ClaimAcquisition(RecipeAcquisition):
     end_claim: Callable[[_ClaimAcquisition, bool, TimeoutArg], Awaitable[None]]
 
     async def _give_up(self, timeout: TimeoutArg) -> None:
-        if self.fence:
-            await self._end(has_failed=True, timeout=timeout)
-        else:
-            # The claim is still waiting, so it has no item to give back.
-            await super()._give_up(timeout)
+        await self._end(has_failed=True, timeout=timeout)
 
     async def release_after_body(self, error: BaseException | None) -> None:
         is_shutdown = isinstance(error, asyncio.CancelledError) and is_shutting_down(self._client)

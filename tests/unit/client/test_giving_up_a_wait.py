@@ -46,3 +46,19 @@ async def test_a_claim_can_be_released_while_it_waits_for_an_item(client):
         await acquiring
     await asyncio.sleep(5)
     assert not await client.leases()
+
+
+async def test_a_claim_that_is_released_as_its_item_arrives_is_not_acquired(client):
+    queue = Queue(client, "jobs", retry_delay=100)
+    claim = queue.take(ttl=60)
+    acquiring = asyncio.create_task(claim.acquire())
+    await asyncio.sleep(1)
+    putting = asyncio.create_task(queue.put("item"))
+    while not claim._acquisition.fence:  # noqa: ASYNC110 - no event marks this moment
+        await asyncio.sleep(0.00001)
+    assert claim.state is LockState.WAITING
+    await claim.release()
+    with pytest.raises(LockLost):
+        await acquiring
+    await putting
+    assert (await queue.get(timeout=5)).value == b"item"
