@@ -62,3 +62,19 @@ async def test_a_claim_that_is_released_as_its_item_arrives_is_not_acquired(clie
         await acquiring
     await putting
     assert (await queue.get(timeout=5)).value == b"item"
+
+
+@pytest.mark.parametrize("kind", ["lock", "leadership", "permit", "write"])
+async def test_a_lock_can_be_acquired_again_right_after_its_wait_was_abandoned(client, kind):
+    holder = await LOCKS[kind](client).acquire()
+    lock = LOCKS[kind](client)
+    first_wait = asyncio.create_task(lock.acquire())
+    await asyncio.sleep(1)
+    asyncio.get_running_loop().call_later(1, holder.abandon)
+    lock.abandon()
+    await lock.acquire()
+    assert lock.state is LockState.HELD
+    await lock.release()
+    with pytest.raises(LockLost):
+        await first_wait
+    assert not await client.leases()
