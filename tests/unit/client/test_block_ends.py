@@ -12,17 +12,10 @@ from raftkv.client.calls.caller import RpcCaller
 from raftkv.client.coordination.holds import Holds
 from raftkv.client.coordination.lease import Lease
 from raftkv.client.methods import LEASE_REVOKE
-from raftkv.recipes import Bulkhead, DoubleBarrier, Queue, ReadWriteLock, Semaphore, deadline
+from raftkv.recipes import DoubleBarrier, Queue, ReadWriteLock, Semaphore, deadline
 from tests.unit.client.application import count_traffic
+from tests.unit.client.lock_kinds import LOCKS
 
-LOCKS = {
-    "lock": lambda client: client.lock("x", ttl=60),
-    "leadership": lambda client: client.election("x", ttl=60).campaign("me"),
-    "permit": lambda client: Semaphore(client, "x", 1, ttl=60).permit(),
-    "bulkhead": lambda client: Bulkhead(client, "x", 2, service="s", share=1, ttl=60).permit(),
-    "write": lambda client: ReadWriteLock(client, "x", ttl=60).write(),
-    "read": lambda client: ReadWriteLock(client, "x", ttl=60).read(),
-}
 WITH_RESULT = {
     "claim": lambda client: Queue(client, "x").take(ttl=60),
     "barrier": lambda client: DoubleBarrier(client, "x", 1, ttl=60),

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv import LeaseLost, LockLost, LockState
 from raftkv.recipes import Queue
-from tests.unit.client.test_block_ends import LOCKS
+from tests.unit.client.lock_kinds import LOCKS
 
 
 @pytest.fixture
