@@ -113,3 +113,10 @@ def test_single_late_writes_do_not_keep_a_circle_in_memory(monkeypatch):
     assert write(cluster, 12, lambda node: 20 * (node.role is Role.LEADER), every=20) == (1, 3)
     write(cluster, 30, lambda node: 8 * (node.id == 1 and node.raft.now % 500 < 50), every=50)
     assert write(cluster, 10, slow(1)) == (2, 4)
+
+
+def test_a_circle_is_remembered_however_long_the_cluster_has_run(monkeypatch):
+    monkeypatch.setattr("raftkv.raft.slow_leader.FORGET_TIMEOUTS", 50)
+    cluster = led_by_1()
+    write(cluster, 30, slow(), every=50)
+    assert write(cluster, 30, lambda node: 20 * (node.role is Role.LEADER), every=20) == (1, 3)
