@@ -5,7 +5,8 @@ A seed picks one mutant in `raft`, `replica`, the state machine's guards, leases
 packages judge those, except for the tests with the mark `real_time`. A mutant that makes a test hang counts as killed.
 
 One of the quick tests that run its line must fail, or explained.toml must say why none can.
-A survivor is a gap in the tests, not a fault in raftkv. Those of the seeds 0 to 499 have been dealt with.
+A survivor is a gap in the tests, not a fault in raftkv. Most survivors of the seeds 0 to 499 have been dealt with, but
+a seed can pick another mutant when a line is added, changed or moved to another function.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ SCOPE = {
 }
 SDK = ("raftkv/client/", "raftkv/rpc/", *SDK_HELPERS)
 CORE_SEEDS = range(500)
-"""These pick no mutant of the SDK, so that they stay a sample of the core without unexplained survivors."""
+"""These pick no mutant of the SDK, so that they stay a sample of the core with few unexplained survivors."""
 ONLY_FORMATTING = {"raftkv/raft/describe.py", "raftkv/raft/status.py"}
 
 
