@@ -320,7 +320,10 @@ scheduler.add_job(NOTE, "interval", seconds=0.3, args=["notes", "tick"], id="tic
 scheduler.start()
 
 def app(environ, start_response):
-    scheduler.add_job(NOTE, args=["notes", "request"])
+    if environ["PATH_INFO"] == "/stop-ticking":
+        scheduler.remove_job("tick")
+    else:
+        scheduler.add_job(NOTE, args=["notes", "request"])
     start_response("204 No Content", [])
     return []
 """
@@ -343,6 +346,8 @@ def test_gunicorn_with_preload_and_gevent(raftkv_fresh_cluster, tmp_path, patch)
             server.send_signal(signal.SIGHUP)
             until(lambda number=number: site.log().count("Worker exiting") == 2 * number)
         site.goes_on()
+        # APScheduler would log a traceback for a job that is submitted just after Python has closed its thread pools.
+        urllib.request.urlopen(f"http://{address}/stop-ticking", timeout=60).close()
         server.terminate()
         assert server.wait(60) == 0
         assert patch == "early" or "Traceback" not in site.log()  # gevent reports the greenlets that a fork has copied
