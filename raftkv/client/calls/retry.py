@@ -92,7 +92,8 @@ class Decision:
 class Recovery(enum.Enum):
     """What to do about a call that a node has rejected on the session stream."""
 
-    RETRY = enum.auto()  # after the pause, with the same sequence number
+    # The call is sent again after the pause, with the same sequence number.
+    RETRY = enum.auto()
     RETRY_WITH_NEW_SEQUENCE = enum.auto()  # after the pause
     RETRY_IN_NEW_SESSION = enum.auto()  # at once
     RETRY_WITH_NEW_TOKEN = enum.auto()  # on the next stream

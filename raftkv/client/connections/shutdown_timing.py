@@ -11,12 +11,15 @@ from typing import Final
 
 # How long a client that closes, or whose program ends, waits for the cluster. A revocation needs up to 2 s.
 CLOSE_WAIT_S: Final = 2.5
-SHUTDOWN_MAX_S: Final = 60.0  # a program that still runs after this time is not ending, and gets an ordinary client
+# A program that still runs after this time is not ending, and gets an ordinary client.
+SHUTDOWN_MAX_S: Final = 60.0
 TICK_S: Final = 0.02
-IDLE_S: Final = 0.1  # inside `async with client`, the tasks wait this long for the next call
+# Inside `async with client`, the tasks wait this long for the next call.
+IDLE_S: Final = 0.1
 # Tasks that only an open block needs take a break this often, because that block may be waiting for all tasks to end.
 BREAK_AFTER_S: Final = 3.0
-PAUSE_MAX_S: Final = 1.5  # a deleted key goes unnoticed during a pause
+# The pause is limited, because a deleted key goes unnoticed during it.
+PAUSE_MAX_S: Final = 1.5
 
 
 class Demand(enum.Enum):
@@ -33,12 +36,16 @@ class ShutdownTiming:
     """When the tasks of one client stop and restart, when it gives up, and when its shutdown is over."""
 
     def __init__(self) -> None:
-        self._cancelled_at = 0.0  # when all tasks were last cancelled
-        self._pause_s = TICK_S / 2  # after a cancellation of all tasks; it doubles with each
-        self._paused_until = 0.0  # before this time, an open block alone does not restart the tasks
+        # This is the time at which all tasks were last cancelled.
+        self._cancelled_at = 0.0
+        # This pause follows a cancellation of all tasks, and doubles with each.
+        self._pause_s = TICK_S / 2
+        # Before this time, an open block alone does not restart the tasks.
+        self._paused_until = 0.0
         self._restarted_at = 0.0
         self._needed_at = 0.0
-        self._unanswered_s = 0.0  # how long calls and releases have waited since the cluster's last answer
+        # Calls and releases have waited this long since the cluster's last answer.
+        self._unanswered_s = 0.0
 
     @property
     def is_cluster_silent(self) -> bool:

@@ -48,8 +48,10 @@ from raftkv.common.lock_keys import has_lock_mark, new_lock_lease_id
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
-REVOKE_TIMEOUT_S: Final = 2.0  # for one attempt to revoke in the background, or when leaving an `async with`
-REVOKE_EXTENDED_S: Final = 10.0  # the same after a lost response on etcd, whose election alone may take 2 s
+# This limits one attempt to revoke in the background, or when leaving an `async with`.
+REVOKE_TIMEOUT_S: Final = 2.0
+# This limit applies instead after a lost response on etcd, whose election alone may take 2 s.
+REVOKE_EXTENDED_S: Final = 10.0
 
 
 class DutyState(enum.Enum):
