@@ -58,7 +58,7 @@ class HttpRequest:
     __slots__ = ("headers", "method", "path", "query")
 
     def __init__(self, method: str, target: str, headers: Mapping[str, str]) -> None:
-        """Raise ValueError if `target` is not a URL."""
+        """Split `target` into the path and the query. Raise ValueError if `target` is not a URL."""
         url = urlsplit(target)
         self.method = method
         self.path = unquote(url.path)
@@ -67,7 +67,10 @@ class HttpRequest:
 
 
 class HttpConnection(Protocol):
-    """What a handler sees of its client, over HTTP/1.1 or HTTP/2. `Http1Connection` describes the members."""
+    """The interface through which a request handler talks to its client, over HTTP/1.1 or HTTP/2.
+
+    The attributes and methods are documented in `Http1Connection`.
+    """
 
     peer_address: str
     common_name: str
@@ -97,37 +100,51 @@ class Http1Connection(asyncio.Protocol):
 
     def __init__(self, handler: Handler, on_lost: Callable[[Http1Connection], None]) -> None:
         self.peer_address = ""
-        self.common_name = ""  # from the client's TLS certificate, if any
-        self.failure_reason = ""  # why this side refused a request or dropped the connection; the server logs it
-        # Runs before each chunk of received data is handled. The node uses it to send an overdue Raft heartbeat.
+        # The common name in the client's TLS certificate, if there is a certificate.
+        self.common_name = ""
+        # The reason why the server rejected a request or dropped the connection. The server logs it.
+        self.failure_reason = ""
+        # A callback that runs before each chunk of received data is handled. The node uses it to send an overdue Raft
+        # heartbeat.
         self.before_read: Callable[[], None] | None = None
         self.is_writing_paused = False
         """True while the transport's write buffer is full."""
-        self.listener: ResponseListener | None = None  # set by a handler that returns before its response is complete
+        # A handler that returns before its response is complete sets this listener, which finishes the response.
+        self.listener: ResponseListener | None = None
         self.abort_on_half_close = False
         """Whether to abort the current request when the client closes its sending side. The server cannot tell such a
         half-close from a disconnect. Without this flag, an open-ended request such as a watch could keep running
         forever after its client has gone."""
         self.buffers: Buffers | None = None
-        """If set, unsent output counts there."""
+        """The server's memory accounting. If this is set, the connection's unsent output counts towards the limit."""
         self.extra_headers: Headers = ()
         """Headers to add to the response to the current request."""
         self._handler = handler
-        self._on_lost = on_lost  # called when the connection has closed
+        # This callback runs when the connection has closed.
+        self._on_lost = on_lost
         self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=HEADERS_BYTES_MAX)
         self._transport: asyncio.Transport
-        self._current_method = ""  # the HTTP method of the current request; empty between requests
+        # The HTTP method of the current request, or "" between requests.
+        self._current_method = ""
         self._handler_task: asyncio.Task[None] | None = None
-        self._input_waiter: asyncio.Future[None] | None = None  # awaited by `read` until more data arrives
-        self._read_ahead_bytes = 0  # bytes received since h11 last returned NEED_DATA
-        self._timer: asyncio.TimerHandle | None = None  # the idle, request-head or linger timeout
-        self._send_buffer = bytearray()  # output that has not been passed to the transport yet
+        # `read` awaits this future until more data arrives.
+        self._input_waiter: asyncio.Future[None] | None = None
+        # The number of bytes received since h11 last returned NEED_DATA.
+        self._read_ahead_bytes = 0
+        # The timer for the idle timeout, the timeout of the request head, or `LINGER_S`.
+        self._timer: asyncio.TimerHandle | None = None
+        # The output that has not been passed to the transport yet.
+        self._send_buffer = bytearray()
         self._write_timer: asyncio.TimerHandle | None = None
-        self._close_when_flushed = False  # whether to close the transport as soon as `_send_buffer` is empty
-        self._has_partial_head = False  # whether the next request's head has begun to arrive
-        self._input_ended = False  # whether the client has closed its sending side
+        # True if the transport must be closed as soon as `_send_buffer` is empty.
+        self._close_when_flushed = False
+        # True if only a part of the next request's line and headers has arrived.
+        self._has_partial_head = False
+        # True once the client has closed its sending side.
+        self._input_ended = False
         self._close_after_response = False
-        self._is_closing = False  # whether serving has stopped: input is discarded, and no new output is queued
+        # True once the connection has stopped serving. Input is then discarded, and no new output is queued.
+        self._is_closing = False
 
     # Called by asyncio.
 
@@ -136,7 +153,8 @@ class Http1Connection(asyncio.Protocol):
         transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self.peer_address = address_text(transport.get_extra_info("peername"))
         self.common_name = common_name_of(transport)
-        with contextlib.suppress(OSError, AttributeError):  # not every system has these options
+        # Not every system has these TCP keepalive options.
+        with contextlib.suppress(OSError, AttributeError):
             sock = transport.get_extra_info("socket")
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for name, value in _TCP_KEEPALIVE_OPTIONS.items():
@@ -199,7 +217,7 @@ class Http1Connection(asyncio.Protocol):
             self._close()
 
     def abort(self, reason: str) -> None:
-        """Drop the connection at once. `reason` is unused; gRPC connections have the same method."""
+        """Drop the connection at once. `reason` is unused, and exists to match `abort` of gRPC connections."""
         self._stop_serving()
         self._transport.abort()
 
@@ -213,7 +231,8 @@ class Http1Connection(asyncio.Protocol):
             event = self._next_event()
             if isinstance(event, h11.Data):
                 if event.chunk_end:
-                    await asyncio.sleep(0)  # yield to other tasks, in case thousands of tiny chunks are buffered
+                    # Yield to other tasks, in case thousands of tiny chunks are buffered.
+                    await asyncio.sleep(0)
                 return bytes(event.data)
             if event is h11.NEED_DATA:
                 self._input_waiter = asyncio.get_running_loop().create_future()
@@ -313,7 +332,8 @@ class Http1Connection(asyncio.Protocol):
             if self._input_ended and self.abort_on_half_close:
                 self._close()
             elif not self._has_unparsed_input():
-                self._resume_reading()  # keep reading in order to notice a disconnect
+                # Keep reading in order to notice a disconnect.
+                self._resume_reading()
 
     def _end_request(self) -> None:
         if self._handler_task is not None:

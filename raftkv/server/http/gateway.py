@@ -28,7 +28,7 @@ from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 from raftkv.server.http import json_codec
 from raftkv.server.http.connection import JSON, HttpConnection, HttpRequest
 from raftkv.server.http.json_codec import IncompleteJson, InvalidJson
-from raftkv.server.http.routes import GatewayRoute  # a gRPC method, with its request and response classes
+from raftkv.server.http.routes import GatewayRoute
 from raftkv.server.tasks import NewExecutor
 
 SMALL_MESSAGE_BYTES: Final = 16 << 10
@@ -44,13 +44,15 @@ JSON_VALUES_MAX: Final = 20_000
 Parsing holds the GIL, and happens before permissions and rate limits are checked. Without this limit, any client could
 stall the node.
 """
-VALUES_PER_OPERATION: Final = 32  # the JSON values allowed for each operation of a transaction
+# The number of JSON values that are allowed for each operation of a transaction.
+VALUES_PER_OPERATION: Final = 32
 PARSE_ATTEMPTS_MAX: Final = 16
 """The maximum number of failed attempts to parse one message of a request stream while it is still arriving. An attempt
 is made only when another closing brace has arrived, and a legitimate message has few braces."""
 BODY_TIMEOUT_S: Final = 30.0
 """The timeout for receiving one request message, counted from its first byte."""
-_METADATA_PREFIX: Final = "grpc-metadata-"  # a header with this prefix is gRPC metadata
+# An HTTP header with this prefix is passed on as gRPC metadata.
+_METADATA_PREFIX: Final = "grpc-metadata-"
 _HTTP_STATUSES: Final = {
     StatusCode.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
     StatusCode.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
@@ -88,7 +90,7 @@ class Gateway:
         """
         self._serve = serve
         self.buffers: Buffers | None = None
-        """Those of the gRPC server, in which the gateway's calls count too."""
+        """The gRPC server's memory accounting. The gateway's calls count towards the same limits."""
         self.message_bytes_max = message_bytes_max
         self._json_bytes_max = 2 * message_bytes_max
         self._free_buffer_bytes = max(buffered_bytes_max, self._json_bytes_max)
@@ -129,8 +131,10 @@ class Gateway:
         except CallStatus as error_status:
             transport.end_with_status(error_status)
         else:
-            transport.call.remote_closed = True  # the client will send no more requests
-            transport.call.wake()  # the handler may be waiting for another request
+            # The client will send no more requests.
+            transport.call.remote_closed = True
+            # Wake the handler, which may be waiting for another request.
+            transport.call.wake()
 
     async def _read_unary_request(self, connection: HttpConnection, route: GatewayRoute) -> bytes:
         body = bytearray()
@@ -140,7 +144,9 @@ class Gateway:
                     self._reserve_buffer(len(body), len(part))
                     body += part
             message, _ = await self._parse(json_codec.text_of(bytes(body)).strip() or "{}", route)
-            if route.request is AlarmRequest:  # LOST_WRITES is hidden only from etcd's gRPC tools; see `alarm_matches`
+            if route.request is AlarmRequest:
+                # Only etcd's gRPC tools must not see the alarm LOST_WRITES, so include it over HTTP; see
+                # `alarm_matches`.
                 message += AlarmRequest(all_types=True).SerializeToString()
             return message
         finally:
@@ -152,12 +158,18 @@ class Gateway:
         """Deliver each complete request message once the handler has consumed the previous one."""
         # Replacing invalid UTF-8 cannot corrupt any data, because streaming requests have no string fields.
         decoder = codecs.getincrementaldecoder("utf-8-sig")("replace")
-        pending_bytes = b""  # received, but not decoded yet
-        text = ""  # decoded, but not parsed yet
-        has_more = True  # false once the request body has ended
-        attempts = 0  # failed attempts to parse the first message in `text`
-        incomplete_length = 0  # `text[:incomplete_length]` contains no complete message
-        deadline = None  # set while a message is partly received
+        # The bytes that have been received, but not decoded yet.
+        pending_bytes = b""
+        # The text that has been decoded, but not parsed yet.
+        text = ""
+        # This becomes False once the request body has ended.
+        has_more = True
+        # The number of failed attempts to parse the first message in `text`.
+        attempts = 0
+        # `text[:incomplete_length]` contains no complete message.
+        incomplete_length = 0
+        # The deadline is set only while a message is partly received.
+        deadline = None
         try:
             while has_more:
                 async with time_limits.timeout_at(deadline):
@@ -200,7 +212,10 @@ class Gateway:
             raise CallStatus(StatusCode.RESOURCE_EXHAUSTED, text)
 
     def _reserve_buffer(self, reserved_bytes: int, additional_bytes: int) -> None:
-        """Reserve more buffer bytes for a request, or raise CallStatus. Small requests may exceed the budget."""
+        """Reserve `additional_bytes` of the shared buffer budget for a request, or raise CallStatus.
+
+        A request of at most `SMALL_MESSAGE_BYTES` may exceed the budget.
+        """
         self._check_size(reserved_bytes + additional_bytes)
         if additional_bytes > self._free_buffer_bytes and reserved_bytes + additional_bytes > SMALL_MESSAGE_BYTES:
             text = "etcdserver: too many requests"
@@ -227,7 +242,8 @@ def _metadata(route: GatewayRoute, headers: Mapping[str, str]) -> dict[str, str]
         {name: headers[name] for name in ("authorization", "grpc-timeout", "traceparent") if name in headers}
     )
     metadata[":path"] = route.grpc_path
-    metadata["user-agent"] = "raftkv-gateway"  # without one, Snapshot would take the caller for the SDK
+    # Without a user agent, Snapshot would take the caller for raftkv's SDK, and would not use etcd's format.
+    metadata["user-agent"] = "raftkv-gateway"
     return metadata
 
 
@@ -265,18 +281,24 @@ class _HttpCallTransport:
         self.buffers = gateway.buffers
         self.room = ConnectionRoom()
         self.response_cost = RESPONSE_COST
-        self.received_data_bytes = 0  # a counter that `CallTransport` requires; unused here
+        # `CallTransport` requires this counter, but the gateway does not use it.
+        self.received_data_bytes = 0
         self.peer_address = connection.peer_address
         # `common_name` comes from the client's TLS certificate, if there is one.
         self.common_name = connection.common_name
-        self.call = Call(self, stream_id=0, headers=metadata, window_bytes=0)  # the connection does flow control
+        # The call needs no flow-control window, because the HTTP connection does the flow control.
+        self.call = Call(self, stream_id=0, headers=metadata, window_bytes=0)
         self._gateway = gateway
         self._connection = connection
         self._route = route
-        self._stream_started = False  # whether the headers of a streaming response have been sent
-        self._response_finished = False  # once true, the connection may already be serving another request
-        self._consumed_waiter: asyncio.Future[None] | None = None  # awaited by `wait_until_consumed`
-        self._render_future: asyncio.Future[bytes] | None = None  # set while a thread converts the next response
+        # True once the headers of a streaming response have been sent.
+        self._stream_started = False
+        # True once the response has ended. The connection may then already be serving another request.
+        self._response_finished = False
+        # `wait_until_consumed` awaits this future.
+        self._consumed_waiter: asyncio.Future[None] | None = None
+        # This future is set while a thread converts the next response to JSON.
+        self._render_future: asyncio.Future[bytes] | None = None
 
     # Requests.
 
@@ -287,7 +309,8 @@ class _HttpCallTransport:
 
     async def wait_until_consumed(self) -> None:
         """Wait until the handler has read all requests."""
-        if self.call.unacked_bytes:  # delivered, but not read by the handler yet
+        # `unacked_bytes` counts the bytes that have been delivered, but that the handler has not read yet.
+        if self.call.unacked_bytes:
             self._consumed_waiter = asyncio.get_running_loop().create_future()
             await self._consumed_waiter
             self._consumed_waiter = None
@@ -306,7 +329,7 @@ class _HttpCallTransport:
     # Responses.
 
     def send_message(self, call: Call, message: bytes) -> bool:
-        """Return False, so that the message goes through `send_pending`."""
+        """Return False without sending anything, so that the call buffers the message and uses `send_pending`."""
         return False
 
     def send_response(self, call: Call, response: bytes) -> bool:
@@ -317,7 +340,7 @@ class _HttpCallTransport:
         """Do nothing, because the HTTP status depends on whether a message or an error comes first."""
 
     def go_away(self) -> None:
-        """Do nothing, because only gRPC clients are sent away."""
+        """Do nothing, because the node asks only gRPC clients to leave a connection."""
 
     def flush(self) -> None:
         """Do nothing, because writes are not batched."""
@@ -360,7 +383,10 @@ class _HttpCallTransport:
         return future.result()
 
     def _keep_from_stalling(self, rendering: asyncio.Future[bytes]) -> None:
-        """While the node converts a response, it is not the client that holds it up."""
+        """Keep the call from being evicted as stalled while a thread converts its response to JSON.
+
+        The node causes that delay, and not the client.
+        """
         if not rendering.done():
             self.call.count_unsent(has_moved=True)
             if len(self.call.unsent) > BULK_RESPONSE_BYTES:
@@ -407,7 +433,8 @@ class _HttpCallTransport:
     def _end_call(self, call_status: CallStatus) -> None:
         call = self.call
         if call.final_status is None:
-            call.final_status = call_status.with_traceback(None)  # the traceback would keep the request body in memory
+            # Drop the traceback, which would keep the request body in memory.
+            call.final_status = call_status.with_traceback(None)
             if call.counted_incoming:
                 call.count_incoming()
             call.wake()

@@ -69,7 +69,8 @@ def parse(text: str, message_class: type[Message]) -> tuple[bytes, str]:
     valid_fields = {} if value is None else _validate_message(value, message_class.DESCRIPTOR, path="", depth=0)
     try:
         return json_format.ParseDict(valid_fields, message_class()).SerializeToString(), text[end:].lstrip()
-    except json_format.ParseError as error:  # for example, two fields of the same oneof are set
+    except json_format.ParseError as error:
+        # Parsing can still fail after the validation, for example if two fields of the same oneof are set.
         raise InvalidJson(str(error)) from None
 
 
@@ -80,7 +81,8 @@ def render(raw: bytes, message_class: type[Message]) -> bytes:
     # `steps` lists the processing steps of a traced request.
     for name in ("leader", "steps"):
         fields.get("header", {}).pop(name, None)
-    fields.pop("history", None)  # of a member list or a new watch
+    # Drop `history` too, which etcd lacks. It identifies the cluster's lineage in a member list or a new watch.
+    fields.pop("history", None)
     return msgspec.json.encode(fields)
 
 
@@ -150,4 +152,5 @@ def _normalize_base64(text: str, path: str) -> str:
         raise InvalidJson(
             f"illegal base64 data at input byte {invalid_match.start() if invalid_match else len(unpadded)} of {path}"
         )
-    return unpadded.replace("+", "-").replace("/", "_")  # protobuf uses `urlsafe_b64decode`, which warns from 3.15
+    # protobuf decodes with `urlsafe_b64decode`, which warns about the standard alphabet from Python 3.15 on.
+    return unpadded.replace("+", "-").replace("/", "_")

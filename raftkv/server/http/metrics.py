@@ -1,7 +1,7 @@
 """The Prometheus endpoint, /metrics, with etcd's names where they exist; see docs/operate/monitoring.md.
 
-Values are collected at scrape time. Between
-scrapes, the node only updates plain counters and histograms, which it keeps in objects named `measures`.
+Values are collected at scrape time. Between scrapes, the node only updates plain counters and histograms, which it
+keeps in objects named `measures`.
 """
 
 from __future__ import annotations
@@ -57,9 +57,13 @@ _ALERTING_CODES: Final = (
 """Codes that alerts depend on. Their series are exported with the value 0 until the first error. If a series first
 appeared with the value 1, Prometheus would see no increase."""
 _KEY_COUNT_WAIT_S: Final = 0.2
-"""How long the scrape that starts a count of the keys waits for it. After that, the count goes on in the background."""
+"""The longest time that a scrape waits after it has started to count the keys. The count then continues in the
+background.
+"""
 _UNSUFFIXED_COUNTER_TYPE: Final = re.compile(rb"(# TYPE etcd_server_health_\w+) untyped")
-"""prometheus-client appends "_total" to every counter, so etcd's counters without that suffix start out untyped."""
+"""Matches the TYPE lines of etcd's counters whose names lack "_total". prometheus-client appends that suffix to every
+counter, so these metrics are created as untyped, and their type is corrected in the encoded text.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,14 +102,16 @@ class Metrics:
         self._services = services
         self._server = client_server
         self._tls = tls
-        self._encode_lock = asyncio.Lock()  # scrapes run one at a time, so they occupy at most one thread
+        # This lock makes scrapes run one at a time, so that they occupy at most one thread.
+        self._encode_lock = asyncio.Lock()
         self._key_counting: asyncio.Task[None] | None = None
         self._has_library = False
 
     async def handle_scrape(self, connection: HttpConnection, request: HttpRequest) -> None:
         """Respond to a scrape. The values are collected on the event loop and encoded in a thread."""
         if not self._has_library:
-            # The import would add a twentieth to a node's start. It runs in a thread, so that heartbeats go on.
+            # The library is imported at the first scrape, because it would make a node's startup 5% slower. The import
+            # runs in a thread, so that it does not delay heartbeats.
             await asyncio.to_thread(import_module, "prometheus_client.core")
             self._has_library = True
         from prometheus_client.exposition import choose_encoder
@@ -137,7 +143,7 @@ class Metrics:
         node = self._node
         is_counting = self._key_counting is not None and not self._key_counting.done()
         if node.machine.key_count.value is None and not is_counting and not node.stopping:
-            # Not `Tasks.spawn`, because the metrics port may be scraped before the node has started.
+            # This does not use `Tasks.spawn`, because the metrics port may be scraped before the node has started.
             self._key_counting = asyncio.create_task(self._services.count_keys())
             await asyncio.wait([self._key_counting], timeout=_KEY_COUNT_WAIT_S)
 
@@ -171,7 +177,8 @@ class Metrics:
         )
         # A follower adapts its election timeout to the gaps between heartbeats. The learned timeout is 0 at first.
         timeout_ticks = raft.learned_timeout.ticks or raft.election_timeout
-        silent_ticks = 0 if status.role is Role.LEADER else max(0, raft.election_elapsed)  # see `raft.quiet`
+        # `election_elapsed` can be negative after a heartbeat of an idle leader; see `raftkv.raft.quiet`.
+        silent_ticks = 0 if status.role is Role.LEADER else max(0, raft.election_elapsed)
         suspicion = min(1.0, silent_ticks / timeout_ticks) if status.leader else 1.0
         yield _gauge(
             "raftkv_leader_suspicion_ratio",
@@ -218,7 +225,8 @@ class Metrics:
         yield _gauge(
             "etcd_debugging_mvcc_compact_revision",
             "The revision of the last compaction.",
-            max(0, machine.compact_revision),  # `compact_revision` is -1 until the first compaction
+            # `compact_revision` is -1 until the first compaction.
+            max(0, machine.compact_revision),
         )
         key_count = machine.key_count.value
         yield _gauge("etcd_debugging_mvcc_keys_total", "Number of keys.", {} if key_count is None else key_count)
@@ -281,7 +289,8 @@ class Metrics:
     def _network_metrics(self) -> Iterator[Metric]:
         node = self._node
         server = self._server
-        links = {f"{link.peer:x}": link for link in self._peers.links()}  # a link is the connection to one peer
+        # A link is the connection to one peer.
+        links = {f"{link.peer:x}": link for link in self._peers.links()}
         active = {(f"{node.node_id:x}", peer): link.is_connected for peer, link in links.items()}
         yield _gauge("etcd_network_active_peers", "1 while the stream to a peer is open.", active, "Local", "Remote")
         sent = {peer: link.measures.sent_bytes for peer, link in links.items()}
@@ -399,7 +408,7 @@ class Metrics:
 
 
 def _accepts_gzip(header: str) -> bool:
-    """Return whether an Accept-Encoding header names gzip, other than with the weight 0."""
+    """Return whether an Accept-Encoding header accepts gzip, which means that it lists gzip without `q=0`."""
     codings = header.lower().replace(" ", "").split(",")
     return any(coding.partition(";")[0] == "gzip" and not re.search(r";q=0\.?0*$", coding) for coding in codings)
 

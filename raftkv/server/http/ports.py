@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv.common.user_text import split_list
 from raftkv.rpc.server import Server
-from raftkv.server.http import probes  # serves /version, /health, /livez and /readyz
+from raftkv.server.http import probes
 from raftkv.server.http.connection import Handler
 from raftkv.server.http.gateway import Gateway
 from raftkv.server.http.metrics import Metrics
@@ -26,7 +26,8 @@ class HttpPorts:
     """Serves HTTP on the client port and on the metrics addresses, if there are any.
 
     With `--listen-metrics`, the client port does not serve the health checks and /metrics. With
-    `--listen-client-http-urls`, the client port's HTTP moves to those addresses, under the same limits.
+    `--listen-client-http-urls`, the HTTP endpoints of the client port are served at those addresses instead, and share
+    the client port's limits.
     """
 
     def __init__(self, node: NodeApi, metrics: Metrics, client_server: Server, tls: NodeTls) -> None:
@@ -52,7 +53,8 @@ class HttpPorts:
         }
         client_pages = version_page if config.listen_metrics else pages
         HttpRouter(client_pages, self._gateway, cors_origins).attach(client_server)
-        self._metrics_server = Server({}, replace(limits, calls_max=METRICS_REQUESTS_MAX))  # it has no gRPC methods
+        # The metrics server has no gRPC methods.
+        self._metrics_server = Server({}, replace(limits, calls_max=METRICS_REQUESTS_MAX))
         self._metrics_server.tls = tls.client_port
         # This hint is appended to the error for a gRPC call that is sent to the metrics port by mistake.
         self._metrics_server.unknown_path_hint = f": this port is for metrics; clients use {config.advertise_client}"
@@ -60,7 +62,7 @@ class HttpPorts:
         HttpRouter(pages, gateway=None, origins=cors_origins).attach(self._metrics_server)
 
     async def start(self) -> None:
-        """Bind the HTTP and metrics addresses, before the client server starts. Raise `BindError` on failure."""
+        """Bind the HTTP and metrics addresses, or raise `BindError`. Call this before the client server starts."""
         if addresses := self._config.listen_client_http_urls:
             await listeners.bind(self._client_server, addresses, "listen_client_http_urls", is_http_only=True)
         settings = [name for name in ("listen_metrics", "listen_metrics_urls") if getattr(self._config, name)]

@@ -71,7 +71,9 @@ class Probes:
         connection.respond(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, body, JSON)
 
     async def _unhealthy_reason(self, excluded_alarms: list[str], is_serializable: bool) -> str:
-        if self._node.out_of_service not in ("", DIFFERS):  # the latter shows as etcd's alarm, which can be excluded
+        # A node that is out of service fails the check. A corrupt replica (`DIFFERS`) is left to the alarms below,
+        # where it shows as etcd's alarm CORRUPT, which the request can exclude.
+        if self._node.out_of_service not in ("", DIFFERS):
             return f"RANGE ERROR:{self._node.out_of_service}"
         for alarm in self._alarms():
             if (name := AlarmType.Name(AlarmType.ValueType(alarm))) not in excluded_alarms:
@@ -82,8 +84,8 @@ class Probes:
         return failure and f"RANGE ERROR:{failure}"
 
     def _alarms(self) -> list[int]:
-        """Return the types of the active alarms, except LOST_WRITES, and CORRUPT for another member only."""
-        machine = self._node.machine  # the state machine
+        """Return the types of the active alarms. Omit LOST_WRITES, and the CORRUPT alarms of diverged peers."""
+        machine = self._node.machine
         # A member has *diverged* if its state differs from the majority's.
         diverged_peers = machine.diverged_members - {self._node.node_id}
         return sorted(
@@ -102,9 +104,12 @@ class Probes:
         try:
             self._node.machine.range(RangeRequest(key=b"\0", keys_only=True))
         except Unreadable:
-            pass  # the damage is reported and repaired; a restart would not help, and the other records are served
+            # The check passes, because a damaged record is reported and repaired elsewhere. A restart would not help,
+            # and the node still serves the other records.
+            pass
         except (NodeFatal, StateDamaged) as error:
-            self._node.exit_fatal(error)  # exits the process, so the next line is normally not reached
+            # `exit_fatal` exits the process, so the `return` below is normally not reached.
+            self._node.exit_fatal(error)
             return "the state cannot be read"
         return ""
 
@@ -114,7 +119,8 @@ class Probes:
     async def _linearizable_read(self) -> str:
         if reasons := self._node.not_serving_reasons:
             return ", ".join(sorted(reasons))
-        # A large command delays the read on every node. Failing then would take all of them out of a load balancer.
+        # The check passes while a large command is being applied. Such a command delays reads on every node, so a
+        # failure would take all nodes out of a load balancer.
         try:
             if not self._node.is_applying_long:
                 await self._node.read_barrier(asyncio.get_running_loop().time() + READ_TIMEOUT_S)

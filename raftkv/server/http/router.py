@@ -39,7 +39,7 @@ class HttpRouter:
         self._origins = origins
 
     def attach(self, server: Server) -> None:
-        """Serve the requests of `server` that are not gRPC."""
+        """Make `server` pass all its requests that are not gRPC to this router."""
         server.http1_factory = self.create_connection
         server.plain_handler = self._serve_stream
 
@@ -60,7 +60,8 @@ class HttpRouter:
 
     async def _route(self, connection: HttpConnection, request: HttpRequest, over_limit_error: str = "") -> None:
         if over_limit_error:
-            connection.go_away()  # closes the connection after this request
+            # Close the connection after this request.
+            connection.go_away()
         if (origin := request.headers.get("origin")) is not None:
             # A browser sends a simple cross-origin POST without a preflight request. If the origin is not allowed, the
             # browser merely hides the response from the page, but the node would still execute the request. So reject
@@ -75,9 +76,10 @@ class HttpRouter:
         elif (page_handler := self._pages.get(request.path)) is not None:
             if _require_method(connection, request, "GET"):
                 await page_handler(connection, request)
-        elif self._gateway is None or not request.path.startswith(PREFIXES):  # PREFIXES: "/v3/", "/v3beta/"
+        elif self._gateway is None or not request.path.startswith(PREFIXES):
             connection.respond(HTTPStatus.NOT_FOUND, b"404 page not found\n")
-        elif (route := ROUTES.get(request.path.split("/", 2)[2])) is None:  # looks up the path without its prefix
+        # Remove the prefix ("/v3/" or "/v3beta/") from the path, because the keys of `ROUTES` do not include it.
+        elif (route := ROUTES.get(request.path.split("/", 2)[2])) is None:
             connection.respond(HTTPStatus.NOT_FOUND, b"Not Found\n")
         elif over_limit_error:
             respond_with_status(connection, CallStatus(StatusCode.UNAVAILABLE, over_limit_error))

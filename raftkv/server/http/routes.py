@@ -11,7 +11,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftkv._pb import auth_pb2, cluster_pb2, election_pb2, kv_pb2, lease_pb2, lock_pb2, maintenance_pb2, watch_pb2
 
-PREFIXES: Final = ("/v3/", "/v3beta/")  # every gateway path starts with one of these
+# Every path of the gateway starts with one of these prefixes.
+PREFIXES: Final = ("/v3/", "/v3beta/")
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,7 +24,8 @@ class GatewayRoute:
     response: type[Message]
     client_streaming: bool
     server_streaming: bool
-    may_wait_forever: bool  # whether the method can block indefinitely, as Watch and Lock can
+    # True if the method can block indefinitely, as Watch and Lock can.
+    may_wait_forever: bool
 
 
 def _routes(proto_file: FileDescriptor, path_prefix: str, method_by_suffix: dict[str, str]) -> dict[str, GatewayRoute]:

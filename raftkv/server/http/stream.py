@@ -18,8 +18,10 @@ class Http2Stream:
         self.peer_address = call.peer_address
         self.common_name = call.common_name
         self.listener: ResponseListener | None = None
-        self.abort_on_half_close = False  # unused: HTTP/2 tells the end of a request from a disconnect
-        self.buffers: Buffers | None = None  # unused: the call counts its own unsent output
+        # This flag has no effect here, because HTTP/2 distinguishes the end of a request from a disconnect.
+        self.abort_on_half_close = False
+        # `buffers` is not used here, because the `PlainCall` accounts for its own unsent output.
+        self.buffers: Buffers | None = None
         self.extra_headers: Headers = ()
         self._call = call
         self._expects_continue = call.headers.get("expect", "").lower() == "100-continue"
@@ -39,7 +41,8 @@ class Http2Stream:
             return
 
         def on_unblocked() -> None:
-            loop.call_soon(self._on_writable)  # deferred, because the listener may be in the middle of a write
+            # Defer the notification, because the listener may be in the middle of a write.
+            loop.call_soon(self._on_writable)
 
         call.on_end = self._on_gone
         call.on_unblocked = on_unblocked
