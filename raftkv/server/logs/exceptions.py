@@ -23,8 +23,10 @@ FRAMES_MAX: Final = 12
 EXCEPTIONS_MAX: Final = 5
 """The maximum number of exceptions in one log line, including causes and members of exception groups."""
 _MODULE_PREFIX: Final = "raftkv."
-_IMPORT_ROOT: Final = Path(__file__).parents[3]  # the directory that contains the package `raftkv`
-_ExceptionFields = dict[str, Any]  # the log fields that describe one exception
+# The directory that contains the package `raftkv`.
+_IMPORT_ROOT: Final = Path(__file__).parents[3]
+# The log fields that describe one exception.
+_ExceptionFields = dict[str, Any]
 
 
 def location_of(error: BaseException) -> str:
@@ -48,7 +50,7 @@ def describe_exception(error: BaseException) -> list[_ExceptionFields]:
 
 
 def _describe(error: BaseException, role: str) -> _ExceptionFields:
-    """Return the log fields for one exception. `role` is its relation to the others; see `_with_causes`."""
+    """Return the log fields for one exception. `role` says how it relates to the logged error; see `_with_causes`."""
     frames = [
         {"filename": frame.f_code.co_filename, "lineno": line, "name": frame.f_code.co_name}
         for frame, line in walk_tb(error.__traceback__)

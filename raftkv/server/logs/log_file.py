@@ -26,15 +26,19 @@ def path_of_stderr() -> str | None:
 
 
 def reopen(path: str) -> None:
-    """Make stderr append to `path`, and stdout too if it is the same file. A new file gets the old one's mode.
+    """Make stderr append to `path`, and stdout too if it goes to the same file as stderr.
+
+    If `path` has to be created, it gets the permissions of the previous log file.
 
     Raises:
-        OSError: the file cannot be opened. The old one remains in use.
+        OSError: `path` cannot be opened. The previous log file remains in use.
     """
     old = os.fstat(_STDERR)
     with contextlib.suppress(FileNotFoundError):
         if os.path.samestat(old, Path(path).stat()):
-            return  # not rotated; a service manager may have opened a file that the node's user cannot
+            # The file has not been rotated. Do not open it again, because a service manager may have opened it with
+            # permissions that the node's user lacks.
+            return
     descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, stat.S_IMODE(old.st_mode))
     try:
         if os.path.samestat(old, os.fstat(_STDOUT)):

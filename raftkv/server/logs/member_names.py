@@ -7,7 +7,8 @@ import weakref
 from collections.abc import Callable, Mapping, MutableMapping
 from typing import Any, Final
 
-_ID: Final = re.compile(r"\b[0-9a-f]{8,16}\b")  # ids are hashes or random numbers of 64 bits
+# This pattern matches a member id in hex. Member ids are 64-bit hashes or random numbers.
+_ID: Final = re.compile(r"\b[0-9a-f]{8,16}\b")
 _NAME_FIELDS: Final = {"peer": "name", "leader": "leader_name", "target": "target_name"}
 _TEXT_FIELDS: Final = ("detail", "reason", "way_out", "hashes")
 
@@ -18,18 +19,27 @@ def with_names(text: str, names: Mapping[int, str]) -> str:
 
 
 class MemberNames:
-    """A log processor. It follows each field that is an id with the name, and adds `names` for the ids in texts."""
+    """A structlog processor that adds the names of members to log events.
+
+    After each field that holds a member id, it inserts a field with that member's name. For the ids that occur in
+    free-text fields, it adds the field `names`, which maps ids to names.
+    """
 
     def __init__(self) -> None:
         self._lookup: Callable[[], Callable[[int], str] | None] = lambda: None
-        self._known: dict[str, str] = {}  # the last lines about a member follow its removal
+        # The names seen so far, by member id. They are kept because the last log lines about a member are written after
+        # its removal, when the lookup no longer knows the name.
+        self._known: dict[str, str] = {}
 
     def use(self, name_of: Callable[[int], str]) -> None:
-        """Look up names with this method. Its object is not kept alive, because a node may restart in its process."""
+        """Look up the names of members with the bound method `name_of` from now on.
+
+        Only a weak reference to the method's object is kept, because a node may restart within the same process.
+        """
         self._lookup = weakref.WeakMethod(name_of)
 
     def __call__(self, logger: object, method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-        """Return `event` with the names that are known."""
+        """Return a copy of the log event, with the names of the members whose ids it mentions, where they are known."""
         named: dict[str, Any] = {}
         for field, value in event.items():
             named.setdefault(field, value)

@@ -59,11 +59,15 @@ class RateLimitedLog:
         self._grace_period_s = grace_period_s
         self._on_quiet = on_quiet
         self._count = 0
-        self._logged_count = 0  # the value of `_count` when the latest line was logged
-        self._logged_combinations: set[tuple[object, ...]] = set()  # values of the `distinct_by` fields
-        self._last_fields: dict[str, object] = {}  # the fields of the latest occurrence
+        # The value that `_count` had when the latest line was logged.
+        self._logged_count = 0
+        # The combinations of values of the `distinct_by` fields that have been logged.
+        self._logged_combinations: set[tuple[object, ...]] = set()
+        # The log fields of the latest occurrence.
+        self._last_fields: dict[str, object] = {}
         self._first_seen_at = self._last_seen_at = self._next_reminder_at = 0.0  # by the loop's clock
-        self._since_timestamp = ""  # the first occurrence, in ISO 8601 format
+        # The time of the first occurrence, in ISO 8601 format.
+        self._since_timestamp = ""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
 
@@ -123,7 +127,8 @@ class RateLimitedLog:
         if self._count > self._logged_count and (is_quiet or not self._logged_count or now >= self._next_reminder_at):
             self._logged_combinations.add(self._combination())
             self._write()
-            # Waiting as long as the problem has lasted so far makes the interval double.
+            # The next reminder is due after as much time again as the problem has lasted so far, so the interval
+            # doubles.
             self._next_reminder_at = now + min(max(CHECK_S, now - self._first_seen_at), REMIND_S_MAX)
         if is_quiet:
             self._reset()

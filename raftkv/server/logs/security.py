@@ -1,7 +1,7 @@
-"""Logs who has changed users, roles or members, who has taken a backup, and who was turned away.
+"""Logs who has changed users, roles or members, who has taken a backup, and whose login or call was rejected.
 
-Only a caller who has passed the check for root causes a line for each call. Anybody can cause a refusal, so those are
-logged at a bounded rate.
+Only callers that have passed the check for root permissions cause one log line per call. Anybody can cause a rejection,
+so rejections are logged at a bounded rate.
 """
 
 from __future__ import annotations
@@ -42,15 +42,19 @@ AUDITED: Final[dict[str, tuple[type[Message], dict[str, str]]]] = {
     "MemberReplace": (cluster_pb2.MemberReplaceRequest, {"ID": "target"}),
     "Snapshot": (maintenance_pb2.SnapshotRequest, {}),
 }
-"""By method: the type of its request, and the only fields that may be logged, with their names in the log."""
+"""The methods whose calls are audited. Each maps to its request type and to {request field: name in the log}. No other
+field of a request may be logged.
+"""
 DENIALS: Final = frozenset(("PERMISSION_DENIED", "INVALID_AUTH_TOKEN", "USER_NAME_EMPTY"))
 COMBINATIONS_MAX: Final = 1024
-"""How many combinations of user, method and reason are logged at a time, for each event. One user cannot reach this."""
+"""The maximum number of (user, method, reason) combinations that are tracked and logged at once for each event. A
+single user cannot produce this many.
+"""
 _HEALTH_READ: Final = kv_pb2.RangeRequest(key=HEALTH_KEY).SerializeToString()
 
 
 def log_audit(method: str, request: bytes, *, user: str, address: str, result: str) -> None:
-    """Log a call of one of `AUDITED`."""
+    """Write the audit log line for a call of a method that is listed in `AUDITED`."""
     fields = dict(_fields_of(method, request))
     structlog.get_logger().info("audit", method=method, user=printable(user), address=address, **fields, result=result)
 
@@ -59,13 +63,14 @@ class Refusals:
     """Counts and logs the failed logins and denied calls of one node."""
 
     def __init__(self) -> None:
-        # A correct client's token expires too, so a missing or invalid one is no warning.
+        # A missing or invalid token (`login_needed`) is not a warning, because the tokens of correct clients expire
+        # too.
         levels = {"login_failed": logging.WARNING, "call_denied": logging.WARNING, "login_needed": logging.INFO}
         self.counts = dict.fromkeys(levels, 0)
         self._logs = {event: _RefusalLog(event, level) for event, level in levels.items()}
 
     def add(self, method: str, reason: str, *, user: str, address: str) -> None:
-        """Record a failed login, or a call that has ended with one of `DENIALS`."""
+        """Count and log a failed login, or a call that has failed with one of the errors in `DENIALS`."""
         if method == "Authenticate":
             event = "login_failed"
         else:
@@ -75,7 +80,11 @@ class Refusals:
 
 
 class _RefusalLog:
-    """Logs one event. Each combination has its own count and reminders, so that a noisy client hides no other."""
+    """Logs one kind of rejection, such as `login_failed`.
+
+    Each combination of user, method and reason is rate-limited separately, so that a noisy client cannot hide the
+    rejections of another client.
+    """
 
     def __init__(self, event: str, level: int) -> None:
         self._event = event
@@ -94,8 +103,12 @@ class _RefusalLog:
 
 
 def is_denied_probe(method: str, reason: str, request: bytes | None, context: Context) -> bool:
-    """Return whether a denial is a normal part of a health check or of `raftkv doctor`; see `raftkv.rpc.probes`."""
-    if reason == "INVALID_AUTH_TOKEN":  # or probes could be used to try tokens unseen
+    """Return whether a denied call is a normal part of a health check or of `raftkv doctor`, and need not be logged.
+
+    See `raftkv.rpc.probes`.
+    """
+    # An invalid token is always logged. Otherwise an attacker could use probes to try tokens unnoticed.
+    if reason == "INVALID_AUTH_TOKEN":
         return False
     if method == "Range":
         return request == _HEALTH_READ
@@ -123,6 +136,7 @@ def _fields_of(method: str, raw: bytes) -> Iterator[tuple[str, str]]:
             yield "key", printable(value.key)
             yield "range_end", printable(value.range_end)
         elif field == "peerURLs":
-            yield name, printable(",".join(url.rpartition("@")[2] for url in value))  # without a password
+            # Leave out the part of each URL before "@", which may hold a password.
+            yield name, printable(",".join(url.rpartition("@")[2] for url in value))
         else:
             yield name, f"{value:x}" if field == "ID" else printable(value)

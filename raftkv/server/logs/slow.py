@@ -15,7 +15,7 @@ from raftkv.replica.effects import Apply
 from raftkv.server.logs.repeated import RateLimitedLog
 
 APPLY_SLOW_S: Final = 0.1
-"""The same as the default of etcd's `--warning-apply-duration`."""
+"""Applying entries is logged as slow above this time, which is the default of etcd's `--warning-apply-duration`."""
 DISK_SLOW_S: Final = 0.5
 
 

@@ -34,10 +34,10 @@ def log_error(error: Exception, method: str, request_bytes: int | None) -> str:
         The error's id.
     """
     internal_errors[method] += 1
-    location = location_of(error)  # "file:line function" of the innermost raftkv frame
+    location = location_of(error)
     error_id = hashlib.blake2b(f"{type(error).__name__} {location}".encode(), digest_size=4).hexdigest()
     if error_id not in _log_by_error_id:
-        # `distinct_by` exempts the first occurrence in each RPC method from the rate limit.
+        # With `distinct_by`, the first occurrence of the error in each RPC method is logged despite the rate limit.
         _log_by_error_id[error_id] = RateLimitedLog(
             _log, "internal_error", distinct_by=("method",), level=logging.ERROR
         )

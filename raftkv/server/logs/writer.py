@@ -69,8 +69,10 @@ class LogWriter:
         """The lines to write, and the markers that `flush` waits for."""
         self._lines_max = lines_max
         self._wake_event = threading.Event()
-        self.dropped = 0  # the total number of lines dropped because the queue was full
-        self._reported_drops = 0  # the value of `dropped` at the last `log_lines_dropped` warning
+        # The total number of lines that were dropped because the queue was full.
+        self.dropped = 0
+        # The value that `dropped` had at the last `log_lines_dropped` warning.
+        self._reported_drops = 0
         threading.Thread(target=self._run, name="raftkv-log", daemon=True).start()
 
     def put(self, event: EventDict) -> None:
@@ -115,10 +117,12 @@ class LogWriter:
             while line:
                 try:
                     line = line[os.write(self._descriptor, line) :]
-                except BlockingIOError:  # a process that shares the terminal or pipe has made it non-blocking
+                except BlockingIOError:
+                    # Another process that shares the terminal or pipe has made it non-blocking.
                     self._wait_until_writable()
         except OSError:
-            return  # stderr is closed, or the pipe no longer has a reader
+            # stderr is closed, or the pipe no longer has a reader.
+            return
 
     def _wait_until_writable(self) -> None:
         poll = select.poll()
@@ -164,7 +168,8 @@ class _StdlibHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
         if record.name == "asyncio":
-            text = _QUOTED_OBJECTS.sub("", text)  # asyncio quotes tasks and callbacks with their arguments
+            # asyncio quotes tasks and callbacks with their arguments, which may contain client data.
+            text = _QUOTED_OBJECTS.sub("", text)
         event: EventDict = {"event": text, "level": record.levelname.lower(), "logger": record.name}
         if record.exc_info:
             event.update(event="internal_error", detail=text, exc_info=record.exc_info)
@@ -187,7 +192,8 @@ def setup(config: NodeConfig) -> LogWriter:
 
     def to_queue(logger: object, method: str, event: EventDict) -> tuple[tuple[EventDict], dict[str, Any]]:
         event.setdefault("node", config.name)
-        return (event,), {}  # the arguments with which structlog calls `_QueueLogger`
+        # structlog calls `_QueueLogger` with these positional and keyword arguments.
+        return (event,), {}
 
     level = getattr(logging, config.log_level.upper())
     structlog.configure(
@@ -201,7 +207,8 @@ def setup(config: NodeConfig) -> LogWriter:
         ],
         wrapper_class=structlog.make_filtering_bound_logger(level),
         logger_factory=lambda *_: _QueueLogger(writer),
-        cache_logger_on_first_use=False,  # module-level loggers were made before this call
+        # Loggers are not cached, because module-level loggers were created before this call.
+        cache_logger_on_first_use=False,
     )
 
     def add_common_fields(event: EventDict) -> EventDict:
@@ -216,7 +223,8 @@ def setup(config: NodeConfig) -> LogWriter:
     # Libraries log only warnings and errors. At the debug level, their info lines are included too.
     root.setLevel(max(level, logging.WARNING) if level > logging.DEBUG else logging.INFO)
     logging.captureWarnings(True)
-    # Python's own hooks would print the message of any exception, and of its causes.
+    # Replace Python's default hooks, because they print the messages of an exception and its causes, which may contain
+    # client data.
     sys.excepthook = _on_uncaught_exception
     sys.unraisablehook = _on_unraisable_exception
     threading.excepthook = _on_thread_exception
@@ -277,7 +285,10 @@ def console_renderer(colors: bool) -> Renderer:
 
 
 def _with_priority(render: Renderer) -> Renderer:
-    """Return a renderer for systemd's journal. Each line of a traceback is an entry of its own there."""
+    """Return a renderer that puts the priority prefix of systemd's journal before each line.
+
+    Each line of a traceback needs the prefix, because the journal makes it a separate entry.
+    """
 
     def render_with_priority(event: EventDict) -> str:
         prefix = journal.PREFIXES.get(str(event.get("level")), "")
@@ -301,9 +312,13 @@ def _truncate(value: object, length_max: int) -> object:
 
 
 def _as_json(value: object) -> object:
-    """Return `value` with text in place of what JSON cannot represent. msgspec itself would write bytes as base64."""
+    """Return `value` with every part that JSON cannot represent converted to text.
+
+    Without this conversion, msgspec would write bytes as base64.
+    """
     if isinstance(value, str):
-        return value.encode("utf-8", "backslashreplace").decode()  # a file name may contain lone surrogates
+        # Escape lone surrogates, which a file name may contain and which UTF-8 cannot encode.
+        return value.encode("utf-8", "backslashreplace").decode()
     if value is None or isinstance(value, int | float | Enum):
         return value
     if isinstance(value, dict):
@@ -321,4 +336,5 @@ def _as_text(value: object) -> str:
 
 
 member_names = MemberNames()
-_writer: LogWriter | None = None  # set by `setup`, for `flush`
+# `setup` stores the writer here, so that `flush` can find it.
+_writer: LogWriter | None = None
