@@ -1,1 +1,1 @@
-"""What a node records about itself: measures, recent activity and trace steps."""
+"""What a node records about itself: statistics for its metrics, recent consensus events, and traces of requests."""

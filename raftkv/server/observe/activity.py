@@ -41,9 +41,12 @@ class Subscription:
     """What has happened since one client got its last report."""
 
     def __init__(self, events: deque[ActivityEvent]) -> None:
-        self.events = events.copy()  # the copy keeps `maxlen`, so a stalled client uses bounded memory
-        self.message_counts: Counter[tuple[NodeId, type]] = Counter()  # by sender and class of the message
-        self.report_due = asyncio.Event()  # set when the next report should be sent
+        # The copy keeps `maxlen`, so a stalled client uses bounded memory.
+        self.events = events.copy()
+        # The number of Raft messages received, by sender and message class.
+        self.message_counts: Counter[tuple[NodeId, type]] = Counter()
+        # This event is set when the next report should be sent.
+        self.report_due = asyncio.Event()
 
 
 class Activity:
@@ -52,17 +55,26 @@ class Activity:
     def __init__(self, raft: Raft, incarnation: int, revision: int, applied_index: int, clock: Clock) -> None:
         self.clock = clock
         self.raft = raft
-        self.incarnation = incarnation  # identifies this start of the node
-        self.leader_since = self.clock()  # when the known leader last changed
-        self.last_write_at = 0.0  # when this node last applied a write; 0 if it has not yet
-        self._revision = revision  # the current revision of this node's state
-        self._leader: NodeId = 0  # the current leader; 0 if none is known
-        self._leader_term = 0  # the term of the last leader that this node knew
-        self._leader_heard_at = 0.0  # when the current leader's last message arrived
+        # The number that identifies this start of the node.
+        self.incarnation = incarnation
+        # The time at which the known leader last changed.
+        self.leader_since = self.clock()
+        # The time at which this node last applied a write, or 0 if it has applied none yet.
+        self.last_write_at = 0.0
+        # The current revision of this node's state.
+        self._revision = revision
+        # The id of the current leader, or 0 if no leader is known.
+        self._leader: NodeId = 0
+        # The term of the last leader that this node knew.
+        self._leader_term = 0
+        # The time at which the current leader's last message arrived.
+        self._leader_heard_at = 0.0
         self._applied_index = applied_index
         self._applied_term = raft.log.term(applied_index) or 0
-        self._awaits_first_write = False  # whether this node has applied the start of `_applied_term`, but no write
-        self._last_vote = (0, 0.0)  # (term, arrival time) of the last vote received while no leader was known
+        # True if this node has applied the first entry of `_applied_term`, but no write of that term yet.
+        self._awaits_first_write = False
+        # The term and the arrival time of the last vote that was received while no leader was known.
+        self._last_vote = (0, 0.0)
         self._events: deque[ActivityEvent] = deque(maxlen=EVENTS_MAX)
         self._subscriptions: list[Subscription] = []
 
@@ -89,7 +101,8 @@ class Activity:
             if isinstance(message, PreVoteReply | VoteReply) and not message.granted:
                 self._add_event("vote_refused", self.raft.term, peer=sender)
             elif isinstance(message, PreVoteReply) and message.term > self.raft.term:
-                # A granted pre-vote carries the term of the planned election. It is stale unless that term lies ahead.
+                # A granted pre-vote carries the term of the planned election. It is stale unless that term is higher
+                # than this node's current term.
                 self._add_event("pre_vote_won", self.raft.term, peer=sender)
             elif isinstance(message, VoteReply):
                 self._last_vote = (message.term, self.clock())
@@ -98,13 +111,17 @@ class Activity:
         """Record applied entries, given the state's new revision, and the term and index of the last entry."""
         has_written = revision != self._revision
         if term != self._applied_term:
-            # A new leader also commits the entries that it has inherited. Those are not its own writes.
-            oldest_term = self.raft.log.term(self._applied_index + 1)  # None if a snapshot has skipped that entry
+            # A new leader also commits the entries that it has inherited from earlier terms. They must not be reported
+            # as its own writes.
+            # `oldest_term` is None if a snapshot has skipped the entry after `_applied_index`.
+            oldest_term = self.raft.log.term(self._applied_index + 1)
             self._applied_term = term
             self._awaits_first_write = oldest_term is not None
             if has_written and oldest_term != term:
                 self._add_event("inherited_write", term)
-                if self.raft.log.term(index - 1) == term:  # there is more than the empty entry that begins a term
+                # A term begins with an empty entry. If a further entry of the term was applied, the batch may also
+                # contain the new leader's first write.
+                if self.raft.log.term(index - 1) == term:
                     self._note_first_write(revision, "at most")
                 has_written = False
                 self._revision = revision
@@ -127,7 +144,8 @@ class Activity:
 
     def on_event(self, event: RaftEvent) -> None:
         """Record an event of Raft. For `leader_changed`, the recorded `peer` is the previous leader."""
-        peer = event.peer  # the other node that is involved, if any
+        # `event.peer` is the other node that is involved, if any.
+        peer = event.peer
         if event.kind == "leader_changed":
             if self._leader and self.last_write_at:
                 self._add_event("last_write", self._leader_term, at=self.last_write_at, revision=self._revision)

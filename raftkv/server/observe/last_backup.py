@@ -1,4 +1,4 @@
-"""Remembers when the last backup was taken from this node, so that backups which have stopped get noticed."""
+"""Remembers when the last backup was taken from this node, so that an operator notices if backups stop."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from raftkv.storage.data_dir import LAST_BACKUP_NAME
 
 
 class LastBackup:
-    """The time is also kept in a file, for the next start. Losing that file costs nothing but the time."""
+    """Tracks the time of the last backup that was taken from this node.
+
+    The time is also saved in a file, so that it survives a restart. If that file is lost, the node only forgets the
+    time.
+    """
 
     def __init__(
         self, data_dir: Path, age_max_s: float, clock: Callable[[], float], wall_clock: Callable[[], float]
@@ -23,24 +27,26 @@ class LastBackup:
         self._wall_clock = wall_clock
         self._started_at = clock()
         self.time = 0
-        """In seconds since 1970; 0 if no backup is known."""
+        """The time of the last backup in seconds since 1970, or 0 if no backup is known."""
         with contextlib.suppress(OSError, ValueError):
             self.time = int(self._path.read_text()[:12])
 
     async def record(self) -> None:
-        """Note that a backup has just been saved."""
+        """Record the current time as the time of the last backup, in memory and in the file."""
         self.time = int(self._wall_clock())
-        with contextlib.suppress(OSError):  # backups also work on a full disk
+        # Ignore a failure to save the time, because backups must also work on a full disk.
+        with contextlib.suppress(OSError):
             await asyncio.to_thread(write_own_file, self._path, b"%d\n" % self.time)
 
     def overdue(self) -> str:
-        """Describe by how much --backup-max-age is exceeded, or return "" if it is not."""
+        """Return a description of how old the last backup is if --backup-max-age is exceeded, and "" otherwise."""
         if not self.time:
             age_s = self._clock() - self._started_at
             text = "it has run for {} s without a backup"
         elif (age_s := self._wall_clock() - self.time) >= 0:
             text = "its last backup is {} s old"
-        else:  # a clock that was once ahead must not silence the alert
+        else:
+            # The backup is dated in the future, because the clock was once ahead. That must not silence the alert.
             age_s = -age_s
             text = "its last backup is dated {} s in the future"
         if not 0 < self._age_max_s < age_s:

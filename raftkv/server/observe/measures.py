@@ -43,7 +43,7 @@ class Histogram:
 
 
 class Durations:
-    """The durations of requests, by outcome."""
+    """Histograms of request durations: one for requests that succeeded, and one for requests that failed."""
 
     __slots__ = ("failed", "succeeded")
 
@@ -78,7 +78,8 @@ class LinkMeasures:
     sent_bytes: int = 0
     dropped: int = 0
     """Messages that were not sent because no stream was open."""
-    round_trips: Histogram = field(default_factory=Histogram)  # the round-trip times of HTTP/2 pings
+    # The round-trip times of HTTP/2 pings.
+    round_trips: Histogram = field(default_factory=Histogram)
 
 
 class Measures:
@@ -91,32 +92,42 @@ class Measures:
         """The time from a linearizable read's arrival until the read may be served."""
         self.writes_failed = 0
         """The number of writes that timed out, or whose outcome is not known."""
-        self.fsyncs = Histogram()  # the time to write and fsync the Raft log
-        self.applies = Histogram()  # the time to apply each batch of committed entries
+        # The time to write and fsync the Raft log.
+        self.fsyncs = Histogram()
+        # The time to apply each batch of committed entries.
+        self.applies = Histogram()
         self.slow_applies = 0
         self.requests: defaultdict[str, Durations] = defaultdict(Durations)
         """The time from a request's arrival until its response, by etcd's name for the type of request."""
-        self.ranges = Durations()  # the time to read a range from the state
-        self.operations = Operations()  # without the reads that `ranges` counts
+        # The time to read a range of keys from the state.
+        self.ranges = Durations()
+        # The counts of key operations. They do not include the reads that `ranges` counts.
+        self.operations = Operations()
         self.running_defragmentations = 0
-        self.health_checks: Counter[bool] = Counter()  # requests for /health, by whether they passed
+        # The number of requests for /health that passed (True) and that failed (False).
+        self.health_checks: Counter[bool] = Counter()
         self.late_heartbeats = 0
         self._last_heartbeat = (0, 0.0)  # term, monotonic time
         self.loop_lag = Histogram()
         """How late the event loop ran each Raft tick."""
         self.failovers = Histogram()
         """The time from the old leader's last message until a new leader is known."""
-        self.leader_changes = 0  # the first leader that this node learns of counts too
+        # The number of leader changes. The first leader that this node learns of also counts as a change.
+        self.leader_changes = 0
         self.events: Counter[str] = Counter()
         """The number of Raft events of each kind, such as "became_leader"."""
         self.snapshots: Counter[str] = Counter()
         """The number of snapshots with each outcome: "sent", "failed" or "installed"."""
         self.leader_heard_at = 0.0
         """The monotonic time of the last contact with the leader, or 0 if there has been no leader yet."""
-        self._leader_term = 0  # the term of the last recorded leader
+        # The term of the last leader that `record_leader` has recorded.
+        self._leader_term = 0
 
     def record_heartbeats(self, term: int, count: int, interval_s: float, now: float) -> None:
-        """Record a heartbeat to each of `count` peers. As in etcd, they are late after more than two intervals."""
+        """Record that a heartbeat was sent to each of `count` peers.
+
+        As in etcd, the heartbeats count as late if the previous ones were sent more than two intervals ago.
+        """
         last_term, last_at = self._last_heartbeat
         if term == last_term and now - last_at > 2 * interval_s:
             self.late_heartbeats += count

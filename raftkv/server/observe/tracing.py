@@ -68,14 +68,17 @@ class RequestTrace:
 
     def __init__(self, traceparent: str, method: str, node: str, clock: Clock) -> None:
         self._clock = clock
-        match = _TRACEPARENT.match(traceparent)  # the W3C specification requires ignoring a malformed header
+        # The W3C specification requires that a malformed header is ignored.
+        match = _TRACEPARENT.match(traceparent)
         self.trace_id = match[1] if match else ""
-        self.is_sampled = bool(match and int(match[2], 16) & 1)  # W3C's flag that asks for the trace to be recorded
+        # The lowest bit of the flags is W3C's "sampled" flag, which asks for the trace to be recorded.
+        self.is_sampled = bool(match and int(match[2], 16) & 1)
         self.is_finished = False
         self._method = method
         self._node = node
         self._started_at = self._clock()
-        self._steps: list[tuple[str, str, float, float]] = []  # (step name, node name, start time, end time)
+        # Each step is a tuple (step name, node name, start time, end time).
+        self._steps: list[tuple[str, str, float, float]] = []
         self._context_tokens: list[Token[RequestTrace | None]] = []
 
     def __enter__(self) -> None:
@@ -131,7 +134,8 @@ class TraceReply:
 
     checksum: int
     proposed_us: int
-    synced_us: int  # 0 if the entry was committed before the leader's own fsync finished
+    # `synced_us` is 0 if the entry was committed before the leader's own fsync finished.
+    synced_us: int
     committed_us: int
 
 
@@ -139,10 +143,13 @@ class TraceReply:
 class _Timing:
     """The monotonic time at which a command reached each stage, or 0 for stages that it has not reached."""
 
-    trace: RequestTrace | None  # None for a command of another node
-    arrived_at: float  # when the command was submitted on this node, or its `TraceRequest` arrived
+    # The trace of the request, or None for a command that another node has forwarded.
+    trace: RequestTrace | None
+    # The time at which the command was submitted on this node, or at which its `TraceRequest` arrived.
+    arrived_at: float
     forwarded_at: float = 0.0
-    index: int = 0  # the log index; only set on the leader, between proposal and commit
+    # The log index of the command. It is set only on the leader, between the proposal and the commit.
+    index: int = 0
     proposed_at: float = 0.0
     synced_at: float = 0.0
 
@@ -238,7 +245,8 @@ class CommandTracer:
             del self.timings[origin, checksum]
             self._send(origin, stages)
         else:
-            _add_leader_steps(timing.trace, timing.arrived_at, stages, leader="")  # "" means this node
+            # An empty `leader` attributes the steps to this node.
+            _add_leader_steps(timing.trace, timing.arrived_at, stages, leader="")
 
     def applied(self, applies: Sequence[Apply], took_s: float) -> None:
         """Record the "apply" step of the commands in the committed entries `applies`, and stop timing them.
