@@ -1,6 +1,6 @@
-"""With --rejoin, lets a node whose files are damaged return as after a lost disk.
+"""Implements --rejoin: a node with damaged files sets its data aside, and rejoins as if it had lost its disk.
 
-`raftkv.replica.admission.damaged` has the rule. The data is preserved; see `raftkv.storage.set_aside`.
+`raftkv.replica.admission.damaged` decides when that is safe. The old data is kept; see `raftkv.storage.set_aside`.
 """
 
 from __future__ import annotations
@@ -32,26 +32,29 @@ from raftkv.storage.errors import MAJORITY_LOST_ADVICE, REPLACE_NODE_ADVICE
 from raftkv.storage.log.opening import readable_history, readable_owner
 
 COPIES_MAX: Final = 3
-"""With this many preserved copies of damaged data, the disk is taken to be failing."""
+"""Once this many copies of damaged data have been set aside, --rejoin assumes that the disk is failing and gives up."""
 WAIT_S: Final = 8.0
-"""How long the cluster has to confirm, on top of two election timeouts. The damaged node may have been its leader."""
+"""The time that the cluster gets to confirm that it works without this node.
+
+Two election timeouts are added to this time, because the damaged node may have been the leader.
+"""
 
 _BY_HAND: Final = f"if the cluster works without this node, {REPLACE_NODE_ADVICE}; {MAJORITY_LOST_ADVICE}"
 
 
 class DataKept(SafeToLog):
-    """The node may not give up its data."""
+    """Raised if --rejoin must not or cannot replace the node's damaged data. The data stays in place."""
 
     def __init__(self, reason: str, advice: str = _BY_HAND) -> None:
         super().__init__(f"--rejoin has not replaced the data, because {reason}; {advice}")
 
 
 async def give_up_data(config: NodeConfig, environment: Environment, fault: str) -> None:
-    """Mark the data to be set aside, if the cluster confirms that it can do without.
+    """Mark the damaged data to be set aside, if the cluster confirms that no acknowledged write depends on this node.
 
     Raises:
-        DataKept: it does not, or cannot be asked.
-        BindError: the peer port is in use, perhaps by this very member.
+        DataKept: the cluster does not confirm this, or cannot be asked.
+        BindError: the peer port is in use, perhaps by another process of this same member.
     """
     directory = config.data_dir
     if len(copies := set_aside.damaged_copies(directory)) >= COPIES_MAX:
@@ -77,7 +80,9 @@ async def give_up_data(config: NodeConfig, environment: Environment, fault: str)
 async def confirm(
     config: NodeConfig, environment: Environment, own: DamagedMember, known_peers: Sequence[str]
 ) -> dict[str, object]:
-    """Ask the cluster, and return the facts with which to set the data aside.
+    """Wait until a majority of the voters has served a linearizable read without this node.
+
+    Return the facts to record in the marker file with which the data is set aside.
 
     Args:
         known_peers: the peer addresses that the node used last. Its settings may name none of them.
@@ -92,7 +97,9 @@ async def confirm(
             try:
                 answer = await list_members(dial, address, path)
             except CallStatus as status:
-                if status.code is not grpc.StatusCode.UNIMPLEMENTED:  # --join may name either port
+                # UNIMPLEMENTED is not worth reporting. An address in --join may be a peer port or a client port, so it
+                # is tried as both, and one of the two attempts gets this error.
+                if status.code is not grpc.StatusCode.UNIMPLEMENTED:
                     problems[address] = status.reason
             except DecodeError:
                 problems[address] = "it is not a raftkv node"

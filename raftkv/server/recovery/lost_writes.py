@@ -1,10 +1,11 @@
 """Raises the alarm LOST_WRITES for each preserved directory of this node; see docs/operate/backups.md.
 
-A directory counts as reported only after the alarm is committed, so a crash leads to a second report at worst. The
-state machine ignores that one.
+A *preserved directory* holds data that the node has set aside, and that may contain writes which the cluster lacks. It
+counts as reported only after the alarm is committed, so a crash leads to a second report at worst. The state machine
+ignores the second report.
 
-etcdctl's `alarm list` does not get this alarm, because recent versions consider an endpoint unhealthy while that list
-has any entry.
+etcdctl's `alarm list` does not get this alarm, because recent versions of etcdctl consider an endpoint unhealthy while
+that list has any entry.
 """
 
 from __future__ import annotations
@@ -31,11 +32,12 @@ from raftkv.state.results import Refusal
 from raftkv.storage.set_aside import mark_reported, unreported
 
 RETRY_S = 0.5
-_SCRATCH_DIR = "state-000.tmp"  # named like an unfinished state, so that a start after a crash removes it
+# This directory is named like an unfinished state directory, so that the next start removes it after a crash.
+_SCRATCH_DIR = "state-000.tmp"
 
 
 async def report_lost_writes(node: NodeApi) -> None:
-    """Report every preserved directory that has not been reported yet, however long that takes."""
+    """Raise the alarm LOST_WRITES for each preserved directory that has not been reported yet. Retry without limit."""
     log = structlog.get_logger().bind(node=node.config.name)
     directories = unreported(node.config.data_dir.absolute())
     for directory in directories:
@@ -46,7 +48,8 @@ async def report_lost_writes(node: NodeApi) -> None:
             "the alarm LOST_WRITES once all members run this version and were reached",
             way_out=f"keep the directory; {_way_out(directory)}",
         )
-    # Compare all before waiting for other members, because the cluster may compact meanwhile.
+    # Compare all directories with the cluster's state before proposing any alarm. A proposal may have to wait for other
+    # members, and the cluster may compact the history that the comparison needs in the meantime.
     losses = [preserved.load_loss(directory) or await _compare(node, directory) for directory in directories]
     for directory, loss in zip(directories, losses, strict=True):
         loss.directory = str(directory).encode(errors="replace").decode()
@@ -56,7 +59,8 @@ async def report_lost_writes(node: NodeApi) -> None:
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=node.node_id, alarm=LOST_WRITES, lost_writes=loss)
         while not await _propose(node, request):  # noqa: ASYNC110 - a retry
             await asyncio.sleep(RETRY_S)
-        with contextlib.suppress(OSError):  # the operator may have moved the directory
+        # Ignore a failure to mark the directory as reported, because the operator may have moved the directory.
+        with contextlib.suppress(OSError):
             await to_thread_uncancellable(mark_reported, directory)
 
 
@@ -65,7 +69,7 @@ def _way_out(directory: Path) -> str:
 
 
 async def _compare(node: NodeApi, directory: Path) -> LostWrites:
-    """Wait until this node has caught up, and compare `directory` with its state."""
+    """Wait until this node has caught up, and return the writes that `directory` has and the node's state lacks."""
     while True:
         with contextlib.suppress(RequestError):
             await node.read_barrier(None)
@@ -81,11 +85,13 @@ async def _compare(node: NodeApi, directory: Path) -> LostWrites:
             return unknown(error)
         loss.exact &= is_whole
         if not stopped.is_set():
-            with contextlib.suppress(OSError):  # the alarm names the revisions, too
+            # A failure to save the result is tolerable, because the alarm also names the lost revisions.
+            with contextlib.suppress(OSError):
                 preserved.save_loss(directory, loss)
         return loss
 
-    def unknown(error: Exception) -> LostWrites:  # the alarm is due all the same
+    def unknown(error: Exception) -> LostWrites:
+        # The alarm must be raised even if the comparison has failed, so return a result that names no revisions.
         structlog.get_logger().error("lost_writes_unknown", node=node.config.name, detail=str(error))
         return LostWrites()
 
@@ -100,7 +106,9 @@ async def _compare(node: NodeApi, directory: Path) -> LostWrites:
 async def _propose(node: NodeApi, request: AlarmRequest) -> bool:
     """Try to raise the alarm, and return whether it is committed."""
     if node.feature_level < ROLLBACK_LEVEL:
-        return False  # an older member would refuse the command, and its state would differ
+        # Not all members are known to support this alarm yet. An older member would reject the command, and its state
+        # would then differ from that of the other members.
+        return False
     try:
         return not isinstance(await node.propose(CommandKind.ALARM, request.SerializeToString(), None), Refusal)
     except RequestError:

@@ -76,7 +76,8 @@ class RestoreConfig:
     bump_revision: int | None = None
     """The amount added to the old revision, log index and term, so that the new cluster never reuses their values.
 
-    The default is `BUMP_MIN` for a backup. For a snapshot of etcd it is no bump, which keeps the history.
+    The default is `BUMP_MIN` for a backup. For a snapshot of etcd, the default is to add nothing, which preserves the
+    earlier versions of keys.
     """
     skip_hash_check: bool = False
     """Whether to accept etcd's own database file, which has no checksum."""
@@ -130,7 +131,10 @@ class RecoverConfig:
     salvage: bool = False
     """Whether to continue with the readable part of a damaged directory instead of failing."""
     replace: bool = False
-    """As in `RestoreConfig`. `data_dir` may then be a surviving directory."""
+    """Whether to move existing data in `data_dir` aside, instead of failing.
+
+    With this flag, `data_dir` may be one of the surviving directories.
+    """
 
     def __post_init__(self) -> None:
         members = self.initial_cluster or {self.name: ""}
@@ -178,11 +182,11 @@ class Restored:
     backup_revision: int
     """The revision of the backup, or of the surviving directory."""
     from_etcd: Converted | None = None
-    """What was imported, if the file was a snapshot of etcd."""
+    """A report on the imported data if the restored file was a snapshot of etcd, and None otherwise."""
     replaced: Path | None = None
-    """Where the data is now that the data directory had before."""
+    """The directory to which the previous contents of the data directory were moved, if they were replaced."""
     mended: Mended | None = None
-    """What was changed, if the backup contradicted itself."""
+    """The repairs that were made to the keys, if the backup's state was inconsistent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -278,8 +282,8 @@ def recover(
 
     Args:
         directories: the data directories of stopped nodes of one cluster. The one with the most up-to-date log is used.
-            None of them is modified, unless `config.replace` moves its files aside. Until a node has run there,
-            such a directory still stands for those files.
+            None of them is modified, unless `config.replace` moves its files aside. Until a node has run in such a
+            directory, another recovery from it reads the files that were moved aside.
         config: describes the node that will use the new directory.
         on_step: called with a description of each long step as it begins.
     Raises:
@@ -317,7 +321,8 @@ def recover(
         # Give the new directory the old one's owner, so that the node can open it even if root ran the recovery.
         copy_owner(staging_dir, old_cluster.path)
     restored = _restored(restore_config, header.revision, old_cluster.revision, new.replaced)
-    if replaced := new.replaced:  # the report must name the places where the old data is now
+    if replaced := new.replaced:
+        # `replace` has moved the old data, so the report must name the new paths.
         old_cluster = dataclasses.replace(
             old_cluster,
             path=replaced if old_cluster.path.resolve() == new_dir else old_cluster.path,
@@ -352,7 +357,7 @@ def _inconsistent(file: Path, error: StateInconsistent) -> RestoreFailed:
 
 
 def _readable_entries(backup: Backup | PortableBackup) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the entries that are not compacted, and check them against each other."""
+    """Yield the backup's entries that are not compacted. Raise `StateInconsistent` if they contradict each other."""
     return readable(header_in(chain.from_iterable(backup.preview())), chain.from_iterable(backup))
 
 
@@ -377,7 +382,7 @@ def inspect(file: Path, show_progress: ShowProgress | None = None, *, skip_hash_
 def export(
     file: Path, write: Callable[[bytes], None], scratch_dir: Path | None, show_progress: ShowProgress | None = None
 ) -> Converted:
-    """Convert a backup into a snapshot of etcd. `write` gets its bytes only once the whole backup is verified.
+    """Convert a backup into a snapshot of etcd, and pass its bytes to `write` after the whole backup is verified.
 
     Args:
         scratch_dir: where to assemble the snapshot; None means $TMPDIR.

@@ -49,7 +49,8 @@ class LogPosition:
     """The position of a survivor's last log entry. For an unreadable log, the name is "" and the numbers are 0."""
 
     path: Path
-    name: str  # the name of the survivor's node
+    # The name of the node that the surviving directory belongs to.
+    name: str
     last_term: int
     last_index: int
 
@@ -84,11 +85,15 @@ class OldClusterSummary:
     cluster_size: int
     """How many members the old cluster had, according to the state."""
     has_majority: bool
-    """Whether no acknowledged write can be missing; see `recovery.has_every_write`."""
+    """True if the result is certain to contain every acknowledged write; see `recovery.has_every_write`."""
     preserved: Sequence[Path]
-    """The preserved directories inside the given ones that may hold acknowledged writes. They were not read."""
+    """The `preserved-*` subdirectories of the survivors that may hold acknowledged writes. Recovery does
+    not read them.
+    """
     not_on_record: Sequence[Path]
-    """The directories that do not count towards that majority."""
+    """The survivors that do not count towards `has_majority`, because they are not known to hold everything that their
+    member has acknowledged; see `recovery.is_on_record`.
+    """
     others: Sequence[LogPosition]
     """The directories that were not used."""
     damage: Sequence[str]
@@ -96,7 +101,7 @@ class OldClusterSummary:
     notes: Sequence[str]
     """A message for each problem that was repaired without data loss."""
     mended: Mended | None = None
-    """What was changed, if the state contradicted itself."""
+    """The repairs that were made to the keys, if the recovered state was inconsistent."""
 
 
 @dataclass(slots=True)
@@ -151,7 +156,6 @@ def recover_state(
     scratch_dir = staging_dir / "copies"
     scratch_dir.mkdir()
     with ExitStack() as stack:
-        # `lock_survivor` locks a directory for reading.
         survivors = [stack.enter_context(lock_survivor(path)) for path in directories]
         _check_disk_space(survivors, staging_dir)
         on_step(f"Reading {', '.join(map(str, directories))} (read-only)")
@@ -258,7 +262,9 @@ def _replay(
     damage = list(best.damage)
     with _opened_state(target, source_path) as state:
         unfinished.undo(state)
-        mended = mend(state)  # before the log, whose commands would build on a key that has come back
+        # Repair the state before the log is applied. Otherwise the log's commands could build on a deleted key that
+        # damage has brought back.
+        mended = mend(state)
         machine = StateMachine(state)
         known_commit_index = machine.applied_index
         conf_changed = False
@@ -309,10 +315,14 @@ def _replay(
 
 
 def _preserved_in(candidates: Sequence[_OpenedSurvivor]) -> list[Path]:
-    """Return the preserved directories of `candidates` that took writes of clients, whether reported or not."""
+    """Return the `preserved-*` subdirectories of `candidates` that may hold acknowledged writes.
+
+    Directories that have already been reported with the alarm LOST_WRITES are included.
+    """
     found = []
     for path in sorted({path for each in candidates for path in each.survivor.path.glob("preserved-*/")}):
-        with suppress(OSError, ValueError):  # unreadable facts must not hide a loss
+        # If its marker file is unreadable, the directory is included, so that lost writes are not hidden.
+        with suppress(OSError, ValueError):
             if not (read_facts(path) or {}).get("committed"):
                 continue
         found.append(path)
@@ -322,7 +332,7 @@ def _preserved_in(candidates: Sequence[_OpenedSurvivor]) -> list[Path]:
 @contextmanager
 def _opened_state(target: Path, source_path: Path) -> Iterator[StateStore]:
     try:
-        # Errors name `source_path` instead of the copy.
+        # Errors must name the original directory `source_path`, and not the temporary copy `target`.
         with (
             errors_naming_original(target, source_path),
             closing(StateStore.open(target, create=False)) as state,
