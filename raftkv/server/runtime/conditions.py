@@ -1,4 +1,7 @@
-"""Works out, only when asked, which of `raftkv.common.conditions` hold, from what the node has already decided."""
+"""Computes on demand which conditions (states that need an operator's attention) hold on this node.
+
+`raftkv.common.conditions` defines them. They are derived from the results of checks that the node has already made.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,19 @@ from raftkv.server.node_api import ActiveCondition, NodeApi
 from raftkv.server.process.tls import NodeTls
 
 DATABASE_FULL: Final = 0.95
-"""A fraction of the quota. It lies above `history_compactor.NEAR_QUOTA`, where a healthy node drops old history."""
+"""The condition `database_full` holds when more than this fraction of the quota is in use.
+
+The value is above `history_compactor.NEAR_QUOTA`, the fraction at which a healthy leader starts to compact old history.
+"""
 CERTIFICATES_LISTED_MAX: Final = 5
 _HISTORY_UNCHECKED: Final = "; that data may come from another bootstrap, restore or recovery, so keep it if in doubt"
 
 
 class NodeConditions:
-    """The conditions of one node. Anyone may ask for them, so a detail holds neither keys nor paths."""
+    """Lists the conditions of one node that need an operator's attention.
+
+    Any client may request this list, so the `detail` of a condition must contain neither keys nor paths.
+    """
 
     def __init__(
         self,
@@ -48,7 +57,10 @@ class NodeConditions:
         self._storage = storage
 
     def active(self) -> list[ActiveCondition]:
-        """Return the conditions that hold now. A name recurs if it holds for several members or certificates."""
+        """Return the conditions that currently need an operator's attention.
+
+        A condition appears several times if it holds for several members or certificates.
+        """
         return [*self._alarms(), *self._health(), *self._resources(), *self._members(), *self._certificates()]
 
     def _about(self, name: str, member: int, text: str) -> ActiveCondition:
@@ -65,7 +77,8 @@ class NodeConditions:
 
     def _health(self) -> Iterator[ActiveCondition]:
         own = self._admission_check.standing
-        for reason in sorted({*self._node.not_serving_reasons, own.reason} - {"", DISK_FULL}):  # see `_resources`
+        # DISK_FULL is skipped here, because `_resources` reports it.
+        for reason in sorted({*self._node.not_serving_reasons, own.reason} - {"", DISK_FULL}):
             yield ActiveCondition(BY_REASON[reason].name, own.detail if reason == own.reason else "")
         if own == standing.WITHHOLDS_VOTE:
             yield ActiveCondition("election_withheld")

@@ -40,7 +40,7 @@ class NodeCorruptionHost(RaftView):
             storage: the state that is checked.
             raft: the source of the current role and membership.
             peers: sends messages to the other nodes.
-            scrubber: works on the passes of the scrub.
+            scrubber: runs the scrub, which is the background check of all stored data.
             submit_as_leader: proposes a command that is valid only during this node's current term as leader.
             notify_proposal: notifies the node that `raft` has a new proposal to process.
             on_corrupt_state: called when this node's state turns out to be corrupt. The argument says whether the next
@@ -71,7 +71,7 @@ class NodeCorruptionHost(RaftView):
         self._notify_proposal()
 
     def on_no_majority(self, finding: Finding) -> None:
-        """Log that the replicas differ, and that nothing shows which is right."""
+        """Log that the replicas differ, and that no majority agrees on the correct state."""
         structlog.get_logger().error(
             "replicas_disagree",
             index=finding.index,

@@ -65,19 +65,20 @@ class NodeHealth:
         self._log = structlog.get_logger().bind(node=node.config.name)
         self._first_state = FirstState(replica, node.machine.applied_index, self.update)
         self._commit_watch = CommitWatch(node.config)
-        # Clients may arrive before the first `update`.
+        # Compute an initial health status now, because clients may connect before the first call of `update`.
         first = judge(
             Facts(standing=admission_host.admission_check.standing, lacks_state=self._first_state.is_lacking())
         )
         serving_status.verdict = replace(first, reasons=serving_status.verdict.reasons)
-        self.last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
+        # The leader that this node knew at the time of the last Raft event.
+        self.last_seen_leader: NodeId = 0
         self._repeated_event_logs = {
             kind: RateLimitedLog(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
             for kind in REPEATED_EVENTS
         }
 
     def update(self) -> None:
-        """Work out whether the node serves, and tell those who need to know."""
+        """Recompute the node's health status. If it has changed, publish it and end the calls that it rules out."""
         self._slow_log.record_write(self._log_writer.pop_slowest_write_s())
         verdict = judge(self._gather_facts())
         previous = self._serving_status.verdict
@@ -85,9 +86,11 @@ class NodeHealth:
             return
         self._serving_status.update(verdict)
         self._node.on_verdict(verdict)
-        # With NO_STATE, the requests get their results as soon as the state has arrived.
+        # Fail the pending requests if the node is out of service for a new reason. NO_STATE is exempt, because the
+        # requests get their results as soon as the node has received its first state.
         if verdict.out_of_service not in ("", NO_STATE, previous.out_of_service):
-            # After this turn, which may still deliver the results of the entries that it has applied.
+            # Fail the requests only after the current run of the driver, which may still deliver the results of the
+            # entries that it has applied.
             asyncio.get_running_loop().call_soon(self._requests.fail_all, verdict.out_of_service)
 
     def _gather_facts(self) -> Facts:
@@ -139,14 +142,17 @@ class NodeHealth:
             self._log.error(event.kind, **fields)
         else:
             self._log.info(event.kind, **fields)
-        if event.kind == "leader_doubted":  # another node suspects that the leader has failed
+        if event.kind == "leader_doubted":
+            # Another node suspects that the leader has failed.
             self._leader_probe.probe_if_leader(self._raft.leader)
         if self._raft.leader != self.last_seen_leader:
             if self.last_seen_leader == node.node_id:
-                # This node has stepped down. The failover metric counts from `leader_heard_at`, so start it now.
+                # This node has stepped down as leader. The metric for the duration of a failover counts from
+                # `leader_heard_at`, so set that time to now.
                 node.measures.leader_heard_at = node.clock()
             self.last_seen_leader = self._raft.leader
             node.measures.record_leader(self.last_seen_leader, self._raft.term, node.clock())
             if self.last_seen_leader:
-                self._repeated_event_logs["pre_campaign"].end()  # marks the recurring problem as resolved
+                # A leader is known again, so mark the recurring pre-votes as resolved.
+                self._repeated_event_logs["pre_campaign"].end()
             self.update()

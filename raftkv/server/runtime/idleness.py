@@ -4,8 +4,8 @@ An idle leader only has to wake up to send heartbeats. An idle follower is woken
 only has to fire if a heartbeat is overdue. Sleeping does not lengthen any timeout, because the node counts the skipped
 ticks when it wakes up.
 
-Most of those heartbeats are *quiet* (see `raftkv.raft.quiet`). A node sends or receives them without ending its sleep,
-that is, without processing its ticks and without a turn.
+Most of those heartbeats are *quiet*, which means that they ask for no reply (see `raftkv.raft.quiet`). A node sends or
+receives them without ending its sleep, that is, without processing its ticks and without running the driver.
 """
 
 from __future__ import annotations
@@ -21,11 +21,18 @@ from raftkv.state.commands import CommandKind
 IDLE_AFTER_TICKS: Final = 50
 """A node is idle after this many ticks without work. By then, the followers know the latest commit index."""
 SETTLE_TICKS: Final = 3
-"""A change of the log alone keeps a node awake for this long. Entries that somebody may wait for also count as work."""
+"""A change of the log keeps a node awake for at least this many ticks.
+
+Applying entries that somebody may be waiting for counts as work, and so keeps the node awake for `IDLE_AFTER_TICKS`.
+"""
 SLEEP_TICKS_MAX: Final = 10
-"""The longest sleep. It keeps periodic work, such as lease expiry, on time even if the heartbeat interval is long."""
+"""The maximum length of an idle node's sleep, in ticks. This limit keeps periodic work, such as lease expiry, on time
+even if the heartbeat interval is long.
+"""
 PROLONG_BEFORE_TICKS: Final = 20
-"""A quiet heartbeat prolongs a sleep only if fewer ticks have elapsed. This bounds the delay of periodic work."""
+"""A quiet heartbeat (one that needs no reply) prolongs a sleep only if the node has slept for fewer ticks than this.
+This limit bounds the delay of periodic work.
+"""
 HEARTBEAT_SLACK_TICKS: Final = 2
 """A heartbeat may be this late before the follower's timer fires."""
 
@@ -35,8 +42,10 @@ class Idleness:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._last_index = 0  # the end of the log at the previous check
-        self._busy_at_tick = 0  # Raft's tick count (`raft.now`) when the node last had work
+        # The last index of the log at the previous check.
+        self._last_index = 0
+        # Raft's tick count (`raft.now`) at the time when the node last had work.
+        self._busy_at_tick = 0
         self._log_changed_at_tick = 0
 
     def mark_busy(self) -> None:
@@ -44,7 +53,7 @@ class Idleness:
         self._busy_at_tick = self._raft.now
 
     def on_apply(self, applies: Sequence[Apply]) -> None:
-        """Count entries as work, except for the checkpoints of leases, which even an idle cluster writes."""
+        """Mark the node as busy, unless the entries hold only lease checkpoints, which even an idle cluster writes."""
         if not all(map(_has_only_checkpoints, applies)):
             self.mark_busy()
 
@@ -64,7 +73,7 @@ class Idleness:
         return self.ticks_until_due()
 
     def ticks_until_due(self, elapsed_ticks: int = 0) -> int:
-        """Return the length of an idle node's sleep, of which `elapsed_ticks` are over."""
+        """Return the total number of ticks that an idle node may sleep, including the `elapsed_ticks` already slept."""
         raft = self._raft
         config = self._raft.config
         ticks_max = elapsed_ticks + SLEEP_TICKS_MAX

@@ -21,7 +21,7 @@ from raftkv.server.tasks import Tasks, TurnScheduler
 
 
 class PeerEvents:
-    """Implements `PeerHandler` and `IncomingHandler`."""
+    """Handles the events of the streams to and from peers. It implements `PeerHandler` and `IncomingHandler`."""
 
     def __init__(
         self,
@@ -58,7 +58,10 @@ class PeerEvents:
         return self._admission_check.greeting(peer, with_snapshot=with_snapshot)
 
     def on_greeted(self, caller: PeerCaller | None) -> None:
-        """React to a greeting. An admitted `caller` may be a new member that this node does not know yet."""
+        """Update the links to peers and the health status after a handshake with a peer.
+
+        `caller` is the peer if it was admitted. It may be a new member that this node does not know yet.
+        """
         if caller is not None and has_port(address := caller.greeting.address):
             if not self._peers.has_link(caller.node) or caller.node not in self._raft.conf.members():
                 self.update_links(self._raft.conf)
@@ -89,13 +92,18 @@ class PeerEvents:
         self._turn_scheduler.schedule()
 
     def on_raft_event(self, event: RaftEvent) -> None:
-        """Check the connections when Raft notices a silence, because a firewall may have forgotten them."""
+        """Ping all peers if Raft has lost its quorum or its election timeout has expired.
+
+        The peers may be silent only because a firewall has silently dropped the connections.
+        """
         if event.kind == "quorum_lost" or (event.kind == "pre_campaign" and event.detail == election.TIMEOUT):
             for link in self._peers.links():
                 link.check_alive()
 
     def update_links(self, conf: ConfState) -> None:
-        """Maintain a stream to each member of `conf`, and to each other peer that has an admitted stream open."""
+        """Maintain a stream to each member of `conf`, and to each non-member whose incoming stream
+        this node accepted.
+        """
         callers: dict[NodeId, Sequence[str]] = {
             caller.node: (caller.greeting.address,)
             for caller in self._admission_check.callers

@@ -3,7 +3,7 @@
 The *replica* is the node's Raft logic, which performs no I/O itself. It only produces actions: write these entries,
 send these messages, apply these commands. The `Driver` executes those actions by calling back into `Runtime`.
 
-`raftkv.server.assembly` builds the other parts of the node. None of them knows `Runtime`.
+`raftkv.server.assembly` builds the other parts of the node. None of them refers to `Runtime`.
 
 Everything here runs on one event loop. Writes to the Raft log can be handed to the log thread.
 
@@ -84,11 +84,14 @@ noticeably delaying clients."""
 TURN_S_MAX = 0.02
 """The maximum duration of a turn, so that a node with many entries to apply still responds to clients and peers."""
 APPLY_STEP_S = 0.01
-"""Applying a batch of entries pauses after this long, and goes on in the next turn."""
+"""The application of a batch of entries is paused after this long, and continues in a later run of the driver."""
 
 
 class Runtime:
-    """The turns and ticks of one node. All methods must be called on the node's event loop."""
+    """Runs one node's replica: delivers ticks and peer messages to it, and executes the I/O that it requests.
+
+    All methods must be called on the node's event loop.
+    """
 
     def __init__(
         self,
@@ -137,7 +140,6 @@ class Runtime:
         self._corruption_check = corruption_check
         self._health = health
         self._activity = activity
-        # `_tracer.timings` is empty unless a command is being timed.
         self._tracer = tracer
         self._slow_log = slow_log
         self._config = node.config
@@ -151,19 +153,28 @@ class Runtime:
         self._ticker = Ticker(self._loop, node.config.tick_ms / 1000, self._tick, node.measures.loop_lag)
         self._ticker.sleeps_on = self._send_heartbeat_asleep
         self._index_loader = IndexLoader(storage, tasks.spawn)
-        self._idleness = Idleness(self._raft)  # decides how many ticks this node may sleep through
+        # `Idleness` decides how many ticks this node may sleep through.
+        self._idleness = Idleness(self._raft)
         self._next_timeout_check_tick = TIMEOUT_CHECK_TICKS
         self._next_periodic_work_tick = PERIODIC_WORK_TICKS
         # Even an idle node ticks once per heartbeat interval. So a longer gap between ticks means a busy event loop.
         self._tick_gap_max_s = 1.5 * node.config.heartbeat_ms / 1000
-        self._heartbeat_overdue_at = 0.0  # from this time of `_clock` on, `send_overdue_heartbeat` takes action
-        self._turn_deadline = 0.0  # the loop time at which the current turn should stop
-        self._pause_apply_at = 0.0  # a time of `_clock`
+        # The time, by `_clock`, from which `send_overdue_heartbeat` considers a heartbeat overdue.
+        self._heartbeat_overdue_at = 0.0
+        # The event loop's time at which the current run of the driver should stop.
+        self._turn_deadline = 0.0
+        # The time, by `_clock`, at which applying the current batch of entries must pause.
+        self._pause_apply_at = 0.0
         self._has_postponed_background_work = False
         self._closed = False
-        self._state_to_install = ""  # the directory of `raft.log.snapshot_to_install`, until the log thread takes it
+        # The name of the state directory that was built for `raft.log.snapshot_to_install`. It is reset to "" when the
+        # log thread is asked to install that snapshot.
+        self._state_to_install = ""
         self._installing_states: list[str] = []
-        """The directories that the log thread has taken, oldest first. It may install several before the loop runs."""
+        """The state directories that have been passed to the log thread for installation, oldest first.
+
+        This is a list because the log thread may install several snapshots before the event loop handles the first.
+        """
 
     def _use_machine(self, machine: StateMachine) -> None:
         self._machine = self._node.machine = machine
@@ -173,18 +184,19 @@ class Runtime:
     # Start and stop.
 
     def start(self) -> None:
-        """Start the clock."""
+        """Start delivering Raft ticks, and schedule the first run of the driver."""
         self._ticker.start()
         self._turn_scheduler.schedule()
 
     def stop(self) -> None:
-        """Stop the clock."""
+        """Stop delivering Raft ticks."""
         self._ticker.stop()
-        # Periodic work could start new tasks, so postpone it to the next tick. The stopped clock never reaches it.
+        # Periodic work could start new tasks, so postpone it to the next tick, which never comes because the ticker has
+        # stopped.
         self._next_periodic_work_tick = self._raft.now + 1
 
     def close(self) -> None:
-        """Run no more turns."""
+        """Make `turn` do nothing from now on, and abandon any partly applied batch of entries."""
         self._closed = True
         self.driver.abandon_apply()
 
@@ -244,19 +256,23 @@ class Runtime:
     # Turns.
 
     def scheduled_turn(self) -> None:
-        """Run the turn that `TurnScheduler` has scheduled."""
+        """Run the driver, as scheduled by `TurnScheduler`."""
         self._turn_scheduler.is_scheduled = False
-        self.turn(resumes_apply=True)  # only these turns do, so one loop iteration has one step of a large command
+        # Only scheduled turns resume a paused batch, so that each iteration of the event loop applies at most one step
+        # of a large command.
+        self.turn(resumes_apply=True)
 
     def turn(self, *, resumes_apply: bool = False) -> None:
-        """Run a turn now."""
+        """Do any periodic work that is due, and run the driver, which executes the replica's pending actions."""
         if self._closed:
-            return  # the log thread may report its last write after `close`
+            # The log thread may report its last write after `close` has been called.
+            return
         self._turn_deadline = self._loop.time() + TURN_S_MAX
         try:
             if self._ticker.skipped_ticks:
                 self.deliver_skipped_ticks()
-            if self._raft.now >= self._next_periodic_work_tick:  # `now` counts ticks
+            # `raft.now` is measured in ticks.
+            if self._raft.now >= self._next_periodic_work_tick:
                 self._do_periodic_work()
             if self._raft.heartbeat_due:
                 self._record_heartbeats()
@@ -273,8 +289,10 @@ class Runtime:
         """Handle the log thread's report that all writes up to the sequence number `number` are durable."""
         self.driver.persisted(number)
         if self._tracer.timings:
-            self._tracer.synced(self._raft.log.stable)  # `stable` is the last durable index
-        self.turn()  # run the turn immediately, because acknowledgements are waiting for this write
+            # `log.stable` is the last durable index.
+            self._tracer.synced(self._raft.log.stable)
+        # Run the driver immediately, because acknowledgements are waiting for this write.
+        self.turn()
 
     # Called by the driver during a turn (the `DriverHost` protocol).
 
@@ -339,14 +357,16 @@ class Runtime:
 
     def _must_pause_apply(self) -> bool:
         now = self._clock()
-        if not self._pause_apply_at:  # the first step after a pause
+        if not self._pause_apply_at:
+            # This is the first check after a pause, so start the time limit for the next step.
             self._pause_apply_at = now + APPLY_STEP_S
         if now < self._pause_apply_at:
             return False
         self._pause_apply_at = 0.0
         self._turn_scheduler.schedule()
         if not self._tasks.stopping:
-            self._file_pins.on_written(START_BYTES)  # a short command may write a lot
+            # Make `FilePins` start pinning files now, because even a short command may write a lot of data.
+            self._file_pins.on_written(START_BYTES)
         return True
 
     def report(self, event: RaftEvent) -> None:
@@ -363,7 +383,9 @@ class Runtime:
         self._activity.on_applied(self._machine.revision, self._machine.applied_term, self._machine.applied_index)
         self._node.on_applied()
         if not self._tasks.stopping:
-            self._index_loader.work()  # on a busy node, periodic work may never fall between two batches
+            # The index can be loaded only between two batches of entries. On a busy node, the periodic work may never
+            # run at such a moment, so try here too.
+            self._index_loader.work()
         if self._has_postponed_background_work:
             self._work_in_background()
         if self._raft.role is Role.LEADER:
@@ -402,7 +424,8 @@ class Runtime:
                 # A conf change's *context* can hold a command that sets or deletes the member's name and URLs.
                 context = conf_change_context(self._raft, apply.entry)
                 if context:
-                    apply.groups = groups_in_context(context)  # decodes the command, so that it is applied below
+                    # Decode the command in the context, so that it is applied below.
+                    apply.groups = groups_in_context(context)
                 if context == JUMP_CONTEXT:
                     self._log.warning(
                         "revision_raised",
@@ -416,7 +439,8 @@ class Runtime:
             self._conf_changed(conf, applies)
         self._compaction.applied(applies)
         self._idleness.on_apply(applies)
-        if not self._tasks.stopping:  # `on_written` may start a task, which would delay a shutdown
+        # Skip this while the node is stopping, because `on_written` may start a task, which would delay the shutdown.
+        if not self._tasks.stopping:
             self._file_pins.on_written(byte_count := sum([len(apply.entry.data) for apply in applies]))
             self._node.space.on_written(byte_count)
         return results
@@ -469,8 +493,14 @@ class Runtime:
         self._measures.record_heartbeats(self._raft.term, len(self._raft.progress), interval_s, self._clock())
 
     def _send_heartbeat_asleep(self, ticks: int) -> bool:
-        """If a quiet heartbeat is due after `ticks` of sleep, send it and sleep on. It costs half of a turn."""
-        if ticks >= PROLONG_BEFORE_TICKS or self._machine.leases:  # periodic work must expire leases on time
+        """Send a quiet heartbeat without ending the node's sleep, if one is due after `ticks` ticks of sleep.
+
+        Return whether it was sent. A quiet heartbeat asks for no reply. Sending it here costs half as much as waking up
+        and running the driver.
+        """
+        # Wake up if the sleep has lasted too long, or if leases exist, because the periodic work must expire leases on
+        # time.
+        if ticks >= PROLONG_BEFORE_TICKS or self._machine.leases:
             return False
         heartbeat = quiet.send_ahead(self._raft, ticks)
         if heartbeat is None:
@@ -482,7 +512,11 @@ class Runtime:
         return True
 
     def _receive_heartbeat_asleep(self, sender: NodeId, messages: list[PeerMessage]) -> bool:
-        """If the one message is a quiet heartbeat, handle it and sleep on. It costs half of a turn."""
+        """Handle the single message in `messages` without ending the node's sleep, if it is a quiet heartbeat.
+
+        Return whether it was handled. A quiet heartbeat asks for no reply. Handling it here costs half as much as
+        waking up and running the driver.
+        """
         ticks = self._ticker.elapsed_ticks()
         if ticks > self._ticker.skipped_ticks or ticks >= PROLONG_BEFORE_TICKS:
             return False
@@ -505,12 +539,16 @@ class Runtime:
     def _do_periodic_work(self) -> None:
         self._next_periodic_work_tick = self._raft.now - self._raft.now % PERIODIC_WORK_TICKS + PERIODIC_WORK_TICKS
         self._node.local_readers.deactivate_if_idle()
-        self._leases.propose_due_work()  # lease expiries, and checkpoints of the leases' remaining time
-        self._corruption_check.work()  # starts any comparison of replicas or scrub that is due
-        self._node.space.work()  # starts any compaction or measurement that is due
+        # Propose the due lease expiries, and checkpoints of the leases' remaining time.
+        self._leases.propose_due_work()
+        # Start any comparison of replicas or scrub that is due.
+        self._corruption_check.work()
+        # Start any compaction or measurement of disk space that is due.
+        self._node.space.work()
         self._machine.index.trim()
         self._index_loader.work()
-        if not self._node.not_serving_reasons:  # catching up would look like growth
+        # Measure the database's growth only while the node is serving, because catching up would look like growth.
+        if not self._node.not_serving_reasons:
             self._node.growth.work()
         self._tracer.drop_expired_timings()
         self._health.update()

@@ -26,20 +26,26 @@ class Ticker:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, tick_s: float, tick: Callable[[int], None], lag: Histogram
     ) -> None:
-        self._lag = lag  # records how late the timer fires
+        # This histogram records how late the timer fires.
+        self._lag = lag
         self._loop = loop
         self._tick_s = tick_s
         self._tick = tick
-        self._next_tick_at = 0.0  # loop time of the first tick that has not been delivered
+        # The event loop's time at which the first undelivered tick is due.
+        self._next_tick_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._is_postponed = False  # whether overdue ticks are waiting for DELAY_AFTER_STALL_S
+        # True while overdue ticks are being postponed by `DELAY_AFTER_STALL_S`.
+        self._is_postponed = False
         self.skipped_ticks = 0
         """How many ticks the timer sleeps through before it fires; 0 while it fires at every tick.
 
         These ticks are not dropped, only delivered late.
         """
         self.sleeps_on: Callable[[int], bool] = lambda ticks: False
-        """Called when a sleep ends on time, with its ticks. It may call `prolong` and return True to keep them back."""
+        """A callback that runs when a sleep ends on time, and receives the number of ticks slept.
+
+        It may call `prolong` and return True. The sleep then continues, and the ticks are not delivered yet.
+        """
 
     def start(self) -> None:
         """Start the timer. The first tick comes after one interval."""
@@ -62,11 +68,16 @@ class Ticker:
             self._set_timer(skipped_ticks=ticks - 1)
 
     def prolong(self, ticks: int) -> None:
-        """Make the current sleep last `ticks` in all. That must be more than have elapsed, and at least 2."""
+        """Extend the current sleep to a total of `ticks` ticks. `ticks` must exceed `elapsed_ticks()`, and be at least
+        2.
+        """
         self._set_timer(skipped_ticks=ticks - 1)
 
     def elapsed_ticks(self) -> int:
-        """Return how many ticks have elapsed but are not delivered. More than `skipped_ticks` means a late timer."""
+        """Return the number of ticks that have elapsed but have not been delivered.
+
+        A result above `skipped_ticks` means that the timer is overdue.
+        """
         return max(0, int((self._loop.time() - self._next_tick_at) // self._tick_s) + 1)
 
     def wake(self) -> int:
