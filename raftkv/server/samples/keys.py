@@ -35,21 +35,31 @@ CHANGES_PER_SAMPLE = 5
 
 
 class KeySampler(Sampler):
-    """Samples keys. The bounds of the prefix and of the window are database keys, so they include `LIVE_KEY_PREFIX`."""
+    """Samples one page of the keys under a prefix, for the dashboard.
+
+    The attributes that bound the prefix and the window of mirrored keys are database keys, so they start with
+    `LIVE_KEY_PREFIX`.
+    """
 
     def __init__(self, machine: StateMachine, request: SampleRequest) -> None:
         self._machine = machine
         self._limit = request.limit
         self._prefix_start = LIVE_KEY_PREFIX + request.prefix
         self._prefix_end = prefix_end(self._prefix_start)
-        # Changes of this key are omitted from the log. The dashboard passes the key that its test load writes.
+        # Changes of this key are omitted from the samples' list of recent changes. The dashboard passes the key that
+        # its load generator writes.
         self._unlogged_key = LIVE_KEY_PREFIX + request.unlogged_key
         self._window_start = self._window_end = max(self._prefix_start, LIVE_KEY_PREFIX + request.start)
-        self._window: dict[bytes, bytes] = {}  # the metadata of every live key between these bounds, by database key
-        self._window_size = 2 * request.limit + 1  # spare keys refill the page after deletions, without a new scan
-        self._version_encoder = VersionEncoder(machine)  # skips key versions that the client already has
+        # The metadata of every live key from `_window_start` up to `_window_end`, by database key.
+        self._window: dict[bytes, bytes] = {}
+        # The window holds more than one page of keys, so that the page can be refilled after deletions without a new
+        # scan.
+        self._window_size = 2 * request.limit + 1
+        # The encoder skips the key versions that the client already has.
+        self._version_encoder = VersionEncoder(machine)
         self._next_sample = Sample()  # collects the logged changes
-        self._logged_bytes = 0  # the total length of the keys in `_next_sample`
+        # The total length of the keys in `_next_sample`.
+        self._logged_bytes = 0
         self._change_tokens = CHANGES_MAX
         self._has_skipped_changes = False
         self._has_changed = True
@@ -61,9 +71,10 @@ class KeySampler(Sampler):
         return self._window_covers_page()
 
     def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
-        """Update the window and the log. `writes` maps database keys to their new values, or to None if deleted.
+        """Update the mirrored keys and the list of recent changes after a batch of writes.
 
-        This sampler ignores `lease_store_keys`, the part of `writes` that concerns leases.
+        `writes` maps database keys to their new values, or to None if deleted. This sampler ignores `lease_store_keys`,
+        the part of `writes` that concerns leases.
         """
         window = self._window
         start = self._window_start
@@ -78,8 +89,9 @@ class KeySampler(Sampler):
             else:
                 window.pop(store_key, None)  # the key was deleted
             self._has_changed = True
-        # With no tokens left, the only effect of a change is to set `_has_skipped_changes`. So look for changes to log
-        # only if tokens are left or that flag is still unset.
+        # Logging a change takes a token from the rate limit's bucket. With no tokens left, the only effect of a change
+        # is to set `_has_skipped_changes`. So look for changes to log only if tokens are left or that flag is still
+        # unset.
         if self._change_tokens or not self._has_skipped_changes:
             window_has_all_keys = start == self._prefix_start and end == self._prefix_end
             if self._has_key_to_log(store_keys if window_has_all_keys else writes):
@@ -101,7 +113,8 @@ class KeySampler(Sampler):
             sample.next_key = store_keys[self._limit].removeprefix(LIVE_KEY_PREFIX)
         sample.has_skipped_changes = self._has_skipped_changes
         self._version_encoder.encode(sample, change_ids)
-        self._has_changed = self._version_encoder.has_backlog  # versions that did not fit go into the next sample
+        # The key versions that did not fit go into the next sample.
+        self._has_changed = self._version_encoder.has_backlog
         return sample
 
     def _has_key_to_log(self, store_keys: Iterable[bytes]) -> bool:

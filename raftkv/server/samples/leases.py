@@ -34,8 +34,10 @@ from raftkv.state.keys import (
 from raftkv.state.machine import StateMachine
 from raftkv.state.rights import KeyRanges
 
-KEYS_LISTED = 5  # the maximum number of keys shown per lease
-KEYS_COUNTED = 100  # the maximum number of keys counted per lease
+# The maximum number of keys that are shown for each lease.
+KEYS_LISTED = 5
+# The maximum number of keys that are counted for each lease.
+KEYS_COUNTED = 100
 
 
 @dataclass
@@ -45,7 +47,8 @@ class _KeyScan:
     next_store_key: bytes
     end_store_key: bytes
     remaining_count: int = KEYS_COUNTED
-    previews: list[bytes] = field(default_factory=list)  # the first bytes of each key that the client may read
+    # The first `PREVIEW_BYTES` of each of the lease's keys that the client has permission to read.
+    previews: list[bytes] = field(default_factory=list)
 
 
 class LeaseSampler(Sampler):
@@ -68,17 +71,22 @@ class LeaseSampler(Sampler):
         self._machine = machine
         self._request = request
         self._readable_keys = readable_keys
-        self._lease_encoder = LeaseEncoder(machine, expiry_times, clock)  # adds only new or changed leases to a sample
+        # The encoder adds only new or changed leases to a sample.
+        self._lease_encoder = LeaseEncoder(machine, expiry_times, clock)
         self._lease_ids: list[int] = []  # on the page
-        self._scans: dict[int, _KeyScan] = {}  # unfinished scans by lease id, the oldest first
-        self._previews: dict[int, list[bytes]] = {}  # the result of the last finished scan, by lease id
-        self._unchanged_ids: set[int] = set()  # leases that have not changed since their last scan was queued
-        self._has_changed = True  # whether the next sample must list the page again and continue the scans
+        # The unfinished scans by lease id, oldest first.
+        self._scans: dict[int, _KeyScan] = {}
+        # The key previews from the last finished scan, by lease id.
+        self._previews: dict[int, list[bytes]] = {}
+        # The ids of the leases that have not changed since their last scan was queued.
+        self._unchanged_ids: set[int] = set()
+        # True if the next sample must list the page's leases again and continue the scans of their keys.
+        self._has_changed = True
 
     def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
         """Note which leases a batch has changed. `lease_store_keys` are the keys in `writes` that belong to leases."""
         for store_key in lease_store_keys:
-            # Both kinds of database keys have the lease id at the same offset.
+            # The database keys of leases and of their attached keys both have the lease id at the same offset.
             self._unchanged_ids.discard(LEASE_ID.unpack_from(store_key, len(LEASE_PREFIX))[0])
             self._has_changed = True
 
@@ -90,7 +98,8 @@ class LeaseSampler(Sampler):
             self._queue_scans()
             self._advance_scans()
             self._has_changed = bool(self._scans) or not self._unchanged_ids.issuperset(self._lease_ids)
-        elif self._lease_encoder.is_current(self._lease_ids):  # the client is up to date
+        elif self._lease_encoder.is_current(self._lease_ids):
+            # The client is up to date.
             return None
         sample = Sample(count=len(machine.leases))
         self._lease_encoder.encode(sample, [lease_id for lease_id in self._lease_ids if lease_id in self._previews])
@@ -129,4 +138,5 @@ class LeaseSampler(Sampler):
                     scan.next_store_key = store_key + b"\0"
                     return
             self._previews[lease_id] = self._scans.pop(lease_id).previews
-            self._lease_encoder.invalidate(lease_id)  # send the lease again, with its new keys
+            # Make the encoder send the lease again, with its new keys.
+            self._lease_encoder.invalidate(lease_id)

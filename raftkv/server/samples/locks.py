@@ -37,14 +37,17 @@ CONTENDERS_LISTED = 20
 ENTRIES_PER_STEP = 500
 """Limits the database entries that one `load_step` processes, so that it does not block the event loop."""
 NEW_ATTACHMENTS_MAX = 10_000
-"""If more attachments than this wait for `load_step`, the sampler drops them and scans the database again."""
+"""The maximum number of new attachments (database entries that link a key to its lease) that may wait for `load_step`.
+If there are more, the sampler drops them and scans the database again.
+"""
 
 
 class _Contender(NamedTuple):
     """One key in the queue of a lock. Sorting these tuples puts the holder first."""
 
     create_revision: int
-    change_id: bytes  # identifies the current version of the key
+    # The id of the key's latest change, which identifies its current version.
+    change_id: bytes
     lease: int
 
 
@@ -82,18 +85,24 @@ class LockSampler(Sampler):
         self._machine = machine
         self._page = slice(request.offset, request.offset + request.limit)
         self._readable_keys = readable_keys
-        self._queues: dict[bytes, dict[bytes, _Contender]] = {}  # by lock name, then by the contender's store key
+        # The contenders, by lock name and then by the contender's database key.
+        self._queues: dict[bytes, dict[bytes, _Contender]] = {}
         self._sorted_names: list[bytes] = []
-        self._names_by_store_key: dict[bytes, bytes] = {}  # the lock name of each contender
+        # The lock name of each contender, by database key.
+        self._names_by_store_key: dict[bytes, bytes] = {}
         # The encoders skip the key versions and leases that the client already has.
         self._version_encoder = VersionEncoder(machine)
         self._lease_encoder = LeaseEncoder(machine, expiry_times, clock)
-        self._lease_ids: list[int] = []  # the leases of the contenders in the last sample
+        # The leases of the contenders in the last sample.
+        self._lease_ids: list[int] = []
         self._has_changed = True
-        self._scan_position = KEYS_BY_LEASE_PREFIX  # KEYS_BY_LEASE_END when the scan of all attachments is complete
+        # The database key at which the scan of all attachments continues, or `KEYS_BY_LEASE_END` once the scan is
+        # complete.
+        self._scan_position = KEYS_BY_LEASE_PREFIX
         # Changes wait in these sets until the next sample, so a short-lived lock costs almost nothing.
         self._new_attachments: set[bytes] = set()
-        self._stale_store_keys: set[bytes] = set()  # contenders whose metadata must be read again
+        # The database keys of the contenders whose metadata must be read again.
+        self._stale_store_keys: set[bytes] = set()
 
     def load_step(self) -> bool:
         """Load some more data from the database. Before each `sample`, call this method until it returns True."""
@@ -140,11 +149,15 @@ class LockSampler(Sampler):
         self._lease_ids = list({contender.lease for contender in contenders})
         self._lease_encoder.encode(sample, self._lease_ids)
         self._version_encoder.encode(sample, [contender.change_id for contender in contenders])
-        self._has_changed = self._version_encoder.has_backlog  # versions that did not fit go into the next sample
+        # The key versions that did not fit go into the next sample.
+        self._has_changed = self._version_encoder.has_backlog
         return sample
 
     def _track_if_contender(self, attachment: bytes) -> None:
-        """Start tracking the attached key if it is a contender. `_update_contender` fills in its metadata later."""
+        """Start tracking the key of `attachment` if that key holds or waits for a lock.
+
+        `_update_contender` fills in the key's metadata later.
+        """
         lease, key = split_attachment(attachment)
         name = key.removesuffix(b"/%x" % lease)
         # Skip a lock unless the client may read its whole queue, because a partial queue could show the wrong holder.

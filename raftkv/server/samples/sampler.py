@@ -31,7 +31,8 @@ from raftkv.state.keys import (
 )
 from raftkv.state.machine import StateMachine
 
-PREVIEW_BYTES = 256  # values in a sample are truncated to this length
+# Values in a sample are truncated to this length.
+PREVIEW_BYTES = 256
 CACHED_RECORDS_MAX = 500
 CACHED_RECORD_BYTES_MAX = 4096
 READ_BYTES_MAX = 2 << 20
@@ -46,7 +47,10 @@ ExpiryTimes = Callable[[Iterable[int]], dict[int, float]]
 
 
 class Sampler(abc.ABC):
-    """Tracks one page for one client. Its memory use must stay bounded, even if `sample` is never called."""
+    """Tracks one page of the dashboard's list of keys, locks or leases for one client.
+
+    A sampler's memory use must stay bounded, even if `sample` is never called.
+    """
 
     def load_step(self) -> bool:
         """Do a small part of the work that must precede each sample. Return True once all of it is done."""
@@ -102,7 +106,8 @@ def add_version(versions: RepeatedCompositeFieldContainer[KeyVersion], change_id
     item.mod_revision, _ = CHANGE_ID.unpack(change_id)
     item.key = record[RECORD_HEAD_BYTES:value_offset]
     item.value = record[value_offset : value_offset + PREVIEW_BYTES]
-    if flags & EXPIRED:  # the key was deleted because its lease expired
+    if flags & EXPIRED:
+        # The key was deleted because its lease expired.
         item.expired = True
 
 
@@ -110,11 +115,14 @@ class VersionEncoder:
     """Fills `Sample.new_versions` with the key versions that the client does not have."""
 
     def __init__(self, machine: StateMachine) -> None:
-        self.has_backlog = False  # whether the last sample reached READ_BYTES_MAX and left versions for the next one
+        # True if the last sample reached `READ_BYTES_MAX`, and left some key versions for the next sample.
+        self.has_backlog = False
         self._machine = machine
         self._sent_ids: set[bytes] = set()
-        self._cached_records: dict[bytes, bytes] = {}  # by change id; cleared by each sample
-        self._first_row = 0  # the index in `change_ids` at which `encode` starts
+        # The recently written records, by change id. Each sample clears this cache.
+        self._cached_records: dict[bytes, bytes] = {}
+        # The index in `change_ids` at which `encode` starts.
+        self._first_row = 0
 
     def cache_record(self, change_id: bytes, writes: StoreWrites) -> None:
         """Keep a record that was just written, so that the next sample need not read it from the database."""
@@ -150,7 +158,8 @@ class LeaseEncoder:
         self._machine = machine
         self._expiry_times = expiry_times
         self._sent_ids: set[int] = set()
-        self._sent_expiry_times: dict[int, float] = {}  # the result of `expiry_times` for the last sample
+        # The result that `expiry_times` returned for the last sample.
+        self._sent_expiry_times: dict[int, float] = {}
 
     def invalidate(self, lease: int) -> None:
         """Make the next sample resend the lease, if the lease is on the page."""

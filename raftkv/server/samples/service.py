@@ -22,11 +22,14 @@ from raftkv.server.services.activity import seconds_to_next_multiple
 from raftkv.server.services.methods import Context, RequiredLogin, Service, ServiceMethod
 from raftkv.state.keys import prefix_end
 
-INTERVAL_S = 0.1  # the time between two samples
-LIMIT_MAX = 100  # the largest number of items per page that a client may request
+# The time between two samples.
+INTERVAL_S = 0.1
+# The largest number of items per page that a client may request.
+LIMIT_MAX = 100
 STREAMS_MAX = 32
 """Each stream inspects every applied batch, so an unlimited number of streams could slow down writes."""
-RETRY_AFTER_S = 1.0  # the retry delay for a client that finds all slots occupied
+# A client that is rejected because `STREAMS_MAX` streams are open is asked to retry after this delay.
+RETRY_AFTER_S = 1.0
 STALL_TIMEOUT_S = 5.0
 """If sending a sample blocks for this long, the stream releases its sampler and its slot."""
 
@@ -37,8 +40,10 @@ class SampleService:
     def __init__(self, node: NodeApi, access: Access, expiry_times: ExpiryTimes) -> None:
         self._node = node
         self._access = access
-        self._expiry_times = expiry_times  # a function that returns when the given leases expire
-        self._stream_count = 0  # the number of slots in use
+        # This function returns the times at which the given leases expire.
+        self._expiry_times = expiry_times
+        # The number of streams that occupy one of the `STREAMS_MAX` slots.
+        self._stream_count = 0
 
     def service(self) -> Service:
         """Return the service, ready to be registered."""
@@ -65,9 +70,10 @@ class SampleService:
                         await asyncio.sleep(step)
                         continue
                     if has_restarted and request.subject == SampleRequest.KEYS:
-                        step.has_skipped_changes = True  # changes during the restart were missed
-                    # If the client stops reading, the `yield` blocks. The timer then closes `steps`, which releases
-                    # the sampler and its slot.
+                        # The changes that were made while the sampler was restarting have been missed.
+                        step.has_skipped_changes = True
+                    # If the client stops reading, the `yield` blocks. The timer then closes `steps`, which releases the
+                    # sampler, so that the stream no longer counts towards `STREAMS_MAX`.
                     stall_timer = loop.call_later(STALL_TIMEOUT_S, steps.close)
                     try:
                         yield encode_response(node, step)
@@ -76,13 +82,14 @@ class SampleService:
             has_restarted = True
 
     def _run_sampler(self, request: SampleRequest, caller: Caller) -> Generator[Sample | float, None, None]:
-        """Hold a slot and a sampler, and yield each step of the stream: a sample to send, or seconds to sleep.
+        """Run a sampler, and yield each step of the stream: a sample to send, or a number of seconds to sleep.
 
-        The generator finishes when a snapshot replaces the state, when users or roles change, or after a batch that was
-        too large to observe.
+        The generator counts towards `STREAMS_MAX` while it runs. It finishes when a snapshot replaces the state, when
+        users or roles change, or after a batch of writes that was too large to be passed to the sampler's `observe`.
         """
         if self._stream_count >= STREAMS_MAX:
-            raise TooManyRequests("sample_streams", RETRY_AFTER_S)  # the string names the limit that was reached
+            # The first argument names the limit that was reached.
+            raise TooManyRequests("sample_streams", RETRY_AFTER_S)
         # `machine` is the state machine. Its `auth.revision` grows whenever users or roles change.
         machine = self._node.machine
         auth_revision = self._node.machine.auth.revision
@@ -94,17 +101,20 @@ class SampleService:
             while self._node.machine is machine and machine.auth.revision == auth_revision:
                 if machine.spilled_batches != spilled_batches:
                     return
-                if machine.is_applying:  # the leases in memory and the store do not agree now
+                if machine.is_applying:
+                    # While a batch of entries is partly applied, the leases in memory do not match the database, so
+                    # wait.
                     yield INTERVAL_S / 10
                     continue
-                # `corrupt`: a cluster-wide CORRUPT alarm is active.
+                # `machine.corrupt` is True while a cluster-wide CORRUPT alarm is active.
                 if machine.alarms and machine.corrupt:
                     raise Corrupt
                 # `load_step` loads a small part of the sample's data. It returns False while parts are missing.
                 if not sampler.load_step():
                     yield 0.0  # let other tasks run
                     continue
-                if (sample := sampler.sample()) is not None:  # None means that the page has not changed
+                # `sample` returns None if the page has not changed.
+                if (sample := sampler.sample()) is not None:
                     yield sample
                 yield seconds_to_next_multiple(INTERVAL_S, self._node.environment.wall_clock())
         finally:
@@ -120,7 +130,8 @@ class SampleService:
         if request.subject == SampleRequest.LOCKS:
             return LockSampler(machine, request, caller.rights().read, self._expiry_times, self._node.clock)
         if request.subject == SampleRequest.LEASES:
-            if self._node.config.strict_auth:  # as for LeaseLeases
+            # With `strict_auth`, only root may list leases, as with the RPC LeaseLeases.
+            if self._node.config.strict_auth:
                 caller.check_root()
             return LeaseSampler(machine, request, caller.rights().read, self._expiry_times, self._node.clock)
         raise InvalidField("subject", "must be KEYS, LOCKS or LEASES")
