@@ -1,8 +1,8 @@
-"""Writes a backup in either format to a stream, without a file in between.
+"""Writes a backup, in raftkv's or etcd's format, directly to a stream, without a temporary file.
 
-The state is read twice. The first pass only measures, because a client is told the size first, and because etcd's
-format begins with pages that describe the rest. The stream is the backup's size (8 bytes) and then the backup, which
-lacks only its final SHA-256.
+The state is read twice. The first pass only measures the backup, because the client is sent the size first, and because
+etcd's format begins with pages that describe the rest of the file. The stream consists of the backup's size (8 bytes)
+and then the backup, which lacks only its final SHA-256.
 """
 
 from __future__ import annotations
@@ -20,14 +20,15 @@ SIZE: Final = struct.Struct(">Q")
 
 
 def write_backup(descriptor: int, state: Records, meta: SnapshotMeta, *, portable: bool, compact: bool = False) -> None:
-    """Write the stream to `descriptor`, which stays open. A `portable` backup is in etcd's format.
+    """Write the size of a backup of `state`, and then the backup, to `descriptor`. The descriptor stays open.
 
-    A `compact` backup has no history.
+    A `portable` backup is in etcd's format. A `compact` backup omits the earlier versions of keys.
 
     Raises:
         StateInconsistent: the state contradicts itself. Nothing was written.
     """
-    # etcd would take a compacted record that a storage fault has brought back for a live key.
+    # A portable backup omits compacted records. If a storage fault had brought back such a record, etcd would treat it
+    # as a live key.
     state = CompactedRecords(state) if compact else CheckedRecords(state, drops_compacted=portable)
     with open(descriptor, "wb", buffering=256 << 10, closefd=False) as stream:
         if portable:

@@ -1,7 +1,8 @@
-"""Streams backups to clients, straight from the state, so that a backup needs no room on the node's disk.
+"""Streams backups to clients directly from the state, so that a backup needs no free space on the node's disk.
 
 A *producer* writes the backup into a socket pair, and the event loop reads from the other end at the client's pace. The
-producer is a worker process if the disk has room for a copy of the state to read from, and a thread otherwise.
+producer is a worker process if the disk has enough free space for a copy of the state to read from, and a thread
+otherwise.
 """
 
 from __future__ import annotations
@@ -28,23 +29,32 @@ from raftkv.server.tasks import NewExecutor, Spawn
 from raftkv.state.consistency import StateInconsistent
 from raftkv.storage.errors import SnapshotFailed
 
-_COPY_NAME: Final = "state-0000.tmp"  # named like an unfinished state, so that a start after a crash removes it
+# The copy is named like an unfinished state directory, so that the next start removes it after a crash.
+_COPY_NAME: Final = "state-0000.tmp"
 _UNSOUND: Final = "this node's data is damaged or differs; save the backup from another node, and run `raftkv doctor`"
 
 
 class BackupStream:
-    """A backup that is being produced, without its final SHA-256. Its size is a multiple of 512."""
+    """A stream from which a backup is read while it is being written.
+
+    The stream omits the backup's final SHA-256. Its size is a multiple of 512 bytes.
+    """
 
     def __init__(self, reader: asyncio.StreamReader, outcome: asyncio.Future[Exception | None]) -> None:
         self._reader = reader
-        self._outcome = outcome  # the producer's error, if any
+        # This future resolves when the thread or process that writes the backup ends. Its result is the error, or None.
+        self._outcome = outcome
         self._clock = asyncio.get_running_loop().time
         self._started_at = self._clock()
-        self._idle_since: float | None = None  # None while the client waits for the producer
+        # The time at which `read` last returned data to the client, or None while the client is waiting for data.
+        self._idle_since: float | None = None
         self._sent_bytes = self.remaining_bytes = 0
 
     def progress(self) -> RunningBackup | None:
-        """Describe the download. Return None if the producer has failed, and so keeps nothing any more."""
+        """Return the progress of this download.
+
+        Return None if writing the backup has failed, because the download then no longer holds any resources.
+        """
         if self._outcome.done() and (self._outcome.cancelled() or self._outcome.result() is not None):
             return None
         now = self._clock()
@@ -56,11 +66,14 @@ class BackupStream:
         )
 
     async def begin(self) -> None:
-        """Wait until the producer has measured the backup."""
+        """Wait until the size of the backup is known, and store it in `remaining_bytes`."""
         (self.remaining_bytes,) = SIZE.unpack(await self._read_exactly(SIZE.size))
 
     async def read(self, length: int) -> bytes:
-        """Return the next `length` bytes, or the rest. The last bytes are withheld if the producer has failed."""
+        """Return the next `length` bytes of the backup, or the remaining bytes if there are fewer.
+
+        If writing the backup has failed, raise the error instead of returning the last bytes.
+        """
         self._idle_since = None
         data = await self._read_exactly(min(length, self.remaining_bytes))
         self._idle_since = self._clock()
@@ -95,7 +108,9 @@ class Backups:
         self._raft = raft
         self._spawn = spawn
         self._executor = executor
-        self._has_worker = False  # there is one at most; a stalled client must not keep other backups waiting
+        # True while a worker process is writing a backup. There is at most one worker. Other backups use a thread
+        # instead of waiting for it, so that a stalled client cannot block them.
+        self._has_worker = False
         self._streams: list[BackupStream] = []
 
     def running(self) -> list[RunningBackup]:
@@ -104,10 +119,12 @@ class Backups:
 
     @contextlib.asynccontextmanager
     async def open(self, *, portable: bool, compact: bool = False) -> AsyncIterator[BackupStream]:
-        """Yield a backup of the current state. A `portable` one is in etcd's format, a `compact` one has no history.
+        """Yield a stream from which a backup of the current state can be read.
+
+        A `portable` backup is in etcd's format. A `compact` backup omits the earlier versions of keys.
 
         Raises:
-            NoBackup, NoRoom, Stopping, NodeFatal: also from the stream's `read`.
+            NoBackup, NoRoom, Stopping, NodeFatal: the stream's `read` can also raise these errors.
         """
         if not self._storage.machine.applied_index:
             raise NoBackup("this node has no data yet; save the backup from another node")
@@ -137,7 +154,9 @@ class Backups:
             machine = self._storage.machine
             failure: Exception | None = None
             try:
-                async with storage.budget.long_reads.interruptible("this attempt at a backup"):  # both keep tables
+                # Both the worker and the thread keep LevelDB's replaced tables on disk, so the backup must be
+                # preemptible.
+                async with storage.budget.long_reads.interruptible("this attempt at a backup"):
                     if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
                         await self._produce_in_worker(theirs, portable, compact)
                     else:
@@ -157,7 +176,8 @@ class Backups:
             if not outcome.done():
                 outcome.set_result(Stopping())
 
-        # A task of the node, which closes its storage only after all of them have ended.
+        # Run the producer as one of the node's tasks, because the node closes its storage only after all its tasks have
+        # ended.
         task = self._spawn(produce(), "backup")
         task.add_done_callback(on_ended)
         stack.callback(task.cancel)
@@ -192,15 +212,21 @@ class Backups:
 
             def stop() -> None:
                 records.stop()
-                with contextlib.suppress(OSError):  # the other end is closed already
-                    output.shutdown(socket.SHUT_RDWR)  # ends a blocked write
+                # The other end of the socket pair may be closed already.
+                with contextlib.suppress(OSError):
+                    # Shutting down the socket ends a write in which the thread is blocked.
+                    output.shutdown(socket.SHUT_RDWR)
 
             await self._in_own_thread(
                 stop, lambda: write_backup(output.fileno(), records, meta, portable=portable, compact=compact)
             )
 
     async def _in_own_thread(self, stop: Callable[[], None], call: Callable[[], None]) -> None:
-        """Like `in_stoppable_thread`, but outside the shared pool, because a client can block `call` for ever."""
+        """Run `call` in a dedicated thread. On cancellation, call `stop` and wait for the thread.
+
+        Unlike `in_stoppable_thread`, this does not use the shared thread pool, because a client can block `call`
+        forever.
+        """
         executor = self._executor(1, "raftkv-backup")
         done = asyncio.wrap_future(executor.submit(call))
         executor.shutdown(wait=False)
@@ -209,7 +235,10 @@ class Backups:
         except asyncio.CancelledError:
             stop()
             while not done.done():
-                with contextlib.suppress(asyncio.CancelledError):  # the client, budget and node may each cancel
+                # Ignore further cancellations. The client, the disk budget and the node's shutdown may each cancel this
+                # task.
+                with contextlib.suppress(asyncio.CancelledError):
                     await asyncio.wait((done,))
-            done.exception()  # the expected result of `stop`
+            # `stop` is expected to make the thread fail. Retrieve the exception, so that asyncio does not log it.
+            done.exception()
             raise

@@ -1,7 +1,7 @@
-"""Keeps a state that contradicts itself out of snapshots and backups.
+"""Prevents an inconsistent state from being written into a snapshot or a backup.
 
-The scrub may need an hour to find such damage, and the receiver could not tell where it came from. So whatever copies
-the whole state checks it on the way.
+The periodic scrub may need an hour to find such damage, and the receiver of a snapshot could not tell where the damage
+came from. So all code that copies the whole state checks its consistency while reading it.
 """
 
 from __future__ import annotations
@@ -13,10 +13,15 @@ from raftkv.storage.snapshots.format import Records
 
 
 class CheckedRecords:
-    """A state to be read from start to end, once or several times. The end may raise `StateInconsistent`."""
+    """Wraps a state, and checks its consistency while it is read from start to end, once or several times.
+
+    An iteration raises `StateInconsistent` at its end if the check has failed.
+    """
 
     def __init__(self, state: Records, *, drops_compacted: bool = False) -> None:
-        """With `drops_compacted`, entries that wait for the sweep are left out."""
+        """Wrap `state`. With `drops_compacted`, omit the entries that are compacted but not yet removed from the
+        database.
+        """
         self._state = state
         self._drops_compacted = drops_compacted
         self._needs_check = True

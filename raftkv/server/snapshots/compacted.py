@@ -1,6 +1,6 @@
-"""A state as small as what a restore makes of it: compacted at its revision, and without sessions.
+"""Presents a state as a restore would leave it: compacted at its current revision, and without sessions.
 
-This is an ordinary state, which older versions restore too.
+This makes a backup smaller. The result is an ordinary state, which older versions of raftkv can restore too.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ from raftkv.storage.snapshots.format import Records
 
 
 class CompactedRecords:
-    """Like `CheckedRecords`. The history is checked before it is dropped, because it can reveal a lost key."""
+    """Wraps and checks a state like `CheckedRecords`, but omits the sessions and the earlier versions of keys.
+
+    The earlier versions are checked before they are dropped, because they can reveal that a key has been lost.
+    """
 
     def __init__(self, state: Records) -> None:
         header = stored_header(state.iterate)
@@ -27,7 +30,9 @@ class CompactedRecords:
             if key == STATE_KEY:
                 yield key, self._header.encode()
             elif key in (SIZE_KEY, SWEEP_KEY) or key.startswith(SESSION_DATA_PREFIX):
-                continue  # a restored node counts its size anyway, and nothing is left to sweep
+                # The backup has no sessions. It does not need `SIZE_KEY`, because a restored node counts its size
+                # anyway, or `SWEEP_KEY`, because no compacted versions are left to remove.
+                continue
             elif check.add(key, value):
                 yield key, value
         check.finish()

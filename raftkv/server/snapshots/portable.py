@@ -35,7 +35,10 @@ class _Stripped:
 
 
 def plan_portable(state: Records, meta: SnapshotMeta) -> tuple[int, Callable[[Writable], None]]:
-    """Measure a portable backup without its SHA-256. Return its size, and a function that writes it in order."""
+    """Return the size of a portable backup of `state`, and a function that writes the backup sequentially.
+
+    Neither the size nor the written data includes the final SHA-256.
+    """
 
     def write_pages(file: Writable) -> bytes:
         pages = BoltPages(file)
@@ -69,7 +72,9 @@ class PortableBackup:
         self.digest = database.digest
 
     def preview(self) -> SnapshotParser:
-        """Like `Backup.preview`, but the records lack their keys and values."""
+        """Return a new parser for the backup's entries, as `Backup.preview` does. Its records lack their keys and
+        values.
+        """
         return SnapshotParser(self._database.after_end(_HEADER.size, self._appendix_bytes))
 
     def __iter__(self) -> Iterator[list[Entry]]:
@@ -80,7 +85,9 @@ class PortableBackup:
 def open_any_backup(
     path: Path, skip_hash_check: bool = False, show_progress: ShowProgress | None = None
 ) -> Iterator[Backup | PortableBackup | BoltReader]:
-    """Open a backup of either format. A file that etcd has written, or has written to, gives a `BoltReader`.
+    """Open a backup in raftkv's own format or in the portable format.
+
+    For a file that etcd has created or modified, yield a `BoltReader` instead.
 
     Raises:
         SnapshotFailed: the file cannot be read, or is damaged.
@@ -91,7 +98,8 @@ def open_any_backup(
         return
     with open_etcd_snapshot(path, skip_hash_check, show_progress) as database:
         magic, length = _HEADER.unpack(database.after_end(0, _HEADER.size).read(_HEADER.size).ljust(_HEADER.size))
-        # etcd's data directory keeps the appendix of a restored file until it needs the space. By then it is stale.
+        # After etcd has restored a portable backup, its database file keeps raftkv's appendix until etcd needs the
+        # space. The appendix is stale once etcd has modified the database, so it is then ignored.
         if not database.is_as_written or not magic.startswith(MAGIC[:-1]):
             yield database
         elif magic != MAGIC:

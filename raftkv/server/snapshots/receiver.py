@@ -57,9 +57,13 @@ class SnapshotReceiver:
         self._storage = storage
         self._raft = raft
         self._on_received = on_received
-        self._lock = asyncio.Lock()  # held while a snapshot arrives and a state is built from it
-        self._cancellable_transfer: asyncio.Task[object] | None = None  # cancelled if a new transfer starts
-        self._keep_for_retry()  # a transfer that the end of the last process has interrupted
+        # This lock is held while a snapshot arrives and while a state is built from it.
+        self._lock = asyncio.Lock()
+        # The task of the current transfer, which is cancelled if a new transfer starts.
+        self._cancellable_transfer: asyncio.Task[object] | None = None
+        # If the previous process exited during a transfer, keep the received files for a while so that a retry can use
+        # them.
+        self._keep_for_retry()
 
     def _keep_for_retry(self) -> None:
         if received_files(self._storage.directory):
@@ -75,21 +79,25 @@ class SnapshotReceiver:
         message = await call.read()
         if message is None:
             return
-        header = raft_pb2.SnapshotChunk.FromString(message)  # the first chunk describes the snapshot and has no data
+        # The first chunk describes the snapshot, and has no data.
+        header = raft_pb2.SnapshotChunk.FromString(message)
         # `lists_blocks` says that the sender can send single blocks. Only raftkv's first release omits this flag. That
         # release would also misinterpret keepalives, the acknowledgements that only say that this node is still busy.
         async with sending_keepalives(call) if header.lists_blocks else contextlib.nullcontext():
             if self._cancellable_transfer is not None:
-                self._cancellable_transfer.cancel()  # its sender has disconnected or is no longer the leader
+                # The sender of the earlier transfer has disconnected, or is no longer the leader.
+                self._cancellable_transfer.cancel()
             self._cancellable_transfer = asyncio.current_task()
             async with self._lock:
                 budget = self._storage.budget
                 total_bytes = header.total_bytes
                 budget.resume(self._remove_received)
                 try:
-                    # The file and the state that is built from it. Not every file system frees the one for the other.
+                    # Space is needed for both the received file and the state that is built from it, because not every
+                    # file system can free the parts of the file that have already been read.
                     needed_bytes = 2 * total_bytes - min(total_bytes, received_bytes(self._storage.directory))
-                    # The ballast must not keep a follower behind. Its space may take a moment to show as free.
+                    # Delete the ballast file if its space lets this follower receive the snapshot. That space may take
+                    # a moment to show as free, so it is subtracted from the reservation.
                     missing_bytes = needed_bytes - budget.room(may_borrow=True)
                     if ballast.release_for(self._storage.directory, missing_bytes):
                         needed_bytes -= missing_bytes
@@ -102,7 +110,8 @@ class SnapshotReceiver:
                     acknowledge(call, raft_pb2.SnapshotAck(error=str(error)))
                 except SnapshotFailed as error:
                     acknowledge(call, raft_pb2.SnapshotAck(error=str(error)))
-                except NodeFatal as error:  # this node can no longer trust its disk
+                except NodeFatal as error:
+                    # This node can no longer trust its disk.
                     self._storage.exit_fatal(error)
                 finally:
                     self._keep_for_retry()
@@ -117,7 +126,8 @@ class SnapshotReceiver:
         )
         try:
             records = LocalRecords(corrupt_state or storage.state)
-            # This view only keeps the state open, in case an earlier snapshot replaces it meanwhile.
+            # This view is never read. It only keeps the current state's database open, in case an earlier snapshot
+            # replaces that state during the transfer.
             with contextlib.closing(storage.state.view()):
                 snapshot = await receive(call, header, storage.directory, records)
         finally:
@@ -135,7 +145,8 @@ class SnapshotReceiver:
         try:
             await in_stoppable_thread(worker.cancel, lambda: built.append(snapshot.finish(worker.build)))
         except asyncio.CancelledError:
-            for name in built:  # the worker had just finished
+            # If the worker finished just before the cancellation, remove the state directory that it has built.
+            for name in built:
                 await to_thread_uncancellable(storage.remove_unused_state, name)
             raise
         (state_name,) = built

@@ -1,7 +1,8 @@
 """Sends snapshots to followers that need entries which have been compacted out of the log.
 
-The state is first written to a snapshot file in the *spool*, a directory that caches the latest snapshot. That file
-is shared by concurrent transfers and reused for a retry. It is deleted when the last transfer ends.
+The state is first written to a snapshot file in the *spool*, a directory that caches the latest snapshot. That file is
+shared by concurrent transfers. It is deleted when the last transfer succeeds, and kept for a while for a retry if the
+last transfer fails.
 
 Only the parts of the file that the receiver lacks are sent; the `transfer` module describes the protocol. An
 interrupted transfer therefore resumes where it stopped, even after a restart or with a different sender.
@@ -113,7 +114,8 @@ class SnapshotSender:
                     self._spool.discard()
                 else:
                     return file
-            self._spool.discard()  # an outdated file must not take the room of the new one
+            # Delete the outdated snapshot file first, so that its disk space is available for the new file.
+            self._spool.discard()
             file_bytes = storage.snapshot_bytes()
             if storage.budget.room() >= (with_copy_bytes := file_bytes + copy_bytes(storage)):
                 try:
@@ -154,19 +156,21 @@ class SnapshotSender:
         machine = self._storage.machine
         try:
             if machine.is_unsound or machine.is_disputed:
-                await asyncio.sleep(NO_ROOM_PAUSE_S)  # Raft would ask again at once
+                # Pause before failing, because Raft would request another snapshot at once.
+                await asyncio.sleep(NO_ROOM_PAUSE_S)
                 raise SnapshotFailed("this node's data may be wrong, so it is not copied; run `raftkv doctor`")
             file = await self._snapshot_file(index)
             snapshot_index = self._catch_up_indexes[peer] = file.meta.index
             started_at = self._clock()
             log.info("snapshot_sending", index=snapshot_index, bytes=file.size)
-            # The file exists, but its transfer is preempted if the disk fills up.
+            # The snapshot file already exists, so no more bytes are reserved. The empty reservation lets the disk
+            # budget preempt the transfer if the disk fills up.
             async with budget.reserve(_PURPOSE, 0, may_borrow=True):
                 sent_bytes = await self._transfer(peer, file, term)
             ok = True
             seconds = round(self._clock() - started_at, 3)
             log.info("snapshot_sent", index=snapshot_index, bytes=file.size, sent_bytes=sent_bytes, seconds=seconds)
-        except (CallStatus, SnapshotFailed, OSError) as error:  # `CallStatus` is a gRPC error
+        except (CallStatus, SnapshotFailed, OSError) as error:
             reason = error.reason if isinstance(error, CallStatus) else str(error)
             log.warning("snapshot_failed", index=snapshot_index, reason=reason or type(error).__name__)
         except StateInconsistent as error:

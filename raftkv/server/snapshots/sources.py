@@ -1,7 +1,8 @@
 """The two ways to read the whole state, for a snapshot or a backup.
 
-A worker process reads a *copy*, which costs the node's event loop nothing but may take disk space. A thread reads a
-view of the live database, which needs no room to begin with, but competes with the event loop for the GIL.
+A worker process reads a *copy* of the database, which does not slow down the node's event loop but may take disk space.
+A thread reads a view of the live database, which needs no disk space at first, but competes with the event loop for the
+GIL.
 """
 
 from __future__ import annotations
@@ -23,9 +24,13 @@ from raftkv.storage.snapshots.state_copy import StateCopy
 
 APPLY_POLL_S: Final = 0.005
 APPLY_POLLS: Final = 200
-"""How long a copy waits for a moment between two batches of entries, in which the files can be copied."""
+"""How many times `copy_of_state` waits `APPLY_POLL_S` for a batch of entries to be completely applied. The database's
+files can be copied only between two batches.
+"""
 OPENING_BYTES_MAX: Final = 64 << 20
-"""Opening a copy duplicates LevelDB's logs, turns them into tables, and may merge those with others."""
+"""An upper estimate of the extra disk space for opening a copy of the state. LevelDB's logs are duplicated and
+converted to tables, which LevelDB may then compact together with other tables.
+"""
 
 
 def current_meta(storage: NodeStorage, raft: Raft) -> SnapshotMeta:
@@ -35,16 +40,20 @@ def current_meta(storage: NodeStorage, raft: Raft) -> SnapshotMeta:
 
 
 def copy_bytes(storage: NodeStorage) -> int:
-    """Return the most space that a copy takes. It only links the tables, but the live state may replace them all."""
+    """Return the maximum disk space that a copy of the state can take.
+
+    The copy only hard-links LevelDB's tables, but the live database may replace all of them while the copy exists.
+    """
     size_bytes = storage.state.size_bytes() - storage.state.replaced_bytes()
     return size_bytes + min(2 * size_bytes, OPENING_BYTES_MAX)
 
 
 @contextlib.asynccontextmanager
 async def copy_of_state(storage: NodeStorage, name: str) -> AsyncIterator[tuple[StateCopy, tuple[bytes, bytes]]]:
-    """Yield a copy of the state as it is at the start of the block, in the temporary subdirectory `name`.
+    """Yield a copy of the current state, in the temporary subdirectory `name`, and the state's header record.
 
-    With it comes the state's header record, which changes with every write. A worker checks the copy by that record.
+    The header record changes with every write, so a worker process uses it to verify that the copy has the right
+    version.
 
     Raises:
         WorkerFailed: no copy can be made now.
@@ -66,7 +75,7 @@ async def copy_of_state(storage: NodeStorage, name: str) -> AsyncIterator[tuple[
 
 
 class StoppableRecords:
-    """Lets the event loop stop a thread that reads a view."""
+    """Wraps a view of the database, so that the event loop can stop a thread that is iterating over the view."""
 
     def __init__(self, view: Records) -> None:
         self._view = view

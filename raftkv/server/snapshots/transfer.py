@@ -54,7 +54,9 @@ KEEPALIVE_INTERVAL_S: Final = 2.0
 SILENCE_S: Final = 10.0
 """The transfer fails if the receiver is silent for this long."""
 NO_ROOM_PAUSE_S: Final = 1.0
-"""The pause before a side reports that its disk has no room, because Raft then asks for another transfer at once."""
+"""The sender or receiver pauses this long before it reports a lack of disk space, because Raft then requests another
+transfer at once.
+"""
 LEGACY_BUILD_BYTES_PER_S: Final = 1 << 20
 """The assumed speed at which a legacy receiver builds its state. Such a receiver is silent while building, so the
 sender extends its timeout by the estimated build time."""
@@ -157,7 +159,8 @@ class OutgoingTransfer:
             ack = raft_pb2.SnapshotAck.FromString(message)
             if ack.error:
                 raise SnapshotFailed(ack.error)
-            if not ack.working:  # `working` marks a keepalive
+            # Skip keepalives, which have the flag `working`.
+            if not ack.working:
                 return ack
 
 
@@ -245,7 +248,8 @@ async def _receive_missing_blocks(
                 chunk = await _next_chunk(call)
                 await to_thread_uncancellable(snapshot.add, chunk.offset, chunk.data, chunk.crc32c, chunk.recipe)
     finally:
-        snapshot.release()  # closes the snapshot's file, but leaves it on disk
+        # Close the snapshot's file, but leave it on disk.
+        snapshot.release()
     return snapshot
 
 

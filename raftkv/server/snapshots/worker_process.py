@@ -43,7 +43,7 @@ class WorkerProcess:
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
-        self._is_cancelled = False  # whether `cancel` was called
+        self._is_cancelled = False
 
     def write(
         self, copy: StateCopy, version_record: tuple[bytes, bytes], path: Path, meta: SnapshotMeta
@@ -99,7 +99,10 @@ class WorkerProcess:
         portable: bool,
         compact: bool = False,
     ) -> None:
-        """Run `backup_format.write_backup` on a copy. The other arguments and the errors are those of `write`."""
+        """Run `backup_format.write_backup` on a copy of the database, in a worker process.
+
+        The arguments `copy`, `version_record` and `meta`, and the errors, are the same as for `write`.
+        """
         arguments = _copy_arguments(copy, version_record, meta)
         self._run(
             "backup", _WRITER, (descriptor,), descriptor=descriptor, portable=portable, compact=compact, **arguments
@@ -112,7 +115,10 @@ class WorkerProcess:
             self._process.kill()
 
     def _run(self, task: str, module: str, descriptors: tuple[int, ...] = (), /, **arguments: object) -> dict[str, Any]:
-        """Run `task` in a new worker that inherits `descriptors`, and return its result. Both directions use JSON."""
+        """Run `task` in a new worker process that inherits `descriptors`, and return its result.
+
+        The arguments and the result are passed as JSON.
+        """
         # Give the worker our import path. `-P` stops Python from adding the working directory to that path.
         import_path = os.pathsep.join(path or str(Path.cwd()) for path in sys.path)
         try:
@@ -131,7 +137,8 @@ class WorkerProcess:
         assert process.stdin is not None
         assert process.stdout is not None
         with process.stdout:
-            with contextlib.suppress(BrokenPipeError):  # the worker has already exited; its output gives the reason
+            # The worker may already have exited. Its output then gives the reason.
+            with contextlib.suppress(BrokenPipeError):
                 process.stdin.write(json.dumps(arguments).encode() + b"\n")
                 process.stdin.flush()
             # Keep stdin open while the worker runs, because the worker exits when its stdin is closed.
@@ -146,7 +153,8 @@ class WorkerProcess:
             result: dict[str, Any] = json.loads(output)
         except ValueError:
             raise WorkerFailed(f"the worker process exited with code {process.returncode}") from None
-        if "fault" in result:  # the worker raised an exception: "fault" is its type name, and "text" its message
+        if "fault" in result:
+            # The worker has raised an exception. "fault" is the name of its type, and "text" is its message.
             error_type = _ERROR_TYPES_BY_NAME.get(result["fault"])
             raise (
                 error_type(result["text"])
@@ -159,8 +167,11 @@ class WorkerProcess:
 def _copy_arguments(copy: StateCopy, version_record: tuple[bytes, bytes], meta: SnapshotMeta) -> dict[str, object]:
     return {
         "copy": str(copy.directory),
-        "source": str(copy.source),  # the directory of the live database
-        "content": asdict(copy.content),  # identifies the database files that belong to the copy
-        "mark": [part.hex() for part in version_record],  # `mark` is the worker's name for `version_record`
+        # `source` is the directory of the live database.
+        "source": str(copy.source),
+        # `content` identifies the database files that belong to the copy.
+        "content": asdict(copy.content),
+        # `mark` is the worker's name for `version_record`.
+        "mark": [part.hex() for part in version_record],
         "meta": pack_meta(meta).hex(),
     }

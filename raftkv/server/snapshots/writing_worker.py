@@ -1,6 +1,7 @@
 """The worker process that writes a snapshot or a backup from a copy of the state.
 
-It runs like `raftkv.storage.snapshot_worker`, but these tasks must know the layout of the state, and storage does not.
+It runs like `raftkv.storage.snapshot_worker`. It is a separate module because its tasks must know the layout of the
+state, which the package `raftkv.storage` does not know.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ def _write(path: str, meta: str, **copy: Any) -> dict[str, object]:
 
 
 def _backup(descriptor: int, portable: bool, compact: bool, meta: str, **copy: Any) -> dict[str, object]:
-    from raftkv.server.snapshots.backup_format import write_backup  # a snapshot need not wait for etcd's formats
+    # This import is lazy, so that a worker that writes a snapshot does not spend time loading the code for etcd's
+    # format.
+    from raftkv.server.snapshots.backup_format import write_backup
 
     with snapshot_worker.open_copy(**copy) as state:
         write_backup(descriptor, state, unpack_meta(bytes.fromhex(meta)), portable=portable, compact=compact)
