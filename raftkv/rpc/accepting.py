@@ -18,7 +18,11 @@ ACCEPTS_PER_ITERATION: Final = 8
 """The maximum number of connections to accept per event-loop iteration. The rest stay in the kernel's backlog.
 Setting up a connection and reading its first requests can take 2 ms, so a larger number would delay Raft heartbeats."""
 TLS_ACCEPTS_PER_ITERATION: Final = 1
-"""A handshake takes several times as long, and each hop of a write waits for those of one iteration."""
+"""The maximum number of TLS connections to accept per event-loop iteration.
+
+A TLS handshake takes several times as long as setting up a plaintext connection. Each Raft message that a write needs
+has to wait for all the handshakes of one iteration.
+"""
 PAUSE_S: Final = 0.2
 """How long to stop accepting after running out of file descriptors or memory. Without this pause, the event loop would
 retry in every iteration."""
@@ -51,7 +55,8 @@ class SocketAcceptor:
         self._accepts_per_iteration = TLS_ACCEPTS_PER_ITERATION if has_tls else ACCEPTS_PER_ITERATION
         self._loop = asyncio.get_running_loop()
         self._resume_timer: asyncio.TimerHandle | None = None
-        self._was_out_of_resources = False  # this flag suppresses repeated warnings
+        # This flag suppresses repeated warnings about the lack of resources.
+        self._was_out_of_resources = False
         listening.listen(backlog)
         self._loop.add_reader(listening, self._accept)
 
@@ -71,7 +76,8 @@ class SocketAcceptor:
                 return
             except OSError as error:
                 if error.errno not in _NO_RESOURCES:
-                    continue  # the client has already closed this connection
+                    # The client has already closed this connection.
+                    continue
                 self._loop.remove_reader(self._socket)
                 self._resume_timer = self._loop.call_later(PAUSE_S, self._loop.add_reader, self._socket, self._accept)
                 if not self._was_out_of_resources:

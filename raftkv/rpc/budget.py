@@ -20,9 +20,11 @@ class Budget:
 
     def __init__(self, per_iteration: int) -> None:
         self._per_iteration = per_iteration
-        self._balance = per_iteration  # `_refill` is scheduled whenever the balance is zero or negative
+        # Whenever the balance is zero or negative, a call of `_refill` is scheduled.
+        self._balance = per_iteration
         self._is_refill_scheduled = False
-        self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()  # (cost, future that resumes the waiter)
+        # Each entry holds a waiter's cost and the future that resumes the waiter.
+        self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     def try_charge(self, cost: int) -> bool:
         """Charge `cost` and return True if work may start now. Otherwise charge nothing and return False."""
@@ -40,7 +42,7 @@ class Budget:
             self._balance -= cost
 
     def refund(self, amount: int) -> None:
-        """Undo a part of an earlier charge, because the work costs less than was assumed."""
+        """Return `amount` to the balance, because the work costs less than was charged for it."""
         self._balance += amount
 
     async def wait(self, cost: int) -> None:
@@ -53,7 +55,8 @@ class Budget:
     def _refill(self) -> None:
         self._is_refill_scheduled = False
         debt, self._balance = max(0, -self._balance), self._per_iteration
-        self.try_charge(debt)  # if the debt uses up the new balance, this schedules another refill
+        # If the debt uses up the new balance, this schedules another refill.
+        self.try_charge(debt)
         while self._waiters and self._balance > 0:
             cost, waiter = self._waiters.popleft()
             if not waiter.cancelled():

@@ -1,9 +1,10 @@
 """Bounds the memory that a server's clients tie up by sending or reading slowly.
 
-Flow control bounds each connection, but not their sum, and it does not stop a handler from producing a response that
-nobody reads. So a server counts what its calls hold. A large response waits until there is room for it, and stalled
-calls are preempted for it. If small ones exceed the limit, the calls that have waited longest are ended. A client that
-keeps up is rarely among them, and nobody has to be identified first.
+Flow control limits the memory of each connection, but not the total of all connections, and it does not stop a handler
+from producing a response that nobody reads. So a server counts the bytes that its calls hold. A large response waits
+until it fits under the limit, and stalled calls are ended to free memory for it. Small responses never wait. If they
+exceed the limit, the server ends the calls that have gone longest without progress. These calls rarely belong to a
+client that keeps up, and the server does not have to know who its clients are.
 
 In this package, *room* means the spare capacity under these limits on memory.
 """
@@ -18,14 +19,17 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 STALLED_S: Final = 2.0
-"""A call that has not moved for this long is preempted for a response that is waiting for room."""
+"""A call that has made no progress for this long may be ended, to free memory for a response that is waiting."""
 ROOM_POLL_S: Final = 0.02
 SMALL_BYTES_MAX: Final = 64 << 10
-"""A response of at most this size never waits for room."""
+"""A response of at most this size is sent at once, without waiting for spare capacity under the memory limits."""
 
 
 class Pieces:
-    """A large message in several parts. Joining them would take as much memory again, and block the event loop."""
+    """A large message that is kept as a list of parts.
+
+    Joining the parts would double the memory that the message takes, and would block the event loop.
+    """
 
     __slots__ = ("_size", "parts")
 
@@ -47,25 +51,33 @@ Payload = bytes | Pieces
 
 
 def payload_of(parts: list[bytes]) -> Payload:
-    """Return the message that consists of `parts`."""
+    """Combine `parts` into one message: `Pieces` if the total exceeds 1 MiB, and otherwise joined bytes."""
     pieces = Pieces(parts)
     return pieces if len(pieces) > 1 << 20 else b"".join(parts)
 
 
 class HeldBytes:
-    """The bytes that calls hold in one direction."""
+    """Counts and limits the memory that a server's calls hold for either their requests or their responses."""
 
     def __init__(self, bytes_max: int, spare_bytes: int = 0) -> None:
-        """`make_room` and `reserve` keep to `bytes_max`. `hold` may use `spare_bytes` more."""
+        """Create an empty count with the limit `bytes_max`, which `make_room` and `reserve` observe.
+
+        `hold` lets the total exceed that limit by `spare_bytes` before it evicts a holder.
+        """
         self.bytes = 0
         self.bytes_max = bytes_max
         self._spare_bytes = spare_bytes
-        # holder -> (bytes, when it last moved, the function that ends it); the longest wait first
+        # Each holder maps to its size in bytes, the time of its last progress, and the function that ends it. The
+        # holder that has gone longest without progress comes first.
         self._held: OrderedDict[object, tuple[int, float, Callable[[], None]]] = OrderedDict()
         self._reserving = asyncio.Lock()
 
     def hold(self, holder: object, size: int, evict: Callable[[], None], *, has_moved: bool = False) -> None:
-        """Set how many bytes `holder` holds. `evict` must end it, and is called in a later event-loop iteration."""
+        """Record that `holder` now holds `size` bytes. If the total is too large, evict the longest-stalled holders.
+
+        `evict` must end `holder`, and is called in a later event-loop iteration. `has_moved` means that `holder` has
+        just made progress.
+        """
         if size <= 0:
             self.bytes -= self._held.pop(holder, (0,))[0]
             return
@@ -78,7 +90,10 @@ class HeldBytes:
             self._evict_first()
 
     def make_room(self, size: int) -> bool:
-        """End stalled calls until `size` more bytes fit, and return whether they do. Anything fits by itself."""
+        """End stalled calls until `size` more bytes fit under the limit, and return whether the bytes fit.
+
+        If no bytes are held at all, any size fits.
+        """
         stalled_since = time.monotonic() - STALLED_S
         while self.bytes and self.bytes + size > self.bytes_max:
             if not self._held or next(iter(self._held.values()))[1] > stalled_since:
@@ -88,7 +103,7 @@ class HeldBytes:
 
     @contextlib.asynccontextmanager
     async def reserve(self, size: int) -> AsyncIterator[None]:
-        """Wait until `size` bytes fit, and count them for the duration of the block."""
+        """Wait until `size` more bytes fit under the limit, and count them as held for the duration of the block."""
         async with self._reserving:
             while not self.make_room(size):  # noqa: ASYNC110 - no event marks the moment at which a call has stalled
                 await asyncio.sleep(ROOM_POLL_S)
@@ -105,19 +120,20 @@ class HeldBytes:
 
 
 class Buffers:
-    """What all calls of one server hold."""
+    """The memory that all calls of one server hold for requests and responses, and the limits on that memory."""
 
     def __init__(self, incoming_bytes_max: int, outgoing_bytes_max: int, small_responses_bytes: int) -> None:
         self.incoming = HeldBytes(incoming_bytes_max)
-        """Requests that are incomplete or not read yet, and long headers."""
+        """Counts the bytes of requests that are incomplete or not read yet, and of unusually long headers."""
         self.outgoing = HeldBytes(outgoing_bytes_max, small_responses_bytes)
-        """Responses that the clients have not taken yet."""
+        """Counts the bytes of responses that are still waiting to be sent to the clients."""
 
 
 class ConnectionRoom:
     """Holds back large responses while the unary calls of one connection have many unsent bytes.
 
-    Streams do not count. A client may well leave a stream unread while it waits for a unary call.
+    The unsent bytes of streaming calls do not count, because a client may leave a stream unread while it waits for the
+    response to a unary call.
     """
 
     BYTES_MAX: Final = 16 << 20
@@ -137,7 +153,10 @@ class ConnectionRoom:
         return self.unsent_bytes >= self.BYTES_MAX
 
     async def wait(self) -> None:
-        """Wait until there is room. Waiters go on one at a time, because each is about to use some."""
+        """Wait until the connection's unsent bytes are below `BYTES_MAX`.
+
+        Waiters continue one at a time, because each waiter is about to add a response of its own.
+        """
         async with self._line:
             while self.is_full:
                 self._has_room.clear()

@@ -25,16 +25,27 @@ from raftkv.rpc.trailers import EXECUTED_TRAILER, RETRY_AFTER_TRAILER
 Metadata = Sequence[tuple[str, str]]
 """Names and values of headers or trailers."""
 
-PREFIX_BYTES: Final = 5  # gRPC's message prefix: a one-byte compression flag and a four-byte length
+# The length of gRPC's message prefix, which consists of a one-byte compression flag and a four-byte length.
+PREFIX_BYTES: Final = 5
 # The whole prefix is read as one number. That number is the message length, plus 2^32 if the compression flag is set.
 _COMPRESSED_MIN: Final = 1 << 32
 _BYTE_ORDER: Final = "big"
 CALL_BYTES: Final = 8 << 10
-"""About what a call and its task take. This counts while the call waits for its client."""
+"""The approximate memory of a call and its task.
+
+This amount counts toward the server's memory limits while the call is waiting for its client.
+"""
 FREE_STREAM_BYTES: Final = 32 << 10
-"""This many unsent bytes of a stream do not count, so that a slow watcher is never ended. Streams are limited."""
+"""The number of unsent bytes per streaming call that do not count toward the server's memory limit.
+
+This allowance ensures that a slow watcher is never ended. Its total is bounded, because the number of streams is
+limited.
+"""
 PROGRESS_BYTES: Final = 64 << 10
-"""A call has moved when its client has taken this much. Reading a few bytes now and then does not keep its room."""
+"""A call counts as making progress each time that its client has taken this many bytes of a response.
+
+A client that only reads a few bytes now and then therefore still counts as stalled, and its call can be evicted.
+"""
 FREE_HEADER_BYTES: Final = 4 << 10
 
 
@@ -42,7 +53,7 @@ class CallStatus(Exception):
     """The final status of a call. A handler can raise it to finish the call with that status.
 
     Attributes:
-        code_name: the name of `code`. Code that runs when calls succeed uses names, so that it does not load `grpc`.
+        code_name: the name of `code`. Code that runs for successful calls uses the name, to avoid importing `grpc`.
         reason: gRPC's status message; empty if the call succeeded.
         trailers: the metadata sent with the status.
     """
@@ -76,16 +87,22 @@ def internal_error(error: Exception) -> CallStatus:
 class CallTransport(Protocol):
     """The interface through which a call uses its HTTP/2 connection."""
 
-    message_bytes_max: int  # the longest message that a call accepts
-    peer_address: str  # `host:port` of the other side
-    common_name: str  # from the peer's verified certificate; empty if there is no such certificate
-    buffers: Buffers | None  # counts what the calls of a server hold; None if nothing is counted
+    message_bytes_max: int
+    """The size of the longest message that a call accepts."""
+    peer_address: str
+    """The `host:port` of the other side."""
+    common_name: str
+    """The common name in the peer's verified certificate, or "" if there is no such certificate."""
+    buffers: Buffers | None
+    """Counts the memory that the calls of a server hold. None if this connection's memory is not counted."""
     room: ConnectionRoom
-    response_cost: int  # how many bytes of memory it takes to send one byte of a response
+    response_cost: int
+    """The number of bytes of memory that it takes to send one byte of a response."""
 
     @property
     def received_data_bytes(self) -> int: ...
-    def send_pending(self, call: Call) -> None: ...  # sends as much of `call.unsent` as possible
+    # `send_pending` sends as much of `call.unsent` as possible.
+    def send_pending(self, call: Call) -> None: ...
     def send_message(self, call: Call, message: bytes) -> bool: ...
     def send_response(self, call: Call, response: bytes) -> bool: ...
     def flush(self) -> None: ...
@@ -94,7 +111,8 @@ class CallTransport(Protocol):
     def acknowledge(self, call: Call) -> None: ...
     def reset(self, call: Call) -> None: ...
     def go_away(self) -> None: ...
-    def evict(self, call: Call) -> None: ...  # drops the call's unsent bytes, and ends it
+    # `evict` drops the call's unsent bytes and ends the call.
+    def evict(self, call: Call) -> None: ...
 
 
 class Call:
@@ -135,7 +153,7 @@ class Call:
     def __init__(
         self, connection: CallTransport, stream_id: int, headers: Mapping[str, str], window_bytes: int
     ) -> None:
-        """`window_bytes` is the size of the stream's receive window."""
+        """Create the call for the HTTP/2 stream `stream_id`, whose receive window has the size `window_bytes`."""
         self.headers = headers
         """The request's headers: metadata and `:path`."""
         self.on_unblocked: Callable[[], None] | None = None
@@ -143,7 +161,7 @@ class Call:
         self.on_end: Callable[[], object] | None = None
         """Runs when the call ends, unless it ends through `close`, `respond` or `cancel`."""
         self.final_status: CallStatus | None = None
-        """None until the call has ended."""
+        """The status with which the call has ended, or None while the call is in flight."""
         self.stream_id: Final = stream_id
         self.has_response_headers = False
         """Whether the response headers were sent (server) or received (client)."""
@@ -155,13 +173,15 @@ class Call:
         self.is_stream = False
         """Server only: whether the call can have many responses."""
         self.awaits_request = False
-        """Server only: whether the handler is still waiting for its only request."""
+        """Server only: whether the handler of a call with a single request is still waiting for that request."""
         self.queued_bytes = 0
-        """Server only: the size of the responses that the handler keeps back while the call is blocked."""
+        """Server only: the total size of the responses that wait in the handler's queue while the call is blocked."""
 
         # Used by the connection only.
-        self.counted_incoming = self.counted_unsent = 0  # this call's part of the server's `Buffers`
-        self.extra_header_bytes = 0  # beyond FREE_HEADER_BYTES
+        # The bytes that this call has added to the server's `Buffers.incoming` and `Buffers.outgoing`.
+        self.counted_incoming = self.counted_unsent = 0
+        # The number of bytes by which the request's headers exceed `FREE_HEADER_BYTES`.
+        self.extra_header_bytes = 0
         self.unsent = bytearray()
         """Outgoing bytes that wait for room in the peer's flow-control window or the socket."""
         self.is_half_close_pending = False
@@ -181,14 +201,18 @@ class Call:
         """The receive window. It produces the WINDOW_UPDATE frames for the bytes that have bypassed h2."""
 
         self._connection = connection
-        self._backlog: deque[bytes | memoryview] | None = None  # what follows `unsent`, after a message in `Pieces`
+        # The outgoing data that has not been copied into `unsent` yet. A message of the type `Pieces` and all later
+        # messages wait here.
+        self._backlog: deque[bytes | memoryview] | None = None
         self._backlog_bytes = 0
         self._inbox: deque[bytes] = deque()
         # None means that messages go to `_inbox`. Storing `self._enqueue` here instead would create a reference cycle
         # that keeps finished calls alive.
         self._on_message: Callable[[bytes], None] | None = None
-        self._receive_buffer = bytearray()  # the beginning of a message that is still arriving
-        self._state_changed: asyncio.Event | None = None  # created by the first waiter
+        # The beginning of a message that is still arriving.
+        self._receive_buffer = bytearray()
+        # The first task that waits for a change of the call's state creates this event.
+        self._state_changed: asyncio.Event | None = None
 
     # Sending.
 
@@ -212,12 +236,16 @@ class Call:
             self._connection.send_pending(self)
 
     def refill(self, size: int = 1 << 16) -> None:
-        """Move pieces into `unsent` until it has `size` bytes. Call this after taking bytes from `unsent`."""
+        """Move data from `_backlog` into `unsent`, until `unsent` has `size` bytes or the backlog is empty.
+
+        Call this after taking bytes from `unsent`.
+        """
         if self._backlog is not None and len(self.unsent) < size:
             backlog = self._backlog
             units_left = self._backlog_bytes // PROGRESS_BYTES
             while backlog and (missing := size - len(self.unsent)) > 0:
-                piece = memoryview(backlog.popleft())  # many calls may share it, so do not copy all of it
+                # Many calls may share this piece, so use a memoryview to avoid copying all of it.
+                piece = memoryview(backlog.popleft())
                 if len(piece) > missing:
                     backlog.appendleft(piece[missing:])
                 self.unsent += piece[:missing]
@@ -226,8 +254,9 @@ class Call:
             self.count_unsent(has_moved=self._backlog_bytes // PROGRESS_BYTES != units_left)
 
     def drop_buffers(self) -> None:
-        """Forget what the call has not sent or completely received, because it has ended."""
-        # `clear` would shrink the block in place. The hole behind it would be just too small for the next response.
+        """Discard the unsent and the partly received data of a call that has ended, and stop counting its memory."""
+        # Replace the buffers, because `bytearray.clear` would leave a remnant at the start of the memory block. The
+        # rest of the block would then be slightly too small for the next response of the same size.
         self.unsent = bytearray()
         self._receive_buffer = bytearray()
         self._backlog = None
@@ -239,7 +268,7 @@ class Call:
             self.count_incoming(has_ended=True)
 
     def count_unsent(self, *, has_moved: bool = False) -> None:
-        """Bring this call's part of `Buffers.outgoing` up to date."""
+        """Update the number of bytes that this call counts toward the server's memory limit for responses."""
         connection = self._connection
         if connection.buffers is not None:
             size = (len(self.unsent) + self._backlog_bytes) * connection.response_cost + self.queued_bytes
@@ -250,7 +279,7 @@ class Call:
             connection.buffers.outgoing.hold(self, size, partial(connection.evict, self), has_moved=has_moved)
 
     def count_incoming(self, *, has_ended: bool = False) -> None:
-        """Bring this call's part of `Buffers.incoming` up to date."""
+        """Update the number of bytes that this call counts toward the server's memory limit for requests."""
         buffers = self._connection.buffers
         if buffers is not None:
             size = len(self._receive_buffer) + self.extra_header_bytes + self.awaits_request * CALL_BYTES
@@ -274,12 +303,12 @@ class Call:
 
     @property
     def room(self) -> ConnectionRoom:
-        """Says whether the connection can take more responses."""
+        """The connection's `ConnectionRoom`, which holds back large responses while many bytes are unsent."""
         return self._connection.room
 
     @property
     def response_cost(self) -> int:
-        """How many bytes of memory it takes to send one byte of a response."""
+        """The number of bytes of memory that it takes to send one byte of a response. For gRPC, this is 1."""
         return self._connection.response_cost
 
     def send_last(self, message: bytes) -> None:
@@ -328,7 +357,7 @@ class Call:
         return self._connection.common_name
 
     def go_away(self) -> None:
-        """Take no new calls on this call's connection, and close it once those in flight have finished."""
+        """Stop accepting new calls on this call's connection, and close the connection once its calls have finished."""
         self._connection.go_away()
 
     def send_response_headers(self) -> None:
@@ -376,7 +405,7 @@ class Call:
 
     @property
     def partial_bytes(self) -> int:
-        """How much of an incomplete message has arrived."""
+        """The number of bytes that have arrived of a message that is still incomplete."""
         return len(self._receive_buffer)
 
     async def read(self) -> bytes | None:
@@ -394,7 +423,10 @@ class Call:
         return message
 
     async def read_only_request(self) -> bytes | None:
-        """Like `read`, for a server's call that has a single request."""
+        """Wait for the single request of a call on the server, and return it as `read` does.
+
+        During the wait, the call counts toward the server's memory limit for requests.
+        """
         if self._inbox:
             return await self.read()
         self.awaits_request = True
@@ -418,7 +450,8 @@ class Call:
         self._acknowledge()
 
         def on_message(message: bytes) -> None:
-            if self._inbox or not try_handle(message):  # a message must not overtake the queued messages
+            # A new message must not overtake the messages that are already queued.
+            if self._inbox or not try_handle(message):
                 self._enqueue(message)
 
         self._on_message = on_message
@@ -482,7 +515,8 @@ class Call:
         ):
             if size - PREFIX_BYTES > self._connection.message_bytes_max:
                 raise self._too_large(size - PREFIX_BYTES)
-            (self._on_message or self._enqueue)(data[PREFIX_BYTES:])  # exactly one message, the usual case
+            # The frame contains exactly one message, which is the usual case.
+            (self._on_message or self._enqueue)(data[PREFIX_BYTES:])
         else:
             self._receive_buffer += data
             self._deliver_complete_messages()

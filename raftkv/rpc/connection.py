@@ -89,9 +89,16 @@ beyond the high-water mark because ping acknowledgements and statuses are always
 CLOSE_TIMEOUT_S: Final = 1.0
 """After a connection error, how long the peer has to read our GOAWAY before we abort the connection."""
 UPLOAD_LINGER_S: Final = 1.0
-"""After an early response to a `PlainCall`, the rest of its request is discarded for this long before the stream is
-reset. curl drops a response that arrives together with the reset."""
-BULK_FRAME_BYTES: Final = 16_000  # just below the default frame size, into which proxies cut large messages
+"""How long the server discards the rest of a `PlainCall`'s request after it has already sent the whole response.
+
+After that time, the server resets the stream. It cannot do so at once, because curl drops a response that arrives
+together with the reset.
+"""
+BULK_FRAME_BYTES: Final = 16_000
+"""A DATA frame of at least this size counts as bulk data (see `Connection.carries_bulk`).
+
+The value is just below HTTP/2's default frame size, because proxies cut large messages into frames of that size.
+"""
 GOAWAY_TEXT_BYTES_MAX: Final = 500
 INITIAL_WINDOW_BYTES: Final = 65_535  # fixed by HTTP/2
 
@@ -132,16 +139,20 @@ class Connection(asyncio.Protocol):
         self.room = ConnectionRoom()
         self.response_cost = 1
         self.peer_address = ""  # the peer's `host:port`
-        self.common_name = ""  # the name in the peer's verified certificate, if any
+        # The common name in the peer's verified certificate, if there is such a certificate.
+        self.common_name = ""
 
         self.before_read: Callable[[], None] | None = None
         """Runs before each chunk of received data is handled."""
         self.after_read: Callable[[], None] | None = None
         """Runs after each chunk of frames is handled, before the replies are written to the socket."""
         self.on_plain_call: Callable[[PlainCall], None] | None = None
-        """Called with each request that is not gRPC. Without it, such a request gets the status 415."""
+        """Called with each request that is not gRPC. If this is None, such requests get the HTTP status 415."""
         self.carries_bulk = False
-        """Set when a call that is not urgent receives a large frame, behind which an urgent call would have to wait."""
+        """Whether this connection receives bulk data, behind which the responses to urgent calls would have to wait.
+
+        The flag is set when a call that is not urgent receives a large frame.
+        """
         self.traffic = Traffic()
         self.on_round_trip: Callable[[float], None] | None = None
         """Called with the round-trip time of each ping, in seconds."""
@@ -155,29 +166,45 @@ class Connection(asyncio.Protocol):
         self.handshake_ended = asyncio.Event()
         """Set when the peer's settings have arrived, or the connection is closed."""
         self._limits = limits
-        self._on_call = on_call  # None means that this end is the client
+        # `on_call` is None if this end is the client.
+        self._on_call = on_call
         self._on_lost = on_lost
         self.failure_reason = ""
         """Why the connection failed or was dropped; empty after a clean shutdown."""
         self.closed_to_new_calls = asyncio.Event()
         """Set when this end can no longer start new calls. Calls in flight may continue."""
-        self._h2 = Http2(limits, is_client=on_call is None)  # a subclass of h2's `H2Connection`
-        self._sender = Sender(self._h2, self.flush, self._on_sent)  # interleaves the calls' outgoing messages
-        self._calls: dict[int, Call] = {}  # the calls in flight, by stream id
-        self._peer_calls_max = 1 << 31  # the peer's limit on concurrent calls
-        self._goaway_status: CallStatus | None = None  # new calls get this status after the peer's GOAWAY
-        preface_bytes = PREFACE_BYTES if on_call is not None else 0  # only a server receives the connection preface
+        # `Http2` is a subclass of h2's `H2Connection`.
+        self._h2 = Http2(limits, is_client=on_call is None)
+        # The sender interleaves the outgoing messages of the calls.
+        self._sender = Sender(self._h2, self.flush, self._on_sent)
+        # The calls in flight, by stream id.
+        self._calls: dict[int, Call] = {}
+        # The peer's limit on concurrent calls.
+        self._peer_calls_max = 1 << 31
+        # After the peer's GOAWAY, new calls fail with this status.
+        self._goaway_status: CallStatus | None = None
+        # Only a server receives the connection preface.
+        preface_bytes = PREFACE_BYTES if on_call is not None else 0
         self._reader = FrameReader(self._calls, limits.frame_bytes, preface_bytes)
-        self._reader.fast_path = self._handle_without_h2  # the reader offers frames to this method before h2 gets them
+        # The reader offers frames to `_handle_without_h2` before it passes them to h2.
+        self._reader.fast_path = self._handle_without_h2
         self._window = Window(stream_id=0, size=limits.window_bytes)  # the connection-level receive window
-        self._data_bytes = 0  # bytes received in all calls
-        self._unacked_bytes = 0  # bytes received in all calls and not yet returned to the receive window
-        self._blocked_response_count = 0  # finished calls whose messages and trailers are not fully sent yet
-        self._is_reading = True  # whether the transport reads from the socket
-        self._last_stream_id = 0  # the stream id of the latest accepted incoming call
-        self._going_away = False  # if true, refuse new calls and close once all calls have finished
-        self._eof_sent = False  # whether this end has closed its side of the TCP connection
-        self._close_status: CallStatus | None = None  # why the connection was closed; None while it is open
+        # The total size of the DATA frames that all calls have received.
+        self._data_bytes = 0
+        # The bytes that all calls have received and not yet returned to the receive window.
+        self._unacked_bytes = 0
+        # The number of finished calls whose messages and trailers are not fully sent yet.
+        self._blocked_response_count = 0
+        # This flag is false while reading from the socket is paused.
+        self._is_reading = True
+        # The stream id of the latest incoming call that was accepted.
+        self._last_stream_id = 0
+        # If this flag is true, the connection refuses new calls and closes once all calls have finished.
+        self._going_away = False
+        # This flag is true once this end has closed its side of the TCP connection.
+        self._eof_sent = False
+        # The reason why the connection was closed, or None while it is open.
+        self._close_status: CallStatus | None = None
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
         self._is_flush_pending = False
@@ -188,7 +215,8 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         limits = self._limits
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass
+        # The cast is needed because uvloop's transport is not a subclass of `asyncio.Transport`.
+        self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         if hasattr(transport, "max_size"):
             # By default, asyncio allocates a 256 KiB buffer for each read. For 128 KiB or more, malloc makes system
@@ -205,7 +233,8 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.before_read is not None:
             self.before_read()
-        self._pings.peer_was_active = True  # this postpones the next keepalive ping
+        # Received data shows that the peer is alive, which postpones the next keepalive ping.
+        self._pings.peer_was_active = True
         self.socket_read_count += 1
         self.traffic.received += len(data)
         self._receive(self._reader.read(data), data)
@@ -230,17 +259,19 @@ class Connection(asyncio.Protocol):
                             self._on_event(event)
         except ProtocolError as error:
             self._is_flush_pending = False
-            # An HTTP/2 client's first bytes are the connection preface, which starts with "PRI".
-            # In `reason`, "it" means the peer.
+            # An HTTP/2 client's first bytes are the connection preface, which starts with "PRI". Any other start means
+            # that the client uses another protocol. In the texts for `reason`, "it" means the peer.
             if self.socket_read_count == 1 and self._on_call is not None and not data.startswith(b"PRI"):
                 is_tls = data.startswith(TLS_HANDSHAKE_BYTE)
                 reason = "it speaks TLS, but this port does not" if is_tls else "it does not speak HTTP/2"
             elif isinstance(error.__cause__, HPACKError):
-                # The reason is logged, and hpack's message may quote the rest of the block, including a token.
+                # Omit hpack's error message from the reason, which is logged. The message may quote the rest of the
+                # header block, including an authentication token.
                 reason = f"its headers cannot be decoded: {type(error.__cause__).__name__}"
             else:
                 reason = f"the peer violated the HTTP/2 protocol: {error}"
-            # Since 6.2, hyperframe checks settings itself, and h2 drops the error code that it gives.
+            # Since version 6.2, hyperframe validates SETTINGS frames itself. h2 drops the error code when it wraps
+            # hyperframe's exception, so take the code from the original exception.
             source = error.__cause__ if isinstance(error.__cause__, HyperframeError) else error
             self._close_with_error(ErrorCodes(getattr(source, "error_code", error.error_code)), reason)
             return
@@ -254,7 +285,8 @@ class Connection(asyncio.Protocol):
         self._sender.is_paused = True
 
     def resume_writing(self) -> None:
-        self._pings.peer_was_active = True  # the peer is reading, so it is alive
+        # The peer is reading, so it is alive.
+        self._pings.peer_was_active = True
         self._sender.is_paused = False
         self._sender.run()
         self.flush()
@@ -285,7 +317,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def wanted_bytes(self) -> int:
-        """How many bytes a client has received, apart from complete DATA frames of calls that it had ended."""
+        """The bytes that a client has received, excluding complete DATA frames for calls that it had already ended."""
         return self.traffic.received - self._reader.orphaned_bytes
 
     @property
@@ -341,7 +373,9 @@ class Connection(asyncio.Protocol):
             *metadata,
         ]
         call = self._calls[stream_id] = Call(self, stream_id, dict(headers), self._limits.call_window_bytes)
-        call.bypasses_h2 = False  # until the response headers have come, so that h2 rejects data before them
+        # DATA frames must go through h2 until the response headers have arrived, so that h2 rejects any data that
+        # precedes the headers.
+        call.bypasses_h2 = False
         self._h2.send_headers(stream_id, headers)
         self._request_flush()
         return call
@@ -351,9 +385,10 @@ class Connection(asyncio.Protocol):
         self._pings.check_now()
 
     def try_ping(self) -> asyncio.Future[bool] | None:
-        """Send a ping, and return a future for its acknowledgement. Return None if the peer might object.
+        """Send a ping and return a future for its acknowledgement, or return None if no ping should be sent now.
 
-        gRPC servers tolerate only two early pings until they send data again.
+        No ping is sent if the connection is closed, or if no DATA has arrived since the last such ping was
+        acknowledged. A gRPC server tolerates only two pings that come too early, until it sends data again.
         """
         if self._data_bytes == self._data_bytes_at_pong or self._close_status is not None:
             return None
@@ -421,7 +456,8 @@ class Connection(asyncio.Protocol):
         """Write all queued frames to the socket."""
         self._is_flush_pending = False
         if not self._h2.output and not self._sender.is_paused:
-            return  # as after most reads
+            # There is nothing to write, which is the case after most reads.
+            return
         data = self._h2.data_to_send()
         transport = self._transport
         if transport is None or self._eof_sent or transport.is_closing():
@@ -446,7 +482,7 @@ class Connection(asyncio.Protocol):
         self.finish(call, status, _status_trailers(status))
 
     def finish(self, call: Call, status: CallStatus, trailers: Metadata) -> None:
-        """End the response after any buffered bytes. Only a `PlainCall` has no trailers."""
+        """End the response with `trailers`, after any buffered bytes. The trailers are empty only for a `PlainCall`."""
         if call.unsent:
             call.pending_trailers = trailers
             self._blocked_response_count += 1
@@ -465,7 +501,8 @@ class Connection(asyncio.Protocol):
             self._sender.write(frames)
             self._end_call(call, status)
             self._request_flush()
-        else:  # the call is not on a light stream, or its request is incomplete
+        else:
+            # The call is not on a `LightStream`, or its request is incomplete.
             self.send_status(call, status)
 
     def _send_trailers(self, call: Call, trailers: Metadata) -> None:
@@ -487,7 +524,8 @@ class Connection(asyncio.Protocol):
         with contextlib.suppress(*_STREAM_CLOSED_ERRORS):
             self._h2.send_headers(stream_id, headers, end_stream=True)
             if not remote_closed:
-                self._h2.reset_stream(stream_id, ErrorCodes.NO_ERROR)  # tell the client to stop sending
+                # Tell the client to stop sending.
+                self._h2.reset_stream(stream_id, ErrorCodes.NO_ERROR)
 
     def acknowledge(self, call: Call) -> None:
         """Return the call's unacknowledged bytes to the flow-control windows, so that the peer may send more."""
@@ -512,9 +550,13 @@ class Connection(asyncio.Protocol):
         self._reset_call(call, ErrorCodes.CANCEL, CallStatus("CANCELLED", "the call was cancelled locally"))
 
     def evict(self, call: Call) -> None:
-        """End a call whose client does not take its responses. A status would have to wait behind them."""
+        """Reset the stream of a call whose client does not read its responses.
+
+        Sending a status instead would not work, because the status would have to wait behind the unread responses.
+        """
         status = CallStatus(grpc.StatusCode.UNAVAILABLE, "the client is not reading the responses")
-        self._reset_call(call, ErrorCodes.INTERNAL_ERROR, status)  # etcd's clients resume a watch after this code
+        # Use INTERNAL_ERROR, because etcd's clients resume a watch after a reset with this code.
+        self._reset_call(call, ErrorCodes.INTERNAL_ERROR, status)
 
     def _reset_call(self, call: Call, code: ErrorCodes, status: CallStatus) -> None:
         self._reset_stream(call.stream_id, code)
@@ -551,7 +593,8 @@ class Connection(asyncio.Protocol):
             call.on_unblocked()
 
     def _ping(self) -> None:
-        self._pinged_at = time.perf_counter()  # uvloop's clock counts whole milliseconds
+        # Use `perf_counter`, because uvloop's clock counts only whole milliseconds.
+        self._pinged_at = time.perf_counter()
         self._h2.ping(_PING_PAYLOAD)
         self.flush()
 
@@ -574,7 +617,10 @@ class Connection(asyncio.Protocol):
     # Incoming frames and h2 events.
 
     def _handle_without_h2(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> bool:
-        """Handle a PING, a WINDOW_UPDATE, or a request's HEADERS or final DATA. Return False to leave it to h2."""
+        """Handle a PING, a WINDOW_UPDATE, or a request's HEADERS or final DATA frame without h2, for speed.
+
+        Return False if the frame was not handled and must go to h2.
+        """
         if self._close_status is not None:
             return False
         if frame_type == HEADERS:
@@ -593,7 +639,8 @@ class Connection(asyncio.Protocol):
             self._on_call_data(call, payload, len(payload))
             call.wake()
         elif frame_type == WINDOW_UPDATE:
-            # No data can be waiting for the window of a light stream, on which nothing has been sent.
+            # Leave the frame to h2 if calls are queued for sending, because they may need the larger window. No data
+            # can be waiting for the window of a `LightStream`, on which nothing has been sent yet.
             return not self._sender.queued_calls and self._h2.grow_window(stream_id, payload)
         elif stream_id or len(payload) != len(_PING_PAYLOAD):
             return False  # a malformed ping
@@ -621,7 +668,8 @@ class Connection(asyncio.Protocol):
             self._on_data(event)
         elif isinstance(event, events.WindowUpdated):
             if not event.stream_id:
-                self._sender.run()  # the connection's window has grown, so any call may be able to send
+                # The connection's window has grown, so any call may be able to send.
+                self._sender.run()
             elif (call := self._calls.get(event.stream_id)) is not None:
                 self._sender.resume(call)
             self._request_flush()
@@ -663,7 +711,8 @@ class Connection(asyncio.Protocol):
             self.carries_bulk = True
         if self._unacked_bytes > self._limits.window_bytes:
             raise FlowControlError("received data exceeds the connection's flow-control window")
-        if call.final_status is not None:  # the call has finished, but its last responses are still being sent
+        if call.final_status is not None:
+            # The call has finished, but its last responses are still being sent.
             call.unacked_bytes += window_bytes
             self.acknowledge(call)
             return
@@ -692,7 +741,8 @@ class Connection(asyncio.Protocol):
         if self._on_call is None:
             raise ProtocolError("a server cannot start a call")
         if self._refuses_calls():
-            self._reset_stream(stream_id, ErrorCodes.REFUSED_STREAM)  # the client may retry elsewhere
+            # REFUSED_STREAM tells the client that it may retry the call elsewhere.
+            self._reset_stream(stream_id, ErrorCodes.REFUSED_STREAM)
             return
         self._last_stream_id = stream_id
         try:
@@ -718,7 +768,8 @@ class Connection(asyncio.Protocol):
 
     def _on_response(self, event: events.ResponseReceived | events.TrailersReceived) -> None:
         call = self._calls.get(event.stream_id)
-        if call is None or self._on_call is not None:  # gRPC does not use request trailers
+        # A server ignores the event, because gRPC does not use request trailers.
+        if call is None or self._on_call is not None:
             return
         try:
             headers = headers_as_text(event.headers)
@@ -731,7 +782,8 @@ class Connection(asyncio.Protocol):
             code = code_name_for(headers["grpc-status"])
             status = CallStatus(code, unquote(headers.get("grpc-message", "")), tuple(headers.items()))
         elif isinstance(event, events.TrailersReceived):
-            return  # the trailers lack a status, so `_on_stream_ended` will fail the call
+            # The trailers lack a status, so `_on_stream_ended` will fail the call.
+            return
         elif http_status != "200":
             status = CallStatus(code_for_http_status(http_status), f"HTTP status {http_status}")
         elif not is_grpc(content_type):
@@ -743,7 +795,8 @@ class Connection(asyncio.Protocol):
             call.wake()
             return
         call.remote_closed = True
-        self._reset_call(call, ErrorCodes.NO_ERROR, status)  # sends RST_STREAM only if the stream is still open
+        # `_reset_call` sends RST_STREAM only if the stream is still open.
+        self._reset_call(call, ErrorCodes.NO_ERROR, status)
 
     def _on_stream_ended(self, stream_id: int) -> None:
         call = self._calls.get(stream_id)
@@ -773,8 +826,10 @@ class Connection(asyncio.Protocol):
         The peer has not processed the calls whose stream id is above `last_stream_id`. Fail those calls as retryable.
         """
         debug_data = (event.additional_data or b"")[:GOAWAY_TEXT_BYTES_MAX]
-        debug_text = replace_unprintable(debug_data.decode("utf-8", "backslashreplace"))  # it may reach a terminal
-        if self._on_call is not None:  # we are the server, so there are no outgoing calls to fail
+        # Replace unprintable characters, because the peer's text may be printed on a terminal.
+        debug_text = replace_unprintable(debug_data.decode("utf-8", "backslashreplace"))
+        if self._on_call is not None:
+            # This end is the server, so there are no outgoing calls to fail.
             if event.error_code:
                 self.failure_reason = f"the peer reported HTTP/2 error {event.error_code}" + (
                     f": {debug_text}" if debug_text else ""
@@ -819,12 +874,14 @@ class Connection(asyncio.Protocol):
             self._eof_sent = True
             # Only shut down our sending side, and let the peer close the connection. If we closed the socket while it
             # had unread data, the kernel would send a TCP reset. The peer could then lose our last frames.
-            if not self._transport.can_write_eof():  # TLS transports do not support half-close
+            if not self._transport.can_write_eof():
+                # TLS transports do not support half-close.
                 self._close_transport()
                 return
             try:
                 self._transport.write_eof()
-            except (OSError, RuntimeError):  # the peer has already closed, but asyncio has not reported it yet
+            except (OSError, RuntimeError):
+                # The peer has already closed, but asyncio has not reported it yet.
                 self._transport.abort()
 
     def _close_with_error(self, code: ErrorCodes, reason: str, debug_data: bytes = b"") -> None:
@@ -838,12 +895,13 @@ class Connection(asyncio.Protocol):
                 self._abort_timer = self._loop.call_later(CLOSE_TIMEOUT_S, self._transport.abort)
 
     def _close_transport(self) -> None:
-        # After a second `close`, asyncio's TLS transport can no longer be aborted.
+        # Do not close the transport twice, because asyncio's TLS transport cannot be aborted after a second `close`.
         if self._transport is not None and not self._transport.is_closing():
             self._transport.close()
 
     def _send_goaway(self, code: ErrorCodes, debug_data: bytes) -> None:
-        self.flush()  # send queued frames first, because some peers stop reading at a GOAWAY
+        # Send the queued frames first, because some peers stop reading at a GOAWAY.
+        self.flush()
         # Bypass h2, which would refuse to send any more frames after a GOAWAY.
         frame = GoAwayFrame(0, last_stream_id=self._last_stream_id, error_code=code, additional_data=debug_data)
         self._sender.write(frame.serialize())

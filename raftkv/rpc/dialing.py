@@ -21,7 +21,11 @@ from raftkv.rpc.tls import tls_error_text
 
 NEXT_ADDRESS_DELAY_S: Final = 0.25
 """If an IP address has not responded within this time, also try the next address (Happy Eyeballs, RFC 8305)."""
-SLOW_STEP_MAX_S: Final = 30.0  # a node gives a handshake as long
+SLOW_STEP_MAX_S: Final = 30.0
+"""The longest time for which a step of a connection attempt continues if `connect` was given `on_slow`.
+
+This equals `opening.SETUP_TIMEOUT_S`, the time that a node allows for a handshake.
+"""
 PROXY_RESPONSE_BYTES_MAX: Final = 16_384
 _ABANDONED: Final = "the connection attempt was abandoned"
 
@@ -34,7 +38,7 @@ class ClientTls:
     server_name: str | None = None
     """The name that the server's certificate must contain. Defaults to the dialed host."""
     renewed_context: Callable[[], ssl.SSLContext | None] = lambda: None
-    """Returns the context that has superseded `context`, if any. Called for each new connection."""
+    """Called for each new connection. Returns a newer SSL context to use instead of `context`, or None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +64,12 @@ async def connect(
 
     Args:
         address: `host:port`.
-        timeout_s: for each step, so that a slow link is not taken for a dead one: name lookup, TCP, TLS and HTTP/2.
+        timeout_s: the timeout for each step: name lookup, TCP, TLS and HTTP/2. Each step has its own timeout, so that a
+            slow link is not mistaken for a dead link.
         limits: what this client accepts from the server, such as the largest message size.
         tls: the TLS settings, or None for a connection without TLS.
-        on_slow: gets the error when a step times out. The step then goes on, for up to `SLOW_STEP_MAX_S`.
+        on_slow: if given, it is called with a `TimeoutError` when a step exceeds `timeout_s`. The step then continues,
+            for up to `SLOW_STEP_MAX_S` in all.
     Raises:
         OSError: the server cannot be reached, or TLS failed. The error message gives the reason.
     """
@@ -85,16 +91,19 @@ Dial = Callable[[str, float], Awaitable[Connection]]
 async def dial(
     address: str, timeout_s: float, limits: Limits = NODE_TO_NODE_LIMITS, tls: ssl.SSLContext | None = None
 ) -> Connection:
-    """Like `connect`, but for one node calling another: `timeout_s` covers all steps together.
+    """Connect to another node. Unlike in `connect`, `timeout_s` covers all steps together.
 
-    It saves a round trip by not waiting for the SETTINGS frame. Between nodes, pings soon detect a frozen process.
+    This saves a round trip by not waiting for the SETTINGS frame. Between nodes, pings soon detect a frozen process.
     """
     async with _Attempt(timeout_s, is_per_step=False) as next_step:
         return await _open(address, timeout_s, limits, ClientTls(tls) if tls else None, None, next_step=next_step)
 
 
 class _Attempt:
-    """Limits the time of an attempt. The block gets a function to call after each step; the name lookup is first."""
+    """A context manager that applies a timeout to a connection attempt, either to each step or to all together.
+
+    Entering it returns a function that the block must call after each step. The first step must be the name lookup.
+    """
 
     def __init__(
         self, timeout_s: float, *, is_per_step: bool, on_slow: Callable[[TimeoutError], None] | None = None
@@ -171,7 +180,8 @@ def connect_error_text(error: OSError | ValueError, *, uses_tls: bool) -> str:
             "it may not speak TLS, or may require a client certificate" if uses_tls else "it may require TLS"
         )
     if isinstance(error, ConnectionRefusedError) and error.errno:
-        return "Connection refused"  # asyncio's own text names only the address
+        # Use a fixed text, because asyncio's message names only the address and not the cause.
+        return "Connection refused"
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 
@@ -181,7 +191,8 @@ async def _open_tunnel(sock: socket.socket, address: str, proxy: HttpProxy) -> N
     await loop.sock_sendall(sock, f"CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{authorization}\r\n".encode())
     response = b""
     while not response.endswith(b"\r\n\r\n"):
-        byte = await loop.sock_recv(sock, 1)  # what follows the headers is the server's
+        # Read one byte at a time, because the bytes after the proxy's headers come from the server.
+        byte = await loop.sock_recv(sock, 1)
         if not byte or len(response) > PROXY_RESPONSE_BYTES_MAX:
             raise OSError("the proxy did not answer in HTTP")
         response += byte
@@ -195,14 +206,17 @@ async def _connect_first(ips: Sequence[str], port: int) -> socket.socket:
     address_infos: list[Any] = []
     for ip in ips:
         for *kind, target in socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST):
-            address_infos.append((*kind, (ip, *target[1:])))  # uvloop reads an IPv6 zone only from the text
+            # Keep the original text of the IP address, because uvloop reads an IPv6 zone only from that text.
+            address_infos.append((*kind, (ip, *target[1:])))
     task = asyncio.current_task()
     assert task is not None
     cancellations = task.cancelling()
     sock = await aiohappyeyeballs.start_connection(
         address_infos, happy_eyeballs_delay=NEXT_ADDRESS_DELAY_S, interleave=1
     )
-    if task.cancelling() > cancellations:  # aiohappyeyeballs swallows one that arrives while it stops the losers
+    # aiohappyeyeballs swallows a cancellation that arrives while it is stopping the attempts to the other addresses.
+    # Raise such a cancellation again.
+    if task.cancelling() > cancellations:
         sock.close()
         raise asyncio.CancelledError
     with contextlib.suppress(OSError):
@@ -213,25 +227,34 @@ async def _connect_first(ips: Sequence[str], port: int) -> socket.socket:
 async def _create_connection(
     sock: socket.socket, host: str, timeout_s: float, limits: Limits, tls: ClientTls | None
 ) -> Connection:
-    """Hand `sock` over to a transport. The caller must not close it, whatever the outcome."""
+    """Create a `Connection` on the connected `sock`, and perform the TLS handshake if `tls` is given.
+
+    This function takes ownership of `sock`. The caller must not close the socket, even after an error.
+    """
     loop = asyncio.get_running_loop()
     try:
         connection = Connection(limits)
         tls_arguments: dict[str, Any] = {}
         if tls is not None:
             tls_arguments = {"ssl": tls.renewed_context() or tls.context, "server_hostname": tls.server_name or host}
-            tls_arguments["ssl_handshake_timeout"] = timeout_s + 1  # the default of 60 s could expire before ours
+            # Make asyncio's handshake timeout longer than `timeout_s`. Its default of 60 s could expire first.
+            tls_arguments["ssl_handshake_timeout"] = timeout_s + 1
         await loop.create_connection(lambda: connection, sock=sock, **tls_arguments)
     except asyncio.CancelledError:
-        # A transport owns the socket. If we closed it, the loop would still watch the descriptor when it is reused.
-        with contextlib.suppress(AttributeError):  # from a TLS transport of Python 3.11.2 that was closed twice
-            connection.abort(_ABANDONED)  # do not wait for the server to confirm the TLS shutdown
+        # Abort the connection instead of closing `sock`, which a transport already owns. If we closed the socket, the
+        # event loop would still be watching its descriptor when another socket reuses the number.
+        # In Python 3.11.2, a TLS transport that was closed twice raises `AttributeError` when it is aborted.
+        with contextlib.suppress(AttributeError):
+            # Do not wait for the server to confirm the TLS shutdown.
+            connection.abort(_ABANDONED)
         raise
     except Exception:
-        sock.close()  # either no transport was created, or it has released the socket
+        # Closing the socket is safe, because either no transport was created or the transport has released the socket.
+        sock.close()
         raise
     finally:
         if type(loop).__module__.startswith("uvloop"):
-            # A transport that ends early closes the descriptor without telling `sock`, whose finalizer would repeat it.
+            # A uvloop transport that ends early closes the file descriptor without updating `sock`. Detach `sock`, or
+            # its finalizer would close the descriptor a second time.
             sock.detach()
     return connection

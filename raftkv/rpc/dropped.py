@@ -26,7 +26,8 @@ class DroppedConnectionLog:
         """Create the log. `now` is a clock that returns seconds."""
         self._now = now
         self._period_started_at = -PERIOD_S
-        self._logged: set[tuple[str, str]] = set()  # the (host, reason) pairs of this period
+        # The (host, reason) pairs that were logged in the current period.
+        self._logged: set[tuple[str, str]] = set()
         self._suppressed_count = 0  # since the last line
 
     def add(self, address: str, reason: str) -> None:

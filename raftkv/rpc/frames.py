@@ -13,7 +13,8 @@ flow-control accounting, which the `Window` class provides.
 h2 still gets every frame that the `fast_path` callback declines. It also gets padded DATA frames, and the DATA frames
 of three kinds of streams: unknown streams, closed streams, and streams with a content-length header.
 
-h2 handles all frames of a read without a pause, so the limits on costly frames are checked here, ahead of it.
+h2 processes all frames of one socket read without yielding to the event loop. This module therefore enforces the limits
+on expensive frames (long header blocks and frequent SETTINGS) before h2 gets the frames.
 
 See RFC 9113, 4.1, 6.1, 6.9 and 10.5.
 """
@@ -33,12 +34,16 @@ if TYPE_CHECKING:
     from raftkv.rpc.call import Call
     from raftkv.rpc.held_calls import HeldCalls
 
-PREFACE_BYTES: Final = 24  # the length of the connection preface, which a client sends before its first frame
+PREFACE_BYTES: Final = 24
+"""The length of the connection preface, which a client sends before its first frame."""
 HEADER_BLOCK_BYTES_MAX: Final = 2 * HEADERS_BYTES_MAX
-"""A longer block of headers closes the connection without being decoded."""
+"""If an encoded header block is longer than this, the connection is closed without decoding the block."""
 SETTINGS_WORK_MAX: Final = 300_000
 SETTINGS_WORK_PER_S: Final = 1_000_000
-"""A token bucket for SETTINGS frames. Each open call costs one token, because a frame may change every window."""
+"""The refill rate of the token bucket that limits SETTINGS frames. `SETTINGS_WORK_MAX` is the bucket's capacity.
+
+A frame costs one extra token for each open call, because the frame may change the flow-control window of every call.
+"""
 _SETTINGS_WORK_MIN: Final = 100
 
 # Frame types.
@@ -57,10 +62,14 @@ END_HEADERS: Final = 4
 """The flag of the last frame of a block of headers."""
 ACK: Final = 1
 """The flag that marks a PING frame as a response."""
-_HEADER: Final = Struct(">HBBBL")  # upper 16 bits of the length, lower 8 bits, frame type, flags, stream id
+# A frame header has these fields: the upper 16 bits of the length, its lower 8 bits, the frame type, the flags and the
+# stream id.
+_HEADER: Final = Struct(">HBBBL")
 _HEADER_BYTES: Final = _HEADER.size
-_WINDOW_UPDATE_FRAME: Final = Struct(">HBBBLL")  # a header, and the increment of the window
-INCREMENT_BYTES: Final = 4  # the length of a WINDOW_UPDATE frame without its header
+# A WINDOW_UPDATE frame consists of a frame header and the increment of the window.
+_WINDOW_UPDATE_FRAME: Final = Struct(">HBBBLL")
+INCREMENT_BYTES: Final = 4
+"""The length of a WINDOW_UPDATE frame without its header."""
 
 
 def frame_header(size: int, kind: int, flags: int, stream_id: int) -> bytes:
@@ -90,19 +99,25 @@ class FrameReader:
         self.fast_path: Callable[[int, int, int, bytes], bool] | None = None
         """An optional fast path for HEADERS, PING, WINDOW_UPDATE, and DATA frames with flags. It is called with (type,
         flags, stream id, payload), and returns True if it has handled the frame. Otherwise the frame goes to h2."""
-        self.orphaned_bytes = 0  # of complete plain DATA frames whose calls have ended on this side
-        self._newest_stream_id = 0  # the highest id in a HEADERS frame; only tracked if `held_calls` is set
+        self.orphaned_bytes = 0
+        """The total size of the complete DATA frames without flags that arrived for calls which this side had ended."""
+        # The highest stream id that a HEADERS frame has carried. It is tracked only if `held_calls` is set.
+        self._newest_stream_id = 0
         self._calls = calls
         self._frame_bytes_max = frame_bytes_max
         self._preface_bytes_left = preface_bytes
-        self._partial_frame = bytearray()  # the beginning of a frame that is still arriving
-        # Whether a header block is unfinished. If so, every frame goes to h2, which rejects all but CONTINUATION.
+        # The beginning of a frame that is still arriving.
+        self._partial_frame = bytearray()
+        # This flag is true while a header block is unfinished. Every frame then goes to h2, which rejects all frame
+        # types except CONTINUATION.
         self._in_headers = False
-        self._header_block_bytes = 0  # of the unfinished block
-        # `_settings_work` counts the tokens in use after the latest SETTINGS frame.
+        # The number of bytes of the unfinished header block that have arrived so far.
+        self._header_block_bytes = 0
+        # The number of tokens that were missing from the token bucket for SETTINGS frames after the latest such frame.
         self._settings_work = 0.0
         self._settings_at = 0.0
-        self._needed_bytes = _HEADER_BYTES  # parsing resumes when `_partial_frame` reaches this length
+        # Parsing resumes when `_partial_frame` reaches this length.
+        self._needed_bytes = _HEADER_BYTES
 
     @property
     def partial_data_bytes(self) -> int:
@@ -114,19 +129,23 @@ class FrameReader:
         return size if frame_type == DATA else 0
 
     def read(self, data: bytes) -> Iterable[tuple[Call | None, bytes]]:
-        """Like `split`, but twice as fast if `data` is exactly one plain DATA frame, as it usually is on a stream."""
+        """Split `data` into frames, with the same result as `split`.
+
+        This is twice as fast if `data` is exactly one DATA frame without flags, which is usual for a streaming call.
+        """
         size = len(data) - _HEADER_BYTES
         is_between_frames = not (self._partial_frame or self._in_headers or self._preface_bytes_left)
         if is_between_frames and 0 < size <= self._frame_bytes_max:
             size_high, size_low, frame_type, flags, stream_id = _HEADER.unpack_from(data)
             if frame_type == DATA and not flags and size_high << 8 | size_low == size:
-                call = self._calls.get(stream_id)  # a held call is not among them
+                # A call that is held back in `held_calls` is not in `_calls` yet, so its frames go to `split`.
+                call = self._calls.get(stream_id)
                 if call is not None and call.bypasses_h2 and not call.remote_closed:
                     return ((call, data[_HEADER_BYTES:]),)
         return self.split(data)
 
     def split(self, data: bytes) -> Iterator[tuple[Call | None, bytes]]:
-        """Yield (call, payload) for each complete plain DATA frame, and (None, frames) for frames that h2 must handle.
+        """Yield (call, payload) for each complete DATA frame without flags, and (None, frames) for the frames for h2.
 
         The caller must handle each item before requesting the next, because an item may start or finish a call.
 
@@ -140,7 +159,8 @@ class FrameReader:
                 return
             data = bytes(self._partial_frame)
             self._partial_frame.clear()
-        h2_start = offset = 0  # data[h2_start:offset] holds frames for h2 that have not been yielded yet
+        # `data[h2_start:offset]` holds the frames for h2 that have not been yielded yet.
+        h2_start = offset = 0
         end = len(data)
         held_calls = self.held_calls
         if self._preface_bytes_left:
@@ -227,9 +247,10 @@ class Window:
 
     def __init__(self, stream_id: int, size: int) -> None:
         self._stream_id = stream_id
-        self._released_bytes = 0  # bytes that the next WINDOW_UPDATE acknowledges
-        # This class delays acknowledgements for at most a quarter of the window. h2 acknowledges its own frames, and
-        # delays at most half of the window. So a quarter always remains for the peer, which therefore never stalls.
+        # The number of bytes that the next WINDOW_UPDATE will acknowledge.
+        self._released_bytes = 0
+        # This class leaves at most a quarter of the window unacknowledged. For the frames that h2 handles, h2 leaves at
+        # most half of the window unacknowledged. So the peer can always use at least a quarter, and never stalls.
         self._update_threshold = size // 4
 
     def release(self, size: int) -> bytes:

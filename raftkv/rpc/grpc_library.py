@@ -1,7 +1,7 @@
-"""`grpc`: the library of that name, imported on first use and without its fork handlers.
+"""Provides the grpc library as `grpc`, which is imported on first use and with its fork handlers disabled.
 
-A call that succeeds needs nothing of the library, whose import would add an eighth to the time of `raftkv get`.
-Creating an `AsyncClient` loads it, so that a program's first failure does not hold up its event loop.
+An RPC that succeeds does not need the library, and importing it would make `raftkv get` take an eighth longer. Creating
+an `AsyncClient` does import it, so that the import does not block the event loop at the first failed RPC.
 
 The fork handlers are designed for the synchronous gRPC stack. With grpc.aio, the handlers run only partially. As a
 result, about a third of forked children segfault before running any of their own code. (Measured with grpcio 1.85.1: 7
@@ -27,23 +27,25 @@ from raftkv.host_process import default_variable
 
 FORK_SUPPORT_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 
-_awaits_first_channel = False  # raftkv has imported the library, and has not created a channel yet
+# This flag is true if raftkv was the first to import the grpc library, and has not created a grpc channel yet.
+_awaits_first_channel = False
 
 
 def load() -> ModuleType:
-    """Import the library, unless the process has imported it already."""
+    """Return the `grpc` module. If the process has not imported it yet, import it with its fork handlers disabled."""
     global _awaits_first_channel
     if is_new := "grpc" not in sys.modules:
         _awaits_first_channel = True
     with default_variable(FORK_SUPPORT_VARIABLE, "0") if is_new else contextlib.nullcontext():
-        import_module("grpc")  # first, or this could deadlock with another thread that imports it
+        # Import `grpc` before `grpc.aio`. The other order could deadlock with another thread that is importing `grpc`.
+        import_module("grpc")
         import_module("grpc.aio")
     return sys.modules["grpc"]
 
 
 @contextlib.contextmanager
 def creating_channel() -> Iterator[None]:
-    """Keep the fork handlers off while the block creates a channel and its credentials."""
+    """Keep gRPC's fork handlers disabled while the `with` block creates a grpc channel and its credentials."""
     global _awaits_first_channel
     load()
     with default_variable(FORK_SUPPORT_VARIABLE, "0") if _awaits_first_channel else contextlib.nullcontext():
@@ -52,13 +54,19 @@ def creating_channel() -> Iterator[None]:
 
 
 def rpc_errors() -> tuple[type[grpc.aio.AioRpcError], ...]:
-    """For `except rpc_errors()`. Unlike `except grpc.aio.AioRpcError`, it loads nothing when a task is cancelled."""
+    """Return the exception types of failed RPCs for `except rpc_errors()`, or `()` if `grpc` is not imported yet.
+
+    `except grpc.aio.AioRpcError` would import the library whenever any exception reaches it, even a task's
+    cancellation.
+    """
     return (grpc.aio.AioRpcError,) if "grpc" in sys.modules else ()
 
 
 class _OnFirstUse:
     def __getattr__(self, name: str) -> object:
-        if name.startswith("_"):  # tools such as doctest probe every object of a module
+        # Do not import the library for a private attribute, because tools such as doctest look up such attributes on
+        # every object of a module.
+        if name.startswith("_"):
             raise AttributeError(name)
         value = getattr(load(), name)
         setattr(self, name, value)

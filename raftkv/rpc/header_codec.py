@@ -25,19 +25,27 @@ CACHE_ENTRIES_MAX: Final = 512
 CACHE_ENTRY_BYTES_MAX: Final = 512
 """The maximum size of a header or block that is cached."""
 SHORT_BLOCK_BYTES: Final = 200
-"""Blocks up to this size skip the check of the connection's 1 MiB limit on decoded headers. In the worst
-case, each byte refers to a table entry of 4 KiB. So 200 bytes decode to at most 800 KiB."""
+"""Header blocks up to this size are decoded without checking the connection's 1 MiB limit on decoded headers.
+
+They cannot exceed that limit. In the worst case, each byte refers to a table entry of 4 KiB, so 200 bytes decode to at
+most 800 KiB.
+"""
 _VARYING_HEADERS: Final = ("grpc-timeout", RETRY_AFTER_TRAILER)
-"""These headers have so many different values that they would fill the encoder's cache."""
+"""The headers that the encoder does not cache, because their many different values would fill the cache."""
 
 # The leading bits of a field's first byte give its type (RFC 7541, section 6).
-_INDEXED: Final = 0x80  # a reference to a table entry
-_ADD_TO_TABLE: Final = 0x40  # a literal header that is added to the dynamic table
-_TABLE_SIZE: Final = 0x20  # a new size of the dynamic table
-_EMPTY_TABLE: Final = bytes([_TABLE_SIZE])  # a table size of 0
+# An indexed field is a reference to a table entry.
+_INDEXED: Final = 0x80
+# A field of this type is a literal header that is added to the dynamic table.
+_ADD_TO_TABLE: Final = 0x40
+# A field of this type gives the dynamic table a new size.
+_TABLE_SIZE: Final = 0x20
+# The encoded field that sets the size of the dynamic table to 0.
+_EMPTY_TABLE: Final = bytes([_TABLE_SIZE])
 
 HeaderList = list[tuple[bytes, bytes]]
-_encoded_headers: dict[tuple[str, str], bytes] = {}  # (name, value) -> its bytes; shared by all connections
+# The cache of encoded headers by (name, value), which all connections share.
+_encoded_headers: dict[tuple[str, str], bytes] = {}
 
 
 class HeaderEncoder:
@@ -47,7 +55,10 @@ class HeaderEncoder:
         self.header_table_size = 0
         """The h2 library stores the peer's table size limit here. This encoder uses no table, and ignores the limit."""
         self.pending_table_size_update = _EMPTY_TABLE
-        """These bytes must start the first block. They set the size of the dynamic table to 0. Empty once sent."""
+        """The bytes that must start the connection's first header block, to set the size of the dynamic table to 0.
+
+        This attribute is empty once the bytes have been sent.
+        """
 
     def encode(self, headers: Iterable[tuple[str, str]]) -> bytes:
         """Return the next header block of the connection."""
@@ -87,7 +98,8 @@ class HeaderDecoder(hpack.Decoder):
 
     def __init__(self) -> None:
         super().__init__()
-        self._decoded_blocks: dict[bytes, HeaderList] = {}  # block -> its headers, valid for the current dynamic table
+        # The decoded headers of each cached block. The entries are valid only for the current dynamic table.
+        self._decoded_blocks: dict[bytes, HeaderList] = {}
         self.text_headers_by_block: dict[bytes, Mapping[str, str]] = {}
         """Maps an encoded block to its headers as strings. Filled by `cache_text_headers`."""
         self.predecoded_headers: HeaderList | None = None
@@ -124,7 +136,8 @@ class HeaderDecoder(hpack.Decoder):
         return headers
 
     def _decode_literal_index(self, data: bytes | memoryview) -> tuple[hpack.HeaderTuple, int]:
-        return self._decode_literal(bytes(data), should_index=True)  # hpack 4.1 would put memoryviews into the table
+        # Convert the data to bytes, because hpack 4.1 would otherwise store memoryviews in the dynamic table.
+        return self._decode_literal(bytes(data), should_index=True)
 
     def _decode_short(self, block: bytes) -> HeaderList:
         """Decode a short block without the library's overhead for table references.
@@ -137,7 +150,8 @@ class HeaderDecoder(hpack.Decoder):
         offset = 0
         while offset < len(block):
             first_byte = block[offset]
-            if first_byte == 0xFF:  # a reference whose index continues in further bytes
+            if first_byte == 0xFF:
+                # This field is a table reference whose index continues in further bytes.
                 index, field_bytes = decode_integer(block[offset:], prefix_bits=7)
                 header = get_table_entry(index)
             elif first_byte & _INDEXED:

@@ -21,7 +21,8 @@ MESSAGE_BYTES_MAX: Final = 4096
 """The length at which `grpc-message` is truncated. Many clients reject headers above 8 KiB. They would then report
 the oversized headers instead of the call's error."""
 _UNESCAPED_CHARACTERS: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
-_ENTRY_BYTES: Final = 32  # the overhead that each header adds to the total size (RFC 9113, 6.5.2)
+# The overhead that each header adds to the total size (RFC 9113, 6.5.2).
+_ENTRY_BYTES: Final = 32
 _CODE_BY_HTTP_STATUS: Final = {
     "400": "INTERNAL",
     "401": "UNAUTHENTICATED",
@@ -32,7 +33,8 @@ _CODE_BY_HTTP_STATUS: Final = {
     "503": "UNAVAILABLE",
     "504": "UNAVAILABLE",
 }
-_CODE_BY_RESET_ERROR: Final[Mapping[int, str]] = {  # by the error code of an RST_STREAM frame
+# The name of the gRPC status for each error code of an RST_STREAM frame.
+_CODE_BY_RESET_ERROR: Final[Mapping[int, str]] = {
     ErrorCodes.REFUSED_STREAM: "UNAVAILABLE",
     ErrorCodes.NO_ERROR: "CANCELLED",
     ErrorCodes.CANCEL: "CANCELLED",
@@ -79,7 +81,8 @@ def replace_unprintable(text: str) -> str:
 def code_name_for(grpc_status: str) -> str:
     """Return the name of the status code in a `grpc-status` header."""
     if grpc_status == "0":
-        return "OK"  # without loading `grpc`
+        # This special case keeps a successful call from importing the grpc library.
+        return "OK"
     return _code_names().get(grpc_status, "UNKNOWN")
 
 

@@ -23,17 +23,23 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftkv.rpc.budget import Budget
-from raftkv.rpc.trailers import LIMIT_TRAILER  # the trailer in which an overloaded node names the exceeded limit
+from raftkv.rpc.trailers import LIMIT_TRAILER
 
 UNITS_PER_ITERATION: Final = 960
-"""The budget of one iteration. Each new call costs one unit. A call that the overload check rejects costs nothing
-extra, unless rejections are very frequent (see `REJECTION_PENALTY`)."""
+"""The budget for starting new calls in one event-loop iteration, in abstract units.
+
+Each new call costs one unit. A call that the overload check rejects costs nothing extra, unless rejections are very
+frequent (see `REJECTION_PENALTY`).
+"""
 CHECKED_CALL_UNITS: Final = 2
-"""The extra cost of a call that has passed the overload check. The check rejects nothing until the node is full. So
-with a high cost, the node would fill slowly, and a burst of calls would wait long for its rejections. A low cost is
-safe, because the handlers of these calls have their own per-iteration budget."""
+"""The extra budget units that a call costs if it has passed the overload check.
+
+The check rejects nothing until the node has reached its limit on requests in flight. With a high cost, the node would
+reach that limit slowly, and a burst of calls would wait long for its rejections. A low cost is safe, because the
+handlers of these calls have their own per-iteration budget.
+"""
 UNCHECKED_CALL_UNITS: Final = 5
-"""The extra cost of a call whose method has no overload check, such as Status or Watch."""
+"""The extra budget units that a call costs if its method has no overload check, such as Status or Watch."""
 RESERVE_PER_ITERATION: Final = 16
 """How many calls may still start after the budget is used up, on connections that have no held calls."""
 CALLS_PER_BATCH: Final = 8
@@ -56,10 +62,14 @@ class CallBudgets:
         self.shared = Budget(UNITS_PER_ITERATION)
         self.reserve = Budget(RESERVE_PER_ITERATION)
         """Only for connections without held calls, so that a quiet client does not queue behind busy clients."""
-        self._bucket_full_at = 0.0  # the monotonic time at which the token bucket is full again
+        # The monotonic time at which the token bucket for rejections will be full again.
+        self._bucket_full_at = 0.0
 
     def count_rejection(self, trailers: Iterable[tuple[str, str]]) -> None:
-        """Count a failed call, if its `trailers` show that an in-flight limit rejected it."""
+        """Take a token from the bucket for rejections if `trailers` show that an in-flight limit rejected a call.
+
+        If the bucket is empty, charge `REJECTION_PENALTY` to the shared budget instead.
+        """
         if not dict(trailers).get(LIMIT_TRAILER, "").startswith("inflight"):
             return
         now = time.monotonic()
@@ -117,8 +127,9 @@ class HeldCalls:
 
     async def _start_held_calls(self) -> None:
         while call_count := min(len(self.frames), CALLS_PER_BATCH):
-            # The server charges a call's extra cost only when the call starts. Until then, a deposit stands in for that
-            # cost. Without the deposit, the budget would wake too many connections at once.
+            # Each call costs extra budget units, which the server charges only when the call starts. Reserve an
+            # estimate of those units while waiting. Without this deposit, the budget would wake too many connections at
+            # once.
             deposit = call_count * UNCHECKED_CALL_UNITS
             await self._budgets.shared.wait(call_count + deposit)
             self._budgets.shared.refund(deposit)

@@ -49,7 +49,10 @@ that call fails. Its headers are still decoded, because later calls may need the
 CLEANUP_THRESHOLD_MIN: Final = 100
 """Closed streams are removed only when the stream count exceeds this number."""
 SERVER_RESETS_KEPT: Final = 200
-"""How many reset streams a server remembers. This matters only for late trailers, which gRPC clients never send."""
+"""The number of reset streams that a server remembers.
+
+A server needs them only to ignore request trailers that arrive after the reset, and gRPC clients send no trailers.
+"""
 # The HPACK-encoded headers and trailers of a successful response.
 _RESPONSE_HEADERS_BLOCK: Final = encode_block(RESPONSE_HEADERS)
 _OK_TRAILERS_BLOCK: Final = encode_block([("grpc-status", "0"), ("grpc-message", "")])
@@ -87,14 +90,18 @@ class Http2(H2Connection):
         self.encoder: HeaderEncoder = HeaderEncoder()  # type: ignore[assignment]
         self.decoder: HeaderDecoder = HeaderDecoder()
         self.decoder.max_header_list_size = HEADERS_BYTES_DECODED_MAX
-        self._cleanup_threshold = CLEANUP_THRESHOLD_MIN  # with more streams than this, remove the closed streams
+        # When there are more streams than this, the closed streams are removed.
+        self._cleanup_threshold = CLEANUP_THRESHOLD_MIN
         # This is h2's `streams` dict, with a type that also allows light streams.
         self._streams_of_both_types = cast("dict[int, H2Stream | LightStream]", self.streams)
         self.output: Final = self._data_to_send
-        """The frames for the socket, in order: those of h2, and those that bypass it."""
+        """The outgoing frames that have not been written to the socket yet, both h2's and those that bypass h2."""
 
     def data_to_send(self) -> bytes:  # type: ignore[override]
-        """Remove and return all of `output`. The base class would replace the buffer with a new one."""
+        """Remove and return the contents of `output`.
+
+        Unlike the base class, this keeps the same buffer object, because other code holds references to it.
+        """
         data = bytes(self.output)
         self.output.clear()
         return data
@@ -110,12 +117,13 @@ class Http2(H2Connection):
         """
         if not (stream_id % 2 and self.highest_inbound_stream_id < stream_id <= _STREAM_ID_MAX):
             return None
-        # `text_headers_by_block` caches the blocks of earlier requests.
+        # Decode the header block only if an earlier request has not left the same block in the cache.
         headers = self.decoder.text_headers_by_block.get(block) or self._decode_request(block)
         if headers is not None:
             if self.state_machine.state is not ConnectionState.SERVER_OPEN:
                 self.state_machine.process_input(ConnectionInputs.RECV_HEADERS)
-            self._open_streams(remainder=1)  # despite its name, this h2 method removes closed streams
+            # Despite its name, `_open_streams` removes closed streams.
+            self._open_streams(remainder=1)
             self.highest_inbound_stream_id = stream_id
             self._streams_of_both_types[stream_id] = LightStream(self.remote_settings.initial_window_size)
         return headers
@@ -131,7 +139,7 @@ class Http2(H2Connection):
             headers = headers_as_text(pairs)
         except HeadersTooLong:
             headers = {}
-        # Leave unusual requests to h2: those that are not gRPC, declare a length, or have a response header.
+        # Leave unusual requests to h2: those that are not gRPC, have a content-length, or have a `:status` header.
         if not is_grpc(headers.get("content-type", "")) or "content-length" in headers or ":status" in headers:
             # Decoding the block again would corrupt the HPACK table, so make the decoder return `pairs` when h2 asks.
             self.decoder.predecoded_headers = pairs
@@ -148,9 +156,10 @@ class Http2(H2Connection):
         return True
 
     def grow_window(self, stream_id: int, payload: bytes) -> bool:
-        """Apply a WINDOW_UPDATE for the connection or a `LightStream`. Return False to leave it to `receive_data`.
+        """Apply a WINDOW_UPDATE for the connection or a `LightStream`. Return False if h2 must handle the frame.
 
-        gRPC's C core, and so every Python client of etcd, sends both with each call. In h2, they would double its cost.
+        gRPC's C core, which Python clients of etcd use, sends both kinds of update with each call. Handling them in h2
+        would double the cost of the call.
         """
         owner = self._streams_of_both_types.get(stream_id) if stream_id else self
         if len(payload) != INCREMENT_BYTES or not isinstance(owner, (LightStream, Http2)):
@@ -188,7 +197,8 @@ class Http2(H2Connection):
                 frame_header(len(_RESPONSE_HEADERS_BLOCK), HeadersFrame.type, END_HEADERS, stream_id),
                 _RESPONSE_HEADERS_BLOCK,
                 data_header(stream_id, size),
-                len(response).to_bytes(PREFIX_BYTES),  # gRPC's message prefix: compression flag 0, then the length
+                # This is gRPC's message prefix: the compression flag 0, followed by the length.
+                len(response).to_bytes(PREFIX_BYTES),
                 response,
                 frame_header(len(_OK_TRAILERS_BLOCK), HeadersFrame.type, END_HEADERS | END_STREAM, stream_id),
                 _OK_TRAILERS_BLOCK,
@@ -226,11 +236,13 @@ class Http2(H2Connection):
         because `Connection` enforces the limit. `remainder` selects odd (1) or even (0) stream ids.
         """
         if len(self.streams) > self._cleanup_threshold:
-            # h2 would remember how each stream was closed, which takes megabytes for each connection. That is needed
-            # only to ignore frames that were in flight when a stream was reset.
+            # Delete the streams that ended normally before h2 sees them. h2 would remember how each stream was closed,
+            # which takes megabytes per connection, but it needs that only to ignore frames that were in flight when a
+            # stream was reset.
             for stream_id in [key for key, stream in self.streams.items() if stream.closed_by in _NORMAL_ENDS]:
                 del self.streams[stream_id]
-            super()._open_streams(remainder)  # scans all streams and removes the closed streams
+            # The base class scans all streams and removes the closed ones.
+            super()._open_streams(remainder)
             self._cleanup_threshold = 2 * len(self.streams) + CLEANUP_THRESHOLD_MIN
         return 0
 
@@ -267,9 +279,11 @@ class Http2(H2Connection):
 
     def _receive_frame(self, frame: Frame) -> list[Event]:
         if type(frame) not in self._frame_dispatch_table:
-            return []  # an extension that hyperframe knows and h2 does not, such as PRIORITY_UPDATE
+            # Ignore extension frames that hyperframe can parse but h2 cannot handle, such as PRIORITY_UPDATE.
+            return []
         stream_id = frame.stream_id
-        self._h2_stream(stream_id)  # h2 needs a real stream in place of a `LightStream`
+        # h2 needs a real stream in place of a `LightStream`.
+        self._h2_stream(stream_id)
         if isinstance(frame, RstStreamFrame) and stream_id > max(
             self.highest_inbound_stream_id, self.highest_outbound_stream_id
         ):
@@ -289,7 +303,8 @@ class Http2(H2Connection):
                 raise
             if stream.closed:
                 if self._stream_is_closed_by_reset(stream_id):
-                    return []  # the peer sent the frame before it knew of the reset
+                    # The peer sent the frame before it knew of the reset.
+                    return []
                 raise
             # Only the content of this frame is invalid, and the HPACK state is intact. Resetting the stream is enough.
             self.reset_stream(stream_id, error.error_code)

@@ -19,7 +19,10 @@ class Limits:
     frame_bytes: int = 1 << 20
     """The longest HTTP/2 frame that the peer may send."""
     calls_max: int = 16
-    """The maximum number of concurrent calls. A node needs two to each other node: for Raft and for a snapshot."""
+    """The maximum number of concurrent calls that the peer may start.
+
+    Between nodes, two calls are needed: one for Raft messages and one for a snapshot.
+    """
     keepalive_s: float = 1.0
     """Ping the peer after it has been silent for this long."""
     ping_timeout_s: float = 1.0
@@ -38,5 +41,8 @@ NODE_TO_NODE_LIMITS: Final = Limits()
 
 
 def peer_limits(election_ms: int) -> Limits:
-    """Return the limits between nodes with this election timeout. A link must not time out before a leader does."""
+    """Return the limits for connections between nodes, given the cluster's election timeout.
+
+    The ping timeout is at least the election timeout, so that a connection does not time out before a leader does.
+    """
     return replace(NODE_TO_NODE_LIMITS, ping_timeout_s=max(NODE_TO_NODE_LIMITS.ping_timeout_s, election_ms / 1000))

@@ -24,9 +24,13 @@ from raftkv.rpc.trailers import EXECUTED_TRAILER, RETRY_AFTER_TRAILER
 
 _SECONDS_PER_UNIT: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 """The units of a grpc-timeout header, in seconds."""
-_DIGITS_MAX: Final = 8  # the most digits that a grpc-timeout may have, by gRPC's specification
+# The most digits that a grpc-timeout may have, according to gRPC's specification.
+_DIGITS_MAX: Final = 8
 STREAMS_MAX: Final = 40_000
-"""The limit on the open streams of all methods together, shared by IP address. It applies before any login."""
+"""The limit on the open streaming calls of all methods together.
+
+The limit applies even before a client has logged in. `Shares` divides it among the clients by their IP addresses.
+"""
 
 
 class ClientGone(Exception):
@@ -40,7 +44,8 @@ class Context:
 
     def __init__(self, call: Call, deadline: float | None) -> None:
         self._call = call
-        self._deadline = deadline  # in event-loop time; None if the client set no deadline
+        # The deadline is in event-loop time, and is None if the client has set no deadline.
+        self._deadline = deadline
 
     def invocation_metadata(self) -> Metadata:
         """Return all request headers, including gRPC's own. Binary values remain base64-encoded."""
@@ -109,16 +114,19 @@ class Context:
 
     @property
     def room(self) -> ConnectionRoom:
-        """Says whether the connection can take more responses."""
+        """The connection's `ConnectionRoom`, which holds back large responses while many bytes are unsent."""
         return self._call.room
 
     @property
     def response_cost(self) -> int:
-        """How many bytes of memory it takes to send one byte of a response."""
+        """The number of bytes of memory that it takes to send one byte of a response. For gRPC, this is 1."""
         return self._call.response_cost
 
     def set_queued_bytes(self, size: int) -> None:
-        """Count the responses that the handler keeps back as unsent, so that a client cannot leave them for ever."""
+        """Report that the handler has `size` bytes of responses in its own queue, waiting to be sent.
+
+        These bytes count toward the server's memory limit, so that a client cannot leave them unread indefinitely.
+        """
         if self._call.final_status is None:
             self._call.queued_bytes = size
             self._call.count_unsent()
@@ -139,14 +147,14 @@ class Context:
         await self.drain()
 
     def write_nowait(self, *responses: Payload) -> bool:
-        """Send responses with the connection's next write, and return whether the call is now blocked."""
+        """Queue responses for the connection's next socket write, and return whether the call is now blocked."""
         call = self._call
         call.send_response_headers()
         call.send(*responses)
         return call.blocked
 
     async def drain(self) -> None:
-        """Wait while the call is blocked. Raise ClientGone if it has ended."""
+        """Wait until the call's buffered responses have been sent. Raise `ClientGone` if the call has ended."""
         call = self._call
         try:
             if call.blocked:
@@ -210,7 +218,8 @@ def _adapt_handler(handler: Any) -> Handler:
 
     `handler` is typed as `Any` because grpc's type stubs are incomplete.
     """
-    parse = handler.request_deserializer or bytes  # without a deserializer, messages stay bytes
+    # Without a deserializer, messages stay bytes.
+    parse = handler.request_deserializer or bytes
     serialize = handler.response_serializer or (lambda payload: payload)
     if handler.unary_unary is not None:
         serve = _adapt_unary(handler.unary_unary, parse, serialize)
@@ -222,10 +231,12 @@ def _adapt_handler(handler: Any) -> Handler:
 
     async def run(call: Call) -> None:
         if call.final_status is not None:
-            return  # the call ended before this task started
+            # The call ended before this task started.
+            return
         task = asyncio.current_task()
         assert task is not None, "a handler must run inside a task"
-        call.on_end = task.cancel  # runs if the client cancels the call or disconnects
+        # Cancel the handler if the client cancels the call or disconnects.
+        call.on_end = task.cancel
         deadline = timer = None
         if (timeout := call.headers.get("grpc-timeout")) is not None:
             loop = task.get_loop()
@@ -272,8 +283,10 @@ def _adapt_bidi_stream(method: Any, parse: Callable[[bytes], Any], serialize: Ca
         if isinstance(responses, AsyncGenerator):
             await _send_all(responses, context, serialize)
         else:
-            await responses  # the method is a coroutine, which reads and writes through the context
-        call.send_response_headers()  # in case the method has sent no response
+            # The method is a coroutine, which reads and writes through the context.
+            await responses
+        # The headers have not been sent yet if the method has sent no response.
+        call.send_response_headers()
 
     return serve
 
@@ -295,8 +308,9 @@ async def _send_all(responses: AsyncGenerator[Any, None], context: Context, seri
 
 def _time_out(call: Call, task: asyncio.Task[Any]) -> None:
     call.on_end = None
-    if call.unsent:  # responses are buffered, waiting for flow control or the socket
-        # Reset the stream. A status would queue behind those responses, which the client may never read.
+    if call.unsent:
+        # Some responses are still waiting for flow control or the socket, and the client may never read them. A status
+        # would queue behind those responses, so reset the stream instead.
         call.cancel()
     else:
         call.close(CallStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "context deadline exceeded"))

@@ -19,7 +19,8 @@ READS_AFTER_ALERT_MAX: Final = 4
 """After a failed handshake, the client may keep sending until it sees our TLS alert. Each read of such data causes
 another `do_handshake` call. After this many of those calls, the server gives up and drops the connection."""
 _CERT_HAS_EXPIRED: Final = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED
-_HTTP2_PREFIX: Final = b"PRI "  # how the preface of HTTP/2 begins
+# The first bytes of HTTP/2's connection preface.
+_HTTP2_PREFIX: Final = b"PRI "
 _USE_HTTPS_RESPONSE: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nThis port speaks TLS: use https://\n"
 
 ProtocolFactory = Callable[[bool, ssl.SSLObject | None], asyncio.Protocol]
@@ -33,7 +34,7 @@ class ServerTls:
     """Called for each connection, so that certificates can change."""
     allows_plaintext: bool = False
     objection: Callable[[ssl.SSLObject], str] = lambda _: ""
-    """Called after the handshake. Returns why the client's certificate is not allowed, or "" if it is."""
+    """Called after the handshake. Returns the reason to reject the client's certificate, or "" to accept it."""
 
 
 class OpeningFailed(Exception):
@@ -60,7 +61,8 @@ class _AlertingSSLObject(ssl.SSLObject):
     in progress, and sends OpenSSL's pending output, which is the alert. The client reads the alert and disconnects.
     """
 
-    _errors: list[ssl.SSLError] | None = None  # one entry per failed `do_handshake` call
+    # This list has one entry for each failed call of `do_handshake`.
+    _errors: list[ssl.SSLError] | None = None
 
     def do_handshake(self) -> None:
         if self._errors is None:
@@ -100,7 +102,8 @@ async def open_accepted(accepted: socket.socket, tls: ServerTls | None, protocol
     except TimeoutError:
         detector.refusal_reason = f"it sent no request within {SETUP_TIMEOUT_S:g} s"
     except OSError:
-        detector.refusal_reason = ""  # the client has disconnected, or `tls_errors` holds the reason
+        # Either the client has disconnected, or `tls_errors` holds the reason.
+        detector.refusal_reason = ""
     finally:
         if detector.transport is None:
             accepted.close()
@@ -143,8 +146,10 @@ class _ProtocolDetector(asyncio.Protocol):
         self._data = b""
         self.is_handed_over = False
         self.transport: asyncio.Transport | None = None
-        self.decided = asyncio.Event()  # set when the connection is handed over, refused or lost
-        self.refusal_reason = ""  # why the connection was refused, for the log
+        # This event is set when the connection is handed over, refused or lost.
+        self.decided = asyncio.Event()
+        # The reason why the connection was refused, for the log.
+        self.refusal_reason = ""
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport

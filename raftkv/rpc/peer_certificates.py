@@ -1,7 +1,7 @@
-"""Which certificates a server's clients use, and when a certificate is near its end.
+"""Tracks the certificates that a server's clients use, to find those that have expired or will expire soon.
 
-Only a handshake shows that a certificate needs renewing. An open connection keeps its certificate after a renewal, and
-a client that has left may never use its certificate again.
+Only a new handshake shows that a certificate still needs to be renewed. An open connection keeps its old certificate
+after a renewal, and a client that has disconnected may never use its certificate again.
 """
 
 from __future__ import annotations
@@ -22,12 +22,16 @@ T = TypeVar("T")
 
 
 def warning_time(start: float, end: float) -> float:
-    """Return when a certificate is near its end: with a quarter of its life left, since automatic renewal is sooner."""
+    """Return the time from which a certificate that is valid from `start` to `end` counts as expiring soon.
+
+    That is when a quarter of its lifetime or `WARNING_PERIOD_MAX_S` remains, whichever is less. Automatic renewal
+    normally happens before that time.
+    """
     return end - min(WARNING_PERIOD_MAX_S, (end - start) / 4)
 
 
 class PeerCertificate(NamedTuple):
-    """A verified certificate. Its end is a Unix timestamp."""
+    """A client's verified certificate. `end` is its expiry time as a Unix timestamp, and `name` is its common name."""
 
     end: float
     name: str
@@ -35,10 +39,11 @@ class PeerCertificate(NamedTuple):
 
 
 class _Evidence(Generic[T]):
-    """What the latest handshake of each client has shown, for `RECENT_S`."""
+    """Stores one finding from the latest TLS handshake of each client, and reports it for `RECENT_S` seconds."""
 
     def __init__(self) -> None:
-        self._by_client: dict[Hashable, tuple[T, float]] = {}  # with the loop's time; the oldest first
+        # Each client's finding, with the event-loop time at which it was recorded. The oldest entry comes first.
+        self._by_client: dict[Hashable, tuple[T, float]] = {}
 
     def add(self, client: Hashable, evidence: T) -> None:
         self.discard(client)
@@ -55,7 +60,7 @@ class _Evidence(Generic[T]):
 
 
 class PeerCertificates:
-    """The certificates of open connections, and the recent handshakes that call for a renewal."""
+    """Tracks the certificates of open connections, and recent handshakes with expiring or expired certificates."""
 
     def __init__(self) -> None:
         self._by_connection: dict[object, PeerCertificate] = {}
@@ -64,15 +69,19 @@ class PeerCertificates:
         self._refused_hosts = _Evidence[str]()
 
     def add(self, connection: object, fields: Mapping[str, Any], *, is_resumed: bool = False) -> None:
-        """Record a new connection. `fields` are those of `SSLObject.getpeercert`."""
+        """Record the certificate of a new connection. `fields` is the result of `SSLObject.getpeercert`."""
         try:
             start, end = (ssl.cert_time_to_seconds(fields[name]) for name in ("notBefore", "notAfter"))
-        except ValueError:  # a date that only OpenSSL reads, such as the year 1, must not lock the client out
+        except ValueError:
+            # Python cannot parse some dates that OpenSSL accepts, such as the year 1. Skip the certificate, because an
+            # exception here would lock the client out.
             return
         certificate = PeerCertificate(end, common_name_in(fields), fields["serialNumber"])
         self._by_connection[connection] = certificate
         self._open[certificate] += 1
-        if is_resumed:  # a TLS session also keeps its certificate after a renewal
+        if is_resumed:
+            # A resumed TLS session keeps its old certificate even after a renewal, so it does not show whether the
+            # client still needs to renew.
             return
         client = certificate.name or fields.get("subjectAltName") or fields.get("subject")
         if warning_time(start, end) < time.time():
@@ -81,18 +90,21 @@ class PeerCertificates:
             self._near_end.discard(client)
 
     def add_expired(self, host: str) -> None:
-        """Record that a handshake has failed because the client's certificate has expired. Its name is unknown."""
+        """Record that a handshake from `host` has failed because the client's certificate has expired.
+
+        Only the host is recorded, because the name in the rejected certificate is unknown.
+        """
         self._refused_hosts.add(host, host)
 
     def remove(self, connection: object) -> None:
-        """Record the end of a connection, with or without a certificate."""
+        """Forget the certificate of a connection that has closed. Do nothing if the connection had no certificate."""
         if certificate := self._by_connection.pop(connection, None):
             self._open[certificate] -= 1
             if not self._open[certificate]:
                 del self._open[certificate]
 
     def near_end(self) -> list[PeerCertificate]:
-        """Return the certificates that were near their end in a recent handshake, the first to end first."""
+        """Return the certificates that were close to expiry in a recent handshake, sorted by their expiry time."""
         return sorted(self._near_end.newest_first())
 
     def refused_hosts(self) -> list[str]:
@@ -100,5 +112,5 @@ class PeerCertificates:
         return self._refused_hosts.newest_first()
 
     def expired_while_open(self, now: float) -> list[PeerCertificate]:
-        """Return the expired certificates of open connections, the first to end first."""
+        """Return the expired certificates that open connections still use, sorted by their expiry time."""
         return sorted(each for each in self._open if each.end < now)

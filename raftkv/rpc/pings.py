@@ -37,10 +37,13 @@ class Pings:
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._awaits_answer = False
-        self._is_overdue = False  # True during the extra wait of `GRACE_S`
+        # This flag is true during the extra wait of `GRACE_S`.
+        self._is_overdue = False
         self._peer_pinged_at = -math.inf
-        self._frames_sent_at_last_ping = 0  # how many data frames we had sent when the peer last pinged
-        self._strikes = 0  # how many pings have come too early
+        # The number of DATA frames that this end had sent when the peer last pinged.
+        self._frames_sent_at_last_ping = 0
+        # The number of the peer's pings that have come too early.
+        self._strikes = 0
 
     def start(self) -> None:
         """Start the keepalive timer."""
@@ -53,7 +56,7 @@ class Pings:
             self._timer = None
 
     def check_now(self) -> None:
-        """Ping the peer without waiting for `keepalive_s` of silence, unless an answer is outstanding already."""
+        """Ping the peer now, without waiting for `keepalive_s` of silence, unless an earlier ping is unanswered."""
         if self._timer is not None and (self.peer_was_active or not self._awaits_answer):
             self._timer.cancel()
             self.peer_was_active = self._awaits_answer = False

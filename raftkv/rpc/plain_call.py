@@ -1,4 +1,7 @@
-"""`PlainCall`: an HTTP/2 request that is not gRPC, such as curl's. It shares flow control and limits with the calls."""
+"""`PlainCall`: an HTTP/2 request that is not gRPC, such as a request from curl.
+
+It is subject to the same flow control and limits as the gRPC calls on its connection.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,10 @@ class PlainTransport(CallTransport, Protocol):
 
 
 class PlainCall(Call):
-    """A request on the server's side. Its bodies have no messages: `read` returns the bytes as they arrive."""
+    """An HTTP/2 request that is not gRPC, on the server's side.
+
+    The request and response bodies are not divided into gRPC messages, so `read` returns the bytes as they arrive.
+    """
 
     __slots__ = ("connection",)
 
@@ -51,7 +57,7 @@ class PlainCall(Call):
             self.connection.send_pending(self)
 
     def end_response(self) -> None:
-        """End the response after the buffered parts."""
+        """End the response once all buffered parts of its body have been sent."""
         if self.final_status is None:
             self.on_end = None
             self.connection.finish(self, OK, trailers=())

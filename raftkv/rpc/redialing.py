@@ -1,7 +1,8 @@
 """`Redialer`: repeats the attempts to connect to one server, with backoff, until one succeeds.
 
-An attempt that times out counts as failed, but one such attempt is kept running beside the later ones. A server with a
-queue of handshakes thus finishes them, instead of working on handshakes that their clients have already given up.
+An attempt that times out counts as failed, but one such attempt at a time keeps running alongside the later attempts. A
+server with a long queue of handshakes can thus complete them. Otherwise it would only work on handshakes that their
+clients have already abandoned.
 """
 
 from __future__ import annotations
@@ -18,13 +19,18 @@ from raftkv.rpc.dialing import ClientTls, HttpProxy, connect, connect_error_text
 from raftkv.rpc.limits import Limits
 
 LOG: Final = logging.getLogger("raftkv")
-CONNECT_TIMEOUT_S: Final = 5.0  # for each step of an attempt
-RECONNECT_BACKOFF: Final = Backoff(0.12, 0.96, jitter=1 / 3, factor=1.6)  # gRPC's factor and spread
+CONNECT_TIMEOUT_S: Final = 5.0
+"""The timeout for each step of a connection attempt: name lookup, TCP, TLS and HTTP/2."""
+# The factor and the jitter are the same as in gRPC's own reconnection backoff.
+RECONNECT_BACKOFF: Final = Backoff(0.12, 0.96, jitter=1 / 3, factor=1.6)
 
 
 @dataclass(frozen=True, slots=True)
 class Redialer:
-    """How to reach one server, and whom to tell about the attempts."""
+    """Connects to one server, and retries with backoff.
+
+    `before_attempt` is awaited before each attempt, and `on_failure` is called with the reason for each failure.
+    """
 
     address: str
     limits: Limits
@@ -34,7 +40,7 @@ class Redialer:
     on_failure: Callable[[str], None]
 
     async def connect(self) -> Connection:
-        """Return the first connection that is made."""
+        """Try to connect until an attempt succeeds, and return the resulting connection."""
         connected: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.TaskGroup() as group:
@@ -76,7 +82,8 @@ class Redialer:
             connection = await connect(
                 self.address, CONNECT_TIMEOUT_S, self.limits, self.tls, self.proxy, on_slow=fail if is_patient else None
             )
-        except (OSError, ValueError) as error:  # ssl raises ValueError for an invalid host name
+        except (OSError, ValueError) as error:
+            # The ssl module raises `ValueError` for an invalid host name.
             fail(error)
         except Exception as error:
             LOG.exception("raftkv: an attempt to connect to %s failed unexpectedly", self.address)

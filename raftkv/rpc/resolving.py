@@ -26,9 +26,11 @@ async def resolve_host(host: str) -> list[str]:
     Raises:
         OSError: the name does not resolve.
     """
-    host = host.strip("[]")  # an IPv6 address may be written as "[::1]"
+    # An IPv6 address may be written in brackets, as in "[::1]".
+    host = host.strip("[]")
     with contextlib.suppress(ValueError):
-        ipaddress.ip_address(host.partition("%")[0])  # without the IPv6 zone, as in "fe80::1%eth0"
+        # Check whether `host` is an IP address, ignoring an IPv6 zone such as the "%eth0" in "fe80::1%eth0".
+        ipaddress.ip_address(host.partition("%")[0])
         return [host]  # already an IP address
     loop = asyncio.get_running_loop()
     lookup = _lookups_in_flight.get((loop, host))
@@ -38,12 +40,15 @@ async def resolve_host(host: str) -> list[str]:
         try:
             threading.Thread(target=_look_up, args=(loop, host, lookup), name="raftkv-dns", daemon=True).start()
         except RuntimeError as error:
-            if "interpreter shutdown" not in str(error):  # the process has reached its thread limit
+            if "interpreter shutdown" not in str(error):
+                # The process has reached its thread limit.
                 lookup.cancel()
                 del _lookups_in_flight[loop, host]
                 raise OSError(f"cannot resolve {host}: {error}") from error
-            _look_up(loop, host, lookup)  # Python 3.12 starts no thread in an `atexit` function
-    return (await shield(lookup)).copy()  # each caller may modify its own
+            # Python 3.12 cannot start a thread in an `atexit` function, so do the lookup in this thread.
+            _look_up(loop, host, lookup)
+    # Return a copy, because the callers share the lookup and each of them may modify its list.
+    return (await shield(lookup)).copy()
 
 
 def _mark_exception_retrieved(lookup: asyncio.Future[list[str]]) -> None:
@@ -60,7 +65,8 @@ def _look_up(loop: asyncio.AbstractEventLoop, host: str, lookup: asyncio.Future[
         addresses = list(dict.fromkeys(str(ip) for *_, (ip, *_) in address_infos))
     except OSError as error:
         lookup_error = error
-    except UnicodeError as error:  # a DNS label is empty or too long
+    except UnicodeError as error:
+        # A DNS label is empty or too long.
         lookup_error = OSError(f"{host!r} is not a valid host name: {error}")
     # Remove the entry here rather than in `deliver_outcome`, which never runs if the loop closes first.
     _lookups_in_flight.pop((loop, host), None)

@@ -41,9 +41,11 @@ class Sender:
         self._flush = flush
         self._on_sent = on_sent
         self._frames = h2.output
-        self.queued_calls: deque[Call] = deque()  # calls with unsent bytes that are waiting for their turn
+        # The calls with unsent bytes that are waiting for their turn.
+        self.queued_calls: deque[Call] = deque()
         self._is_running = False  # whether `run` is active
-        self._is_round_scheduled = False  # whether `_next_round` will be called
+        # This flag is true while a call of `_next_round` is scheduled.
+        self._is_round_scheduled = False
 
     def write(self, frame: bytes) -> None:
         """Queue a frame that bypasses h2."""
@@ -53,8 +55,9 @@ class Sender:
         """Send the call's buffered bytes. Bytes that flow control or the socket cannot take now are sent later."""
         if call.is_queued:
             return
-        # If no other call is queued and the socket is writable, send the first part right away. Queue the call if
-        # bytes remain. But if that part has exhausted the stream's window, leave it to `resume` to queue the call.
+        # If no other call is queued and the socket is writable, send the first frame right away. Queue the call if it
+        # still has unsent bytes, unless that frame has used up the stream's flow-control window. In that case, `resume`
+        # queues the call when the window grows.
         if self.queued_calls or self.is_paused or (self._send_part(call) and call.unsent):
             call.is_queued = True
             self.queued_calls.append(call)
@@ -106,7 +109,8 @@ class Sender:
 
     def run(self) -> None:
         """Send data from the queued calls until the flow-control windows are exhausted or the socket is full."""
-        if self._is_running:  # re-entered from `on_sent`; the running loop will pick up the newly queued call
+        if self._is_running:
+            # `on_sent` has re-entered this method. The loop that is already running will pick up the newly queued call.
             return
         self._is_running = True
         try:
@@ -144,7 +148,8 @@ class Sender:
         h2 = self._h2
         stream = h2.streams.get(call.stream_id)
         if stream is None or stream.closed:
-            return False  # the connection will remove the call when it handles h2's event for the closed stream
+            # The connection will remove the call when it handles h2's event for the closed stream.
+            return False
         unsent = call.unsent
         size = min(
             len(unsent),
@@ -167,5 +172,6 @@ class Sender:
                 del unsent[:size]
             call.refill()
             if len(frames) > PART_BYTES:
-                self._flush()  # if the write buffer is full, this sets `is_paused`
+                # If the write buffer is full, this flush sets `is_paused`.
+                self._flush()
         return stream.outbound_flow_control_window > 0

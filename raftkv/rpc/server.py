@@ -73,7 +73,8 @@ class ServedConnection(Protocol):
 
     peer_address: str
     before_read: Callable[[], None] | None
-    failure_reason: str  # empty after a clean shutdown
+    failure_reason: str
+    """The reason why the connection failed or was dropped. It is empty after a clean shutdown."""
 
     def go_away(self) -> None: ...
     def abort(self, reason: str) -> None: ...
@@ -86,9 +87,11 @@ class _PendingConnection:
         self.peer_address = ""
         self.failure_reason = ""
         self.before_read: Callable[[], None] | None = None
-        self.accepted: socket.socket | None = accepted  # None once `task` has taken ownership of the socket
+        # The accepted socket, or None once `task` has taken ownership of it.
+        self.accepted: socket.socket | None = accepted
         self.task: asyncio.Task[None]
-        self.successor: ServedConnection | None = None  # the real connection, once it exists
+        # The real connection, once it exists.
+        self.successor: ServedConnection | None = None
 
     def go_away(self) -> None:
         self.abort("this node is shutting down")
@@ -109,20 +112,28 @@ class Server:
         self._handlers = dict(handlers)
         self._limits = limits
         self._call_budgets = CallBudgets()
-        self._tasks: set[asyncio.Task[None]] = set()  # one for each call, and for each connection being set up
-        self._unstarted_counts: Counter[str] = Counter()  # by path: the calls whose task has not run yet
+        # There is one task for each call, and one for each connection that is being set up.
+        self._tasks: set[asyncio.Task[None]] = set()
+        # For each path, the number of calls whose task has not started to run yet.
+        self._unstarted_counts: Counter[str] = Counter()
         self._connections: dict[ServedConnection, None] = {}
-        self._all_closed = asyncio.Event()  # set when the last connection is closed
-        self._sockets: list[socket.socket] = []  # bound to this server's addresses
-        self._plaintext_sockets: set[socket.socket] = set()  # those of `_sockets` to which `tls` does not apply
-        self._http_sockets: set[socket.socket] = set()  # those that serve no gRPC; if any, the others serve only gRPC
+        # This event is set when the last connection is closed.
+        self._all_closed = asyncio.Event()
+        # The sockets that are bound to this server's addresses.
+        self._sockets: list[socket.socket] = []
+        # The listening sockets that do not use TLS even if `tls` is set.
+        self._plaintext_sockets: set[socket.socket] = set()
+        # The listening sockets that serve only HTTP and no gRPC. If there are any, all other sockets serve only gRPC.
+        self._http_sockets: set[socket.socket] = set()
         self._acceptors: list[SocketAcceptor] = []
         self._is_closed = False
         self.tls: ServerTls | None = None
         self.certificates = PeerCertificates()
         self.http1_factory: Callable[[Callable[[ServedConnection], None], str], ServedConnection] | None = None
-        """`http1_factory(on_lost, rejection)` creates the asyncio protocol for an HTTP/1.1 client. `on_lost` is called
-        when the connection closes. `rejection` is an error message for an excess connection, and otherwise empty.
+        """`http1_factory(on_lost, rejection)` creates the asyncio protocol for an HTTP/1.1 client.
+
+        `on_lost` is called when the connection closes. `rejection` is an error message if the connection is beyond
+        `connections_max`, and is otherwise empty.
         """
         self.plain_handler: Callable[[PlainCall, str], Coroutine[None, None, None]] | None = None
         """`plain_handler(call, rejection)` serves an HTTP/2 request that is not gRPC."""
@@ -133,7 +144,7 @@ class Server:
         self.traffic = Traffic()
         """The byte counters for all HTTP/2 connections combined."""
         self.buffers: Buffers | None = None
-        """Limits what slow clients make this server hold. Set it before the server starts."""
+        """Limits the memory that the server holds for slow clients. Set this attribute before the server starts."""
         self.unknown_path_hint = ""
         """Text to append to the error message for a path without a handler."""
         self.connections_max = 1 << 30
@@ -141,9 +152,13 @@ class Server:
         self.served_when_full: frozenset[str] = frozenset()
         """Paths that are served even on a connection beyond the limit, such as the health check."""
         self.refused_connection_count = 0
-        """The total number of connections that arrived while the server was at its limit, including excess ones."""
+        """The total number of connections that arrived while the server had `connections_max` connections or more.
+
+        This includes the excess connections that the server kept open briefly.
+        """
         self._refusals_logged_at = -LOG_REFUSED_EVERY_S
-        self._dropped_log = DroppedConnectionLog(time.monotonic)  # logs connections that ended with a failure
+        # The rate-limited log of the connections that ended with a failure.
+        self._dropped_log = DroppedConnectionLog(time.monotonic)
 
     def add(self, path: str, handler: Handler) -> None:
         """Serve calls of `path` with `handler`."""
@@ -229,7 +244,8 @@ class Server:
         if count >= self.connections_max:
             self._count_refused(accepted)
             if count >= self.connections_max + EXCESS_MAX:
-                accepted.close()  # send no GOAWAY, so that a gRPC client sees a failed attempt and backs off
+                # Send no GOAWAY, so that a gRPC client sees a failed attempt and backs off.
+                accepted.close()
                 return
         is_excess = count >= self.connections_max
         pending = _PendingConnection(accepted)
@@ -271,17 +287,20 @@ class Server:
         try:
             pending.peer_address = address_text(accepted.getpeername())
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            with contextlib.suppress(OSError, AttributeError):  # not every system has this option
+            # Not every operating system has the option TCP_NOTSENT_LOWAT.
+            with contextlib.suppress(OSError, AttributeError):
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES_MAX)
             if tls is None and self.http1_factory is None:
                 await asyncio.get_running_loop().connect_accepted_socket(create_protocol, accepted)
             else:
-                await open_accepted(accepted, tls, create_protocol)  # detects the client's protocol first
+                # `open_accepted` first detects which protocol the client speaks.
+                await open_accepted(accepted, tls, create_protocol)
         except OpeningFailed as error:
             pending.failure_reason = str(error)
             if isinstance(error, CertificateExpired):
                 self.certificates.add_expired(split_host_port(pending.peer_address)[0])
-        except OSError:  # the client has closed the connection already
+        except OSError:
+            # The client has closed the connection already.
             accepted.close()
             if pending.successor is not None:
                 self._on_connection_lost(pending.successor)
@@ -304,7 +323,8 @@ class Server:
             elif is_excess:
                 self._serve_excess(connection, call)
             elif call.headers.get("grpc-encoding", "identity") != "identity":
-                self.serve(call)  # at once, so that the call can be rejected before a compressed message arrives
+                # Serve the call at once, so that it can be rejected before a compressed message arrives.
+                self.serve(call)
             else:
                 new_calls.append(call)
 
@@ -363,7 +383,8 @@ class Server:
         """Serve a call unless its overload check rejects it. Rejecting here is much cheaper than in the handler."""
         path = call.headers.get(":path", "")
         if check := self.overload_checks.get(path):
-            # Reject only complete requests here. A grpcio client that is still sending would lose the status.
+            # Reject a call here only if its request is complete, because a grpcio client that is still sending would
+            # lose the status.
             if (
                 call.remote_closed
                 and call.final_status is None
@@ -412,12 +433,15 @@ class Server:
             if status.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 # Send the status now. Under overload, the next event-loop iteration may be tens of milliseconds away.
                 call.flush()
-                self._call_budgets.count_rejection(status.trailers)  # frequent rejections use up the budget
+                # Frequent rejections use up the budget for new calls, so that the server holds new calls back for
+                # longer.
+                self._call_budgets.count_rejection(status.trailers)
         except Exception as error:  # noqa: BLE001 - ends one call, not the process
             LOG.exception("raftkv: %s failed", path)
             call.close(internal_error(error))
         finally:
-            call.cancel()  # does nothing if the call has already ended
+            # `cancel` does nothing if the call has already ended.
+            call.cancel()
 
 
 # These trailers tell the client why its request was rejected, and that it had no effect.
@@ -433,7 +457,8 @@ def _bind_all(addresses: Sequence[tuple[int, tuple[Any, ...]]]) -> list[socket.s
         OSError: an address cannot be bound, or the machine has none of them.
     """
     sockets: list[socket.socket] = []
-    unavailable_error: OSError | None = None  # the error for an address that this machine does not have
+    # The error for an address that this machine does not have.
+    unavailable_error: OSError | None = None
     for family, (ip, port, *ipv6_fields) in addresses:
         if sockets:
             port = port or sockets[0].getsockname()[1]
@@ -456,7 +481,8 @@ def _bind(family: int, ip_address: tuple[object, ...]) -> socket.socket:
         # Allow binding while connections of a previous process on this port are still in TIME_WAIT.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
-            is_ipv6_only = str(ip_address[0]) != "::"  # "::" includes IPv4, as with every other gRPC server
+            # The address "::" includes IPv4, as it does with every other gRPC server.
+            is_ipv6_only = str(ip_address[0]) != "::"
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(is_ipv6_only))
         sock.bind(ip_address)
         sock.setblocking(False)

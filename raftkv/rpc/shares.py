@@ -1,4 +1,4 @@
-"""Limits on something that all callers share, which no single caller can use up."""
+"""Limits the use of a resource that all callers share, so that no single caller can lock out the others."""
 
 from __future__ import annotations
 
@@ -7,13 +7,17 @@ from collections.abc import Hashable
 from typing import Final
 
 RESERVE_FRACTION: Final = 4
-"""A pool has a reserve of a quarter of its limit."""
+"""Beyond its limit, a pool has a reserve for callers that hold little. The reserve is the limit divided by this."""
 SMALL_FRACTION: Final = 100
-"""The reserve is for callers who hold less than a hundredth of the limit."""
+"""A caller may use a pool's reserve only if it then holds at most the pool's limit divided by this number."""
 
 
 class Shares:
-    """Counts what each caller holds of a pool. Any caller may fill the pool to its limit, but not its reserve."""
+    """Counts how much of a limited resource each caller holds.
+
+    Any caller may take more until the total reaches `limit`. A reserve beyond `limit` is only for callers that hold
+    little.
+    """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
@@ -21,11 +25,11 @@ class Shares:
         self.held: Counter[Hashable] = Counter()
 
     def allows(self, holder: Hashable, amount: int = 1) -> bool:
-        """Return whether `holder` may take `amount` more."""
+        """Return whether `holder` may take `amount` more from the pool."""
         return allows(self.limit, self.total + amount, self.held[holder] + amount)
 
     def add(self, holder: Hashable, amount: int = 1) -> None:
-        """Count `amount` for `holder`. A negative amount gives it back."""
+        """Add `amount` to what `holder` holds. A negative amount returns resources to the pool."""
         self.total += amount
         self.held[holder] += amount
         if not self.held[holder]:
@@ -33,5 +37,8 @@ class Shares:
 
 
 def allows(limit: int, total: int, held: int) -> bool:
-    """Return whether a pool may reach `total`, if the caller would then have `held` of it."""
+    """Return whether a caller may take more from a pool with this `limit`.
+
+    `total` is the amount that all callers together would then hold, and `held` is this caller's part of it.
+    """
     return total <= limit or (total <= limit + limit // RESERVE_FRACTION and held <= limit // SMALL_FRACTION)

@@ -34,7 +34,8 @@ def read_pem(source: str | os.PathLike[str] | bytes, marker: bytes) -> bytes:
         source_name = "the bytes"
         pem = source
     elif "-----BEGIN" in os.fspath(source):
-        raise ValueError("this is the content of a PEM file, not its path")  # never echo a private key
+        # The message omits `source`, because a private key must never be echoed.
+        raise ValueError("this is the content of a PEM file, not its path")
     else:
         source_name = repr(os.fspath(source))
         try:
@@ -68,8 +69,10 @@ def load_certificate(context: ssl.SSLContext, certificate: bytes, key: bytes) ->
             descriptor = os.memfd_create("certificate")
             stack.callback(os.close, descriptor)
             path = _FD_DIRECTORY / str(descriptor)
-        else:  # the temporary directory is accessible only to the current user
-            import tempfile  # would cost every command 2 %
+        else:
+            # The temporary directory is accessible only to the current user.
+            # Importing `tempfile` at the top of the module would make every CLI command 2 % slower.
+            import tempfile
 
             path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-"))) / "certificate"
         path.write_bytes(certificate + b"\n" + key)
