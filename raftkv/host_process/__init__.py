@@ -1,8 +1,8 @@
-"""All that the SDK, the recipes and the adapters do to the process in which they run.
+"""The process-wide effects of the SDK, the recipes and the adapters on the application in which they run.
 
-No other module of theirs may handle a signal, hook into a fork or the exit, or change the environment. The manual lists
-the effects in `docs/internals/host-process.md`. Forks, the exit and the environment are here, signals in `sigterm`,
-`wakeup` and `ctrl_c`.
+Outside this package, their code must not handle a signal, register a fork or exit hook, or change the environment.
+`docs/internals/host-process.md` lists the effects. This module covers forks, the exit and the environment. The modules
+`sigterm`, `wakeup` and `ctrl_c` cover signals.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ _forkables: Final[weakref.WeakSet[_Forkable]] = weakref.WeakSet()
 
 
 def register_for_fork(owner: _Forkable) -> None:
-    """Call `owner._after_fork` in each forked child, so that it drops its parent's state. Keeps no reference."""
+    """Arrange for `owner._after_fork` to run in each forked child, so that `owner` can drop the parent's state.
+
+    The registration does not keep `owner` alive.
+    """
     _forkables.add(owner)
 
 
@@ -34,7 +37,7 @@ def on_fork(
     in_parent: Callable[[], object] = lambda: None,
     in_child: Callable[[], object],
 ) -> None:
-    """Call these functions at each fork, for as long as the process lives."""
+    """Register functions to run before each fork, and after it in the parent and the child. They cannot be removed."""
     if hasattr(os, "register_at_fork"):  # Windows has no fork
         os.register_at_fork(before=before, after_in_parent=in_parent, after_in_child=in_child)
 
@@ -48,15 +51,19 @@ on_fork(in_child=_notify_forkables)
 
 
 def at_exit(callback: Callable[[], object]) -> Callable[[], None]:
-    """Call `callback` at a normal exit, before those that were registered earlier. Return a function to undo that."""
+    """Register `callback` to run at a normal exit, and return a function that unregisters it.
+
+    `callback` runs before the exit handlers that were registered earlier.
+    """
     atexit.register(callback)
     return lambda: atexit.unregister(callback)
 
 
 def silence_daemon_threads(is_expected: Callable[[BaseException], bool]) -> None:
-    """From now on, print nothing if an expected error ends a daemon thread. Call this only at the exit.
+    """From now on, print no traceback if a daemon thread dies of an exception that `is_expected` accepts.
 
-    To raise SystemExit in the thread would bypass its `except` clauses, and a later exit handler may be waiting for it.
+    Call this only while the process is exiting. Raising `SystemExit` in the thread would be silent too, but it would
+    bypass the thread's `except` clauses, and a later exit handler may be waiting for the thread.
     """
     previous_hook = threading.excepthook
 

@@ -1,7 +1,8 @@
 """Keeps Ctrl-C working on Windows while the main thread waits.
 
-There, a signal does not end a wait for a lock, and so neither one for an event, a queue or a thread. Python runs the
-handler only afterwards. Every long wait of the SDK therefore goes through `wait`, which cuts it into slices.
+On Windows, a signal does not interrupt a wait for a lock, nor a wait for an event, a queue or a thread, which all use
+locks. Python runs the signal handler only after the wait. Every long wait of the SDK therefore goes through `wait`,
+which splits it into short waits.
 """
 
 from __future__ import annotations
@@ -26,12 +27,19 @@ def _is_at_risk() -> bool:
 
 
 def slice_of(timeout_s: float) -> float:
-    """Return how much of `timeout_s` to wait in one piece, for a caller that has its own loop."""
+    """Return the timeout for the next wait of a caller that repeats its waits in its own loop.
+
+    This is `timeout_s`, but at most `SLICE_S` in the main thread on Windows, so that Ctrl-C can take effect.
+    """
     return min(timeout_s, SLICE_S) if _is_at_risk() else timeout_s
 
 
 def wait(wait_once: Callable[[float | None], T], timeout_s: float | None = None) -> T:
-    """Return `wait_once(timeout_s)`. It must return something false after a timeout, as `Event.wait` does."""
+    """Call `wait_once(timeout_s)` and return its result, but keep Ctrl-C working during the wait.
+
+    In the main thread on Windows, `wait_once` is called repeatedly with short timeouts. It must return a false value
+    after a timeout, as `Event.wait` does.
+    """
     if not _is_at_risk():
         return wait_once(timeout_s)
     deadline = math.inf if timeout_s is None else real_time.monotonic() + timeout_s
@@ -42,7 +50,7 @@ def wait(wait_once: Callable[[float | None], T], timeout_s: float | None = None)
 
 
 def join(thread: threading.Thread) -> None:
-    """Wait for the thread to end."""
+    """Wait for `thread` to end, in a way that Ctrl-C can interrupt even on Windows."""
 
     def has_ended(timeout_s: float | None) -> bool:
         thread.join(timeout_s)
@@ -52,7 +60,7 @@ def join(thread: threading.Thread) -> None:
 
 
 class Event(threading.Event):
-    """An event whose `wait` ends at Ctrl-C."""
+    """A `threading.Event` whose `wait` can be interrupted with Ctrl-C, even on Windows."""
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait up to `timeout` seconds for the event. Return whether it is set."""
@@ -60,9 +68,9 @@ class Event(threading.Event):
 
 
 def new_background_loop() -> asyncio.AbstractEventLoop:
-    """Create an event loop for another thread.
+    """Create an event loop for another thread, without changing the process's signal wake-up descriptor.
 
-    On Windows, a new loop takes over the socket through which a signal wakes the application's own loop.
+    On Windows, a new loop would otherwise replace the socket through which a signal wakes the application's own loop.
     """
     if not _is_at_risk():
         return asyncio.new_event_loop()

@@ -1,7 +1,7 @@
-"""Clocks that a test of the user's program cannot freeze.
+"""Clocks and timeouts that keep running when a test of the user's program freezes the time.
 
-freezegun and `unittest.mock` replace the functions of the `time` module for all threads. A timer that is set by a
-frozen clock is due decades after the freeze has ended. Meanwhile, the cluster's time goes on.
+freezegun and `unittest.mock` replace the functions of the `time` module for all threads. A timer that is set according
+to a frozen clock would be due decades after the freeze has ended, while the cluster's time keeps running.
 """
 
 from __future__ import annotations
@@ -17,9 +17,14 @@ from typing import Any, Final
 
 from raftkv.common import time_limits
 
-FROZEN_OFFSET_MIN_S: Final = 1e8  # a frozen monotonic clock counts from 1970, and a real one from the system's start
+FROZEN_OFFSET_MIN_S: Final = 1e8
+"""An event loop's clock counts as frozen if it differs from the real monotonic clock by more than this.
 
-# A private instance of the module has the original functions, even if it is created during a freeze.
+A frozen monotonic clock counts from 1970, whereas the real clock counts from the start of the system.
+"""
+
+# Create a private instance of the `time` module. It has the original functions, even if a test has already replaced
+# them in the shared instance.
 _spec: Final = BuiltinImporter.find_spec("time")
 assert _spec is not None, "time is a built-in module"
 _time: Final = importlib.util.module_from_spec(_spec)
@@ -29,23 +34,24 @@ perf_counter: Final[Callable[[], float]] = _time.perf_counter
 
 
 def protect(loop: asyncio.AbstractEventLoop) -> None:
-    """Make a loop of our own run in real time."""
-    if isinstance(loop, asyncio.BaseEventLoop):  # uvloop does not use the `time` module
+    """Make an event loop that raftkv has created use the real clock, even if a test freezes the `time` module."""
+    # Only asyncio's own loops need this, because uvloop does not use the `time` module.
+    if isinstance(loop, asyncio.BaseEventLoop):
         loop.time = monotonic  # type: ignore[method-assign]  # `vars(loop)` would slow down every attribute lookup
 
 
 def is_frozen(loop: asyncio.AbstractEventLoop) -> bool:
-    """Return whether the loop's clock shows a date that a test has chosen."""
+    """Return whether the loop's clock has been replaced by a test's fake clock, such as freezegun's."""
     return abs(loop.time() - monotonic()) > FROZEN_OFFSET_MIN_S
 
 
 def timeout(seconds: float) -> contextlib.AbstractAsyncContextManager[object, None]:
-    """Like `asyncio.timeout`, but it also works in the user's loop while that is frozen."""
+    """Return a context manager like `asyncio.timeout` that expires even if a test has frozen the loop's clock."""
     return _ThreadTimeout(seconds) if is_frozen(asyncio.get_running_loop()) else time_limits.timeout(seconds)
 
 
 class _ThreadTimeout:
-    """A timeout that a thread measures."""
+    """An asyncio timeout that uses a timer thread instead of the event loop's clock, which a test has frozen."""
 
     def __init__(self, seconds: float) -> None:
         self._loop = asyncio.get_running_loop()
@@ -73,7 +79,7 @@ class _ThreadTimeout:
 
 
 async def sleep(seconds: float) -> None:
-    """Like `asyncio.sleep`; see `timeout`."""
+    """Sleep like `asyncio.sleep`, but wake up on time even if a test has frozen the event loop's clock."""
     loop = asyncio.get_running_loop()
     if not is_frozen(loop):
         return await asyncio.sleep(seconds)

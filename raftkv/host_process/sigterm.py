@@ -1,8 +1,11 @@
-"""Lets running work end and resign before SIGTERM ends the process, if the application does not handle the signal.
+"""Lets running work, such as a `LeaderTask`, stop and resign before SIGTERM ends the process.
 
-The process still ends: when the last work has ended, after `GRACE_S`, or at the second signal. Python runs the handler
-only in the main thread, and never while that waits in C code. A thread that reads the wake-up descriptor then acts in
-its place. That thread cannot restore the default action, so it exits with 143 instead.
+This applies only if the application does not handle the signal itself. The process still ends: when all work has
+stopped, after `GRACE_S`, or at a second SIGTERM.
+
+Python runs a signal handler only in the main thread, and never while that thread waits in C code. A watcher thread that
+reads the signal wake-up descriptor then acts in place of the handler. The watcher thread cannot restore the signal's
+default action, so it exits with status 143 instead.
 """
 
 from __future__ import annotations
@@ -23,13 +26,18 @@ from raftkv.host_process import real_time
 from raftkv.host_process.wakeup import WakeupPipe
 
 LOG: Final = logging.getLogger("raftkv")
-GRACE_S: Final = 20.0  # for work that checks nothing; below the 30 s after which Kubernetes kills
+GRACE_S: Final = 20.0
+"""The longest time for which the process waits for running work after SIGTERM.
+
+This bounds work that never checks whether it should stop. It is below the 30 s after which Kubernetes kills a process.
+"""
 POLL_S: Final = 0.05
 
 
 def _is_main_thread() -> bool:
     main = threading.main_thread()
-    return threading.current_thread() is main or threading.get_native_id() == main.native_id  # or a greenlet in it
+    # Comparing the native IDs also recognizes a greenlet that runs in the main thread.
+    return threading.current_thread() is main or threading.get_native_id() == main.native_id
 
 
 def _has_handler() -> bool:
@@ -38,12 +46,13 @@ def _has_handler() -> bool:
 
 def _restore_default() -> None:
     if _has_handler():
-        with contextlib.suppress(ValueError):  # not the main thread
+        # `signal.signal` raises `ValueError` outside the main thread.
+        with contextlib.suppress(ValueError):
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 class _Watch:
-    """The work that SIGTERM waits for, and the thread that enforces the deadline."""
+    """Tracks the work that may finish after SIGTERM, and runs the thread that enforces the deadline for that work."""
 
     def __init__(self) -> None:
         self._pipe = WakeupPipe()
@@ -52,18 +61,24 @@ class _Watch:
         host_process.on_fork(before=self._block_signal, in_parent=self._unblock_signal, in_child=self._after_fork)
 
     def _reset(self) -> None:
-        # Guards the pipe, the users and the thread. `_handle` never takes it, but an application's handler may.
+        # This lock guards `_pipe`, `_users` and `_has_thread`. It is reentrant because an application's signal handler
+        # may take it, although our own handler `_handle` never does.
         self._lock = threading.RLock()
-        self._users: set[object] = set()  # those that want the signal to be caught
+        # The objects that have asked, through `install`, for SIGTERM to be handled.
+        self._users: set[object] = set()
         self._has_thread = False
         self.is_armed = False
-        self.was_handled = False  # whether the main thread has seen the signal
-        self.deadline: float | None = None  # set once any thread has
+        # This flag is true once the signal handler `_handle` has run in the main thread.
+        self.was_handled = False
+        # The time at which the grace period ends. It is None until some thread has noticed SIGTERM.
+        self.deadline: float | None = None
         self.work: set[object] = set()
-        self.stops: dict[object, Callable[[], object]] = {}  # of the work that has not been told to end
+        # The stop function of each piece of work that has not been asked to stop yet.
+        self.stops: dict[object, Callable[[], object]] = {}
 
     def _block_signal(self) -> None:
-        # Until `_after_fork`, a child would lose its signal, and report it to its parent's pipe.
+        # Block SIGTERM during a fork. Until `_after_fork` has run, the child would lose a SIGTERM that is sent to it,
+        # and would report that signal to the parent through the inherited wake-up pipe.
         blocks = self.is_armed and signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         self._forking.blocks = blocks
 
@@ -86,15 +101,19 @@ class _Watch:
             self._users.add(user)
             if self.deadline is not None or signal.getsignal(signal.SIGTERM) not in (signal.SIG_DFL, _handle):
                 return
-            # Python 3.12 starts no thread in an `atexit` function, and a subinterpreter handles no signals.
+            # Go on without a handler if it cannot be installed. Python 3.12 cannot start a thread in an `atexit`
+            # function, and a subinterpreter cannot handle signals.
             with contextlib.suppress(RuntimeError, ValueError):
                 if not self._has_thread:
-                    # Under gevent, a `Thread` that ends in a forked child prints a traceback.
+                    # Use `_thread`, because under gevent a `threading.Thread` that ends in a forked child prints a
+                    # traceback.
                     _thread.start_new_thread(self._watch, (os.getpid(),))
                     self._has_thread = True
                 self._pipe.attach()
                 self.is_armed = True
-                if not _has_handler():  # or it would displace a handler that `faulthandler` has put in front
+                # Do not install `_handle` again, because that would displace a handler that `faulthandler` has chained
+                # in front of it.
+                if not _has_handler():
                     signal.signal(signal.SIGTERM, _handle)
 
     def remove_user(self, user: object) -> None:
@@ -106,12 +125,16 @@ class _Watch:
                 self.is_armed = False
 
     def stop_work(self) -> None:
-        """Start the grace period, and tell all work to end that has not been told. Callable from any thread."""
+        """Start the grace period, and call each stop function that has not been called yet.
+
+        Any thread may call this.
+        """
         if self.deadline is None:
             self.deadline = real_time.monotonic() + GRACE_S
         for key in tuple(self.stops):
             if stop := self.stops.pop(key, None):
-                with contextlib.suppress(RuntimeError):  # its event loop has been closed
+                # `stop` raises `RuntimeError` if the event loop of its work has been closed.
+                with contextlib.suppress(RuntimeError):
                     stop()
         self.die_if_due()
 
@@ -120,14 +143,16 @@ class _Watch:
             _die()
 
     def _watch(self, pid: int) -> None:
-        # The pipe also reports signals that were for another handler, which may have put ours back since. So a signal
-        # counts only if ours was in place at the polls before and after it, and has not run by the next one.
+        # The wake-up pipe also reports signals that went to another handler, which may have reinstalled `_handle`
+        # since. So this thread acts on a SIGTERM only if `_handle` was installed at the polls before and after the
+        # signal, and still has not run at the following poll.
         had_handler = True
         was_handled = False
         unhandled = 0
         while True:
             time.sleep(POLL_S)
-            if os.getpid() != pid:  # under gevent, threads survive a fork
+            # Under gevent, this thread survives a fork, and must end in the child.
+            if os.getpid() != pid:
                 return
             with self._lock:
                 if not self.is_armed and self.deadline is None:
@@ -153,12 +178,18 @@ _watch: Final = _Watch()
 
 def _handle(*_: object) -> None:
     if not _has_handler():
-        return  # the application's handler has called its predecessor, and stays in charge
-    if _watch.was_handled or not _watch.is_armed:  # somebody may put this handler back after the work has ended
+        # The application has installed its own handler, which has called this one as the previous handler. The
+        # application's handler decides what happens.
+        return
+    # Die at once at a second SIGTERM. Also die if no work is running, because other code may reinstall this handler
+    # after the work has ended.
+    if _watch.was_handled or not _watch.is_armed:
         _die()
     _watch.was_handled = True
-    if os.getpid() != 1:  # the default action does nothing to the first process of a container
-        _restore_default()  # the second signal needs no Python
+    # Keep the handler in the first process of a container, on which SIGTERM's default action has no effect.
+    if os.getpid() != 1:
+        # With the default action, a second SIGTERM ends the process even if no Python code can run.
+        _restore_default()
     _watch.stop_work()
 
 
@@ -170,23 +201,33 @@ def _die() -> None:
 
 
 def received() -> bool:
-    """Return whether the process will die as soon as its work has ended."""
+    """Return whether SIGTERM has arrived, so that the process will exit as soon as its running work has ended."""
     return _watch.deadline is not None
 
 
 def install(user: object) -> None:
-    """Handle SIGTERM if nothing else does. Only a call in the main thread has an effect."""
+    """Install the SIGTERM handler on behalf of `user`, unless the signal already has another handler.
+
+    This has an effect only in the main thread, and never on Windows.
+    """
     _watch.add_user(user)
 
 
 def uninstall(user: object) -> None:
-    """Undo `install`. Only the main thread can remove the handler; one that stays behind acts like the default."""
+    """Undo `install(user)`, and remove the SIGTERM handler if no other user needs it.
+
+    Only the main thread can remove the handler. A handler that stays installed without any work ends the process, as
+    the default action would.
+    """
     _watch.remove_user(user)
 
 
 @contextlib.contextmanager
 def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
-    """During the block, SIGTERM calls `stop` in any thread, and waits for the block to end. `stop` must not block."""
+    """Make SIGTERM call `stop` during the `with` block, and delay the exit of the process until the block ends.
+
+    The delay is at most `GRACE_S`. `stop` may be called in any thread, and must not block.
+    """
     key = object()
     try:
         _watch.work.add(key)
@@ -196,7 +237,8 @@ def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
             _watch.stop_work()
         yield
     except Exception:
-        if received():  # the process may die before a caller receives it
+        # After SIGTERM, log the exception here, because the process may exit before a caller receives it.
+        if received():
             LOG.exception("raftkv: a task failed while SIGTERM was stopping it")
         raise
     finally:

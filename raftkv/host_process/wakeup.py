@@ -1,6 +1,7 @@
-"""Tells any thread which signals have arrived, through `signal.set_wakeup_fd`.
+"""Lets any thread find out which signals have arrived, through a pipe that is passed to `signal.set_wakeup_fd`.
 
-A process has one such descriptor. Event loops and servers depend on theirs, so the pipe is used only if there is none.
+A process has only one wake-up descriptor. Event loops and servers depend on the descriptor that they have set, so the
+pipe is used only if no other descriptor is set.
 """
 
 from __future__ import annotations
@@ -16,16 +17,20 @@ def _swap(descriptor: int) -> int:
 
 
 class WakeupPipe:
-    """Not thread-safe, and only `read` works outside the main thread.
+    """A pipe that can serve as the process's signal wake-up descriptor.
 
-    The pipe stays open once it exists, because code that has replaced the descriptor may put it back at any time.
+    The class is not thread-safe, and only `read` works outside the main thread. The pipe stays open once it exists,
+    because code that has replaced it as the wake-up descriptor may restore it at any time.
     """
 
     def __init__(self) -> None:
         self._ends: tuple[int, int] | None = None
 
     def attach(self) -> bool:
-        """Become the wake-up descriptor unless there is another. Return whether that is so. Drops what is unread."""
+        """Make the pipe the signal wake-up descriptor unless another is set, and return whether the pipe is now set.
+
+        Any signal numbers in the pipe that have not been read are discarded.
+        """
         if self._ends is None:
             try:
                 ends = os.pipe()
@@ -35,12 +40,14 @@ class WakeupPipe:
                 os.set_blocking(end, False)
             self._ends = ends
         self.read()
-        previous = _swap(self._ends[1])  # Python has no other way to ask
+        # Setting a new wake-up descriptor is the only way in Python to find out the current one.
+        previous = _swap(self._ends[1])
         if previous in (-1, self._ends[1]):
             return True
         try:
             _swap(previous)
-        except (OSError, ValueError):  # its owner has closed it
+        except (OSError, ValueError):
+            # The owner of the previous descriptor has closed it, so the pipe can stay in its place.
             return True
         if missed := self.read():
             with contextlib.suppress(OSError):
@@ -48,7 +55,7 @@ class WakeupPipe:
         return False
 
     def detach(self) -> None:
-        """Undo `attach`, unless another descriptor has replaced the pipe."""
+        """Unset the signal wake-up descriptor, unless another descriptor has replaced this pipe."""
         if self._ends is not None and self.attach():
             _swap(-1)
 
@@ -56,11 +63,12 @@ class WakeupPipe:
         """Return the numbers of the signals that have arrived since the last call. Does not wait."""
         if self._ends is None:
             return b""
-        with io.FileIO(self._ends[0], closefd=False) as reader:  # eventlet's `os.read` would wait
+        # Use `FileIO`, because eventlet's replacement for `os.read` would wait for data.
+        with io.FileIO(self._ends[0], closefd=False) as reader:
             return reader.read() or b""
 
     def close_in_child(self) -> None:
-        """Leave the pipe to the parent, which would take the child's signals for its own."""
+        """Detach and close the pipe in a forked child, or the parent would mistake the child's signals for its own."""
         ends, self._ends = self._ends, None
         if ends is not None:
             if (previous := _swap(-1)) != ends[1]:
