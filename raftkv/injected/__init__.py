@@ -31,12 +31,14 @@ def attach(descriptor: int) -> None:
         from raftkv.injected.disk import Disk
         from raftkv.injected.routes import Routes
     except ImportError:
-        return  # the optional `raftkv[server]` dependencies are not installed; `raftkv node` will report that
+        # The optional `raftkv[server]` dependencies are not installed, which `raftkv node` will report.
+        return
     # These constructors install the patches. `Routes` redirects this node's connections to its peers.
     clock = Clock()
     disk = Disk()
     routes = Routes()
-    ballast = b""  # memory allocated only to simulate memory pressure
+    # This memory is allocated only to simulate memory pressure.
+    ballast = b""
     channel = socket.socket(fileno=descriptor)
     channel.set_inheritable(False)
     lines = channel.makefile("rb")
@@ -44,15 +46,18 @@ def attach(descriptor: int) -> None:
     def apply_settings(line: bytes) -> None:
         nonlocal ballast
         settings: dict[str, Any] = json.loads(line)
-        routes.set(dict(settings.get("routes", ())))  # peer port -> port of a proxy that injects network faults
+        # Each route maps a peer's port to the port of a proxy that injects network faults.
+        routes.set(dict(settings.get("routes", ())))
         disk.set(
             sync_delay_s=settings.get("sync_s", 0.0),
             is_full=settings.get("disk_is_full", False),
-            journal_path=settings.get("sync_journal"),  # a file that records each fsync, for simulated power cuts
+            # The journal is a file that records each fsync, for simulated power cuts.
+            journal_path=settings.get("sync_journal"),
         )
         clock.set(settings.get("clock_rate", 1.0), settings.get("clock_offset_s", 0.0))
         if len(ballast) != (size := settings.get("ballast_bytes", 0)):
-            ballast = b"\1" * size  # non-zero bytes force the OS to allocate physical pages
+            # Non-zero bytes force the OS to allocate physical pages.
+            ballast = b"\1" * size
         channel.sendall(b".")
 
     def apply_updates() -> None:

@@ -21,7 +21,8 @@ class Clock:
         #   rate              the faulty clock's speed, relative to real time
         #   earlier_drift_s   how far ahead the faulty clock was at the last rate change
         self._drift: tuple[float, float, float] | None = None
-        self._offset_s = 0.0  # the shift of the wall clock
+        # The number of seconds by which the wall clock is shifted.
+        self._offset_s = 0.0
         # Patch before any fault is injected, because server code saves references to these functions at startup.
         time.monotonic = lambda: _real_monotonic() if self._drift is None else self._drifted_time(_real_monotonic())
         time.time = lambda: _real_time() + self._offset_s
@@ -49,7 +50,7 @@ class Clock:
 
     def _patch_event_loop(self) -> None:
         loop_type: Any = uvloop.Loop
-        # These are the unpatched methods.
+        # Save the original methods, which the patches below call.
         loop_time = loop_type.time
         real_call_later = loop_type.call_later
         # The loop's clock and `time.monotonic` may count from different starting points. So keep the loop's clock, and

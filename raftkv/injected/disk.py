@@ -13,7 +13,8 @@ from typing import Any
 from raftkv.raft.room import UNREPORTED, Capacity, Room, Space
 from raftkv.storage.leveldb.engine import Engine
 
-_SLEEP_STEP_S = 0.02  # short steps let a delayed sync finish soon after the fault is removed
+# A delayed sync sleeps in short steps, so that it finishes soon after the fault is removed.
+_SLEEP_STEP_S = 0.02
 
 
 class Disk:
@@ -22,7 +23,8 @@ class Disk:
     def __init__(self) -> None:
         self._sync_delay_s = 0.0
         self._is_full = False
-        self._journal: _SyncJournal | None = None  # records which data would survive a power cut
+        # The journal records which data would survive a power cut.
+        self._journal: _SyncJournal | None = None
         engine_write = Engine.write
         os_fsync = os.fsync
         disk_usage = shutil.disk_usage
@@ -48,7 +50,8 @@ class Disk:
             return real_usage._replace(used=real_usage.total, free=0) if self._is_full else real_usage
 
         def set_space(room: Room, space: Space, capacity: Capacity = UNREPORTED) -> None:
-            # The fault is there to raise the alarm, so the other nodes must not go on without this one.
+            # The full-disk fault is meant to raise the NOSPACE alarm. So report ample space to Raft, or the leader
+            # would leave this node out and the cluster would continue without an alarm.
             set_own(room, Space.AMPLE if self._is_full else space, capacity)
 
         Room.set_own = set_space  # type: ignore[method-assign, assignment]
@@ -90,7 +93,8 @@ class _SyncJournal:
 
     def database_synced(self, database: Path) -> None:
         for log in database.glob("*.log"):
-            with contextlib.suppress(FileNotFoundError):  # LevelDB has just compacted and deleted this log
+            # LevelDB may just have compacted and deleted this log.
+            with contextlib.suppress(FileNotFoundError):
                 self.file_synced(log.stat())
 
     def file_synced(self, file_stat: os.stat_result) -> None:

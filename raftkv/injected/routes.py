@@ -18,7 +18,8 @@ class Routes:
     """
 
     def __init__(self) -> None:
-        self._proxy_ports: dict[int, int] = {}  # peer port -> proxy port
+        # The port of the proxy for each peer port.
+        self._proxy_ports: dict[int, int] = {}
         loop_type: Any = uvloop.Loop
         original_connect = loop_type.create_connection
         original_sock_connect = loop_type.sock_connect
@@ -49,7 +50,8 @@ class Routes:
 
 def _shut_down_connections_to(ports: Collection[int]) -> None:
     for path in Path("/dev/fd").iterdir():
-        with contextlib.suppress(OSError):  # the descriptor is not a connected socket
+        # An `OSError` means that the descriptor is not a connected socket.
+        with contextlib.suppress(OSError):
             # Do not duplicate the descriptor. It might belong to LevelDB's lock file, and closing a duplicate would
             # release the POSIX lock on that file. `detach` keeps the socket object from closing the descriptor.
             borrowed_socket = socket.socket(fileno=int(path.name))
