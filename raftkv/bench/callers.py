@@ -3,9 +3,9 @@
 In a closed loop, a caller that waits for a response sends nothing. A stall of a second therefore shows as one slow
 request per caller, although it would have delayed thousands from independent users. This is *coordinated omission*.
 
-At a fixed rate, request n is due at n / rate whatever the server does, and its latency counts from then. Every request
-that became due is in the histogram, even if it failed or was never sent. The backlog is only a pair of numbers, so it
-takes no memory.
+At a fixed rate, request n is due n / rate seconds after the start, whatever the server does, and its latency is
+measured from that time. Every request that became due is in the histogram, even if it failed or was never sent. The
+backlog of overdue requests is represented by counters, so it takes no memory.
 """
 
 from __future__ import annotations
@@ -21,35 +21,38 @@ from raftkv.bench.histogram import Histogram
 
 T = TypeVar("T")
 Operation: TypeAlias = Callable[[int], Awaitable[object]]
-"""Makes one request for the caller with this index."""
+"""A function that makes one request. Its argument is the index of the concurrent caller that makes the request."""
 
-# asyncio rounds timers up to a millisecond, which would be added to every latency. So callers aim this much early.
+# Callers wake up this long before a request is due. asyncio rounds timers up to a whole millisecond, and that delay
+# would otherwise be added to every latency.
 TIMER_SLACK_S: Final = 0.001
-CATCH_UP_S: Final = 1.0  # how long the backlog is still sent after the last request was due
+# At a fixed rate, callers keep sending overdue requests for this long after the last request was due.
+CATCH_UP_S: Final = 1.0
 
 
 class EndedAt(NamedTuple):
-    """An operation returns this if what it measures ended before it returned."""
+    """An operation returns this to report that the measured interval ended at `time`, before the operation returned."""
 
-    time: float  # by `perf_counter`
+    time: float  # a `perf_counter` value
 
 
 class Measurement:
-    """The results of one or more rounds of an operation. They can be read during a round, and after a cancelled one.
+    """The results of one or more rounds of an operation, which are readable during a round and after a cancellation.
 
     Attributes:
-        latency: of all requests, which are the `succeeded`, `failed` and `unfinished` ones.
-        unfinished: requests that were unanswered or not yet sent when a round ended. They count with their wait so far.
-        queued: requests that found no free caller when they were due.
-        errors: the number of failures by the name of their class.
-        first_errors: the first message of each class.
+        latency: the latencies of all requests, whether they count as `succeeded`, `failed` or `unfinished`.
+        unfinished: the number of requests that were unanswered or not yet sent when a round ended. Their latency is the
+            time for which they had waited until then.
+        queued: the number of requests that found no free caller when they were due.
+        errors: the number of failures, by the name of the exception class.
+        first_errors: the first error message for each exception class.
         elapsed_s, cpu_s: the wall time and this process's CPU time in finished rounds.
     """
 
     def __init__(self, *failures: type[Exception], times_failures: bool = True) -> None:
         """
         Args:
-            failures: the exceptions to count. Any other ends the round.
+            failures: the exception classes that count as failed requests. Any other exception ends the round.
             times_failures: whether `latency` includes failed requests.
         """
         self.latency = Histogram()
@@ -62,16 +65,19 @@ class Measurement:
 
     @property
     def failed(self) -> int:
-        """The number of requests that raised one of the `failures`."""
+        """The number of requests that raised one of the exception classes that count as failures."""
         return self.errors.total()
 
     @property
     def per_second(self) -> float:
-        """Successful requests per second, including the wait for the last responses."""
+        """Successful requests per second. The elapsed time includes the wait for the last responses."""
         return self.succeeded / self.elapsed_s if self.elapsed_s else 0.0
 
     async def closed_loop(self, operation: Operation, callers: int, seconds: float) -> float:
-        """Let each caller send its next request as soon as it has a response, and at least one. Return their rate."""
+        """Run a round in which each caller sends its next request as soon as it has a response.
+
+        Each caller sends at least one request. Return the number of successful requests per second.
+        """
         start = perf_counter()
         end = start + seconds
 
@@ -82,12 +88,13 @@ class Measurement:
         return await self._round(map(caller, range(callers)), start)
 
     async def fixed_rate(self, operation: Operation, callers: int, seconds: float, rate: float) -> float:
-        """Send `rate` requests per second, at most `callers` at a time. Return the rate of successful ones."""
+        """Send `rate` requests per second, at most `callers` at a time. Return the successful requests per second."""
         start = perf_counter()
         total = math.ceil(seconds * rate - 1e-6)
         give_up_at = start + seconds + CATCH_UP_S
         elapsed_before_s = self.elapsed_s
-        taken = sent = 0  # the requests that callers have taken from the schedule, and have sent
+        # `taken` counts the requests that callers have taken from the schedule, and `sent` counts those already sent.
+        taken = sent = 0
 
         async def caller(index: int) -> None:
             nonlocal taken, sent
@@ -127,7 +134,7 @@ class Measurement:
         return (self.succeeded - succeeded_before) / elapsed_s
 
     async def _time(self, operation: Operation, index: int, since: float) -> float:
-        """Make one request, count it, and return when it ended."""
+        """Make one request, record its outcome and its latency from `since`, and return the time at which it ended."""
         try:
             result = await operation(index)
         except self._failures as error:
@@ -137,7 +144,8 @@ class Measurement:
                 self.latency.add(ended_at - since)
             self.errors[kind] += 1
             self.first_errors.setdefault(kind, str(error))
-            await asyncio.sleep(0)  # an operation that fails without waiting must not starve the event loop
+            # Yield, so that an operation that fails without waiting does not starve the event loop.
+            await asyncio.sleep(0)
             return ended_at
         except asyncio.CancelledError:
             self.latency.add(perf_counter() - since)
@@ -150,7 +158,7 @@ class Measurement:
 
 
 async def share_out(call: Callable[[T], Awaitable[object]], items: Iterable[T], callers: int) -> None:
-    """Call `call` once for each item, from concurrent callers."""
+    """Await `call(item)` once for each item, with at most `callers` calls running concurrently."""
     shared = iter(items)
 
     async def caller() -> None:
@@ -161,7 +169,7 @@ async def share_out(call: Callable[[T], Awaitable[object]], items: Iterable[T], 
 
 
 async def run_all(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Run the coroutines concurrently. The first error cancels the others, and is raised without a group around it."""
+    """Run the coroutines concurrently. If one fails, cancel the rest and raise its error, not an `ExceptionGroup`."""
     try:
         async with asyncio.TaskGroup() as tasks:
             for coroutine in coroutines:

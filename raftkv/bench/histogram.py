@@ -1,4 +1,4 @@
-"""Latencies in bounded memory, whatever their number."""
+"""A histogram that records any number of latencies in a bounded amount of memory."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import math
 from collections import defaultdict
 from typing import Final
 
-GROWTH: Final = 1.01  # from one bucket to the next, so that 2,800 buckets reach from a microsecond to a week
+# The ratio between the bounds of consecutive buckets. With this ratio, 2,800 buckets cover the range from a microsecond
+# to a week.
+GROWTH: Final = 1.01
 SHORTEST_S: Final = 1e-6
 _BUCKETS_PER_LOG: Final = 1 / math.log(GROWTH)
 
@@ -29,7 +31,10 @@ class Histogram:
             self.max_s = seconds
 
     def add_series(self, shortest_s: float, step_s: float, count: int) -> None:
-        """Count `count` durations that lie `step_s` apart. The cost depends on their buckets, not on their number."""
+        """Count `count` durations that start at `shortest_s` and increase in steps of `step_s`.
+
+        The running time depends on the number of buckets that the durations fall into, and not on `count`.
+        """
         added = 0
         while added < count:
             bucket = _bucket_of(shortest_s + added * step_s)
@@ -49,7 +54,8 @@ class Histogram:
 
     def percentile_s(self, percent: float) -> float:
         """Return the nearest-rank percentile, rounded up by at most 1 %. Return 0.0 if the histogram is empty."""
-        left = percent * self.count / 100 - 1e-6  # the 1e-6 keeps a rounding error from raising the rank by one
+        # Subtracting 1e-6 keeps a floating-point error from raising the rank by one.
+        left = percent * self.count / 100 - 1e-6
         for bucket in sorted(self._buckets):
             left -= self._buckets[bucket]
             if left <= 0:

@@ -1,4 +1,4 @@
-"""The keys and values of one run. They all lie under a prefix with a random part, which nobody else uses."""
+"""The keys and values of one benchmark run. A random prefix keeps the keys apart from all other keys."""
 
 from __future__ import annotations
 
@@ -10,17 +10,20 @@ from raftkv.client import AsyncClient, LeaseNotFound, Put
 from raftkv.client.kv import TXN_OPS_MAX
 from raftkv.common.randomness import RANDOM
 
-KEYS_MAX: Final = 10_000_000  # a key has seven digits
-DELETE_KEYS_MAX: Final = 10_000  # for one request; a million keys would hold up the cluster's other writes for seconds
-FILL_BYTES_MAX: Final = 256 * 1024  # for one transaction
+# A key's number has seven digits, which limits the number of keys.
+KEYS_MAX: Final = 10_000_000
+# The most keys to delete in one request. Deleting a million keys at once would delay the cluster's other writes for
+# seconds.
+DELETE_KEYS_MAX: Final = 10_000
+FILL_BYTES_MAX: Final = 256 * 1024  # per transaction
 VALUE_POOL_BYTES: Final = 1 << 20
 
 
 class Keyspace:
-    """Hands out keys and values, and removes whatever was written.
+    """Generates the keys and values of a benchmark run, and removes what the run has written.
 
-    A key is its number with the digits reversed. Consecutive keys thus lie far apart, like those of a real application,
-    and each leading digit has a tenth of the keys that were used.
+    A key ends with its sequence number, with the digits reversed. Consecutive keys thus lie far apart, like the keys of
+    a real application, and each leading digit accounts for a tenth of the keys that were used.
     """
 
     def __init__(self, parent: str, key_count: int, value_bytes: int) -> None:
@@ -39,7 +42,7 @@ class Keyspace:
         return self.keys_prefix + (b"%07d" % ((self.handed_out - 1) % self.key_count))[::-1]
 
     def next_value(self) -> bytes:
-        """Return random bytes. Equal values would compress well, and flatter the storage engine."""
+        """Return a value of random bytes. Identical values would compress well, and make storage look too fast."""
         self._offset = (self._offset + self.value_bytes + 1) % VALUE_POOL_BYTES
         return self._pool[self._offset : self._offset + self.value_bytes]
 
@@ -60,11 +63,12 @@ class Keyspace:
             try:
                 await client.revoke_lease(lease)
             except LeaseNotFound:
-                return  # it has expired in the meantime
+                # The lease has expired since the scan.
+                return
 
         await share_out(revoke, [item.lease async for item in client.scan(self.locks_prefix) if item.lease], 32)
         await _delete_in_parts(client, self.keys_prefix, min(self.handed_out, self.key_count))
-        # A write whose caller gave up may still be on its way, so repeat until nothing is found.
+        # A write that was cancelled or has timed out may still be applied, so repeat the delete until it finds no keys.
         while (await client.delete(self.prefix, prefix=True)).deleted:
             pass
 

@@ -14,24 +14,29 @@ from raftkv.bench.keyspace import Keyspace
 from raftkv.bench.workloads import Workload
 from raftkv.client import AsyncClient, AuthError, RaftkvError, RequestTooLarge, Unavailable
 
-CLEANUP_TIMEOUT_MIN_S: Final = 5.0  # a run may have a timeout in which no large delete finishes
+# The cleanup uses at least this timeout, because the run's own timeout may be too short for a large delete.
+CLEANUP_TIMEOUT_MIN_S: Final = 5.0
 Phase: TypeAlias = Literal["connecting", "preparing", "warming up", "measuring", "cleaning up"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """How much load a run generates. The callers and the watchers are spread over the clients."""
+    """The load that a benchmark run generates. Its callers and watchers are spread over `clients` clients."""
 
     callers: int
     clients: int
-    rate: int | None  # requests per second, or None for a closed loop
+    rate: int | None
+    """Requests per second, or None if each caller sends its next request as soon as it has a response."""
     duration_s: float
     warmup_s: float
     timeout_s: float
 
 
 class Run:
-    """Call `measure`, and then `clean_up` however that has ended. The attributes show the progress."""
+    """One run of a benchmark, whose attributes show its progress.
+
+    Call `measure`, and then call `clean_up` even if `measure` has failed or was cancelled.
+    """
 
     def __init__(self, workload: Workload, plan: Plan, keys: Keyspace, new_client: Callable[[], AsyncClient]) -> None:
         self.workload = workload
@@ -41,7 +46,8 @@ class Run:
         self.phase_began_at = perf_counter()
         self.warmup = Measurement(RaftkvError)
         self.result = Measurement(RaftkvError)
-        self.starved_s = 0.0  # how long this process had to wait for a core while it measured
+        # The time that this process spent waiting for a free CPU core during the measurement.
+        self.starved_s = 0.0
         self.may_have_keys = False
         self._new_client = new_client
 
@@ -69,7 +75,10 @@ class Run:
                 self.starved_s = _starved_s() - starved_before_s
 
     async def clean_up(self) -> None:
-        """Remove the run's keys and leases. The callers' clients are closed by now, so they retry no write."""
+        """Remove the run's keys and leases, using a new client.
+
+        The clients that generated the load are closed by now, so they cannot retry a write after the removal.
+        """
         if self.may_have_keys:
             self._begin("cleaning up")
             async with self._new_client() as client:
@@ -77,7 +86,10 @@ class Run:
             self.may_have_keys = False
 
     async def _probe(self, client: AsyncClient) -> None:
-        """Read and write once, so that a missing permission or an oversized value is one error and not thousands."""
+        """Read and write once before the load starts.
+
+        A missing permission or an oversized value then ends the run with one error, instead of causing thousands.
+        """
         await client.get(self.keys.prefix)
         self.may_have_keys = True
         try:

@@ -1,4 +1,7 @@
-"""What the callers do. Each workload has a `start` that prepares the cluster, and then provides the operation."""
+"""The workloads of `raftkv bench`.
+
+Each workload has a context manager `start`, which prepares the cluster and yields the operation to be measured.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ from raftkv.common import time_limits
 
 LOCK_TTL_S: Final = 10
 LOCK_GRACE_S: Final = 1.0
-TAG_BYTES: Final = 8  # a watched value begins with the number of its put
+# In the watch workload, each value begins with a tag of this length, which is the sequence number of its put.
+TAG_BYTES: Final = 8
 Clients: TypeAlias = Sequence[AsyncClient]
 
 
@@ -28,7 +32,7 @@ class EventMissing(RaftkvError):
 
 @dataclass(frozen=True)
 class Puts:
-    """Write one key."""
+    """The workload in which each operation writes one key."""
 
     @contextlib.asynccontextmanager
     async def start(self, clients: Clients, keys: Keyspace, timeout_s: float) -> AsyncIterator[Operation]:
@@ -37,7 +41,7 @@ class Puts:
 
 @dataclass(frozen=True)
 class Gets:
-    """Read one key that exists."""
+    """The workload in which each operation reads one existing key."""
 
     consistency: str
 
@@ -50,7 +54,7 @@ class Gets:
 
 @dataclass(frozen=True)
 class Txns:
-    """Compare a key's revision and write the key: a compare-and-swap that never conflicts."""
+    """The workload in which each operation is a compare-and-swap of one key, with a condition that always holds."""
 
     @contextlib.asynccontextmanager
     async def start(self, clients: Clients, keys: Keyspace, timeout_s: float) -> AsyncIterator[Operation]:
@@ -64,7 +68,7 @@ class Txns:
 
 @dataclass(frozen=True)
 class Locks:
-    """Acquire a lock and release it."""
+    """The workload in which each operation acquires a lock and releases it."""
 
     contended: bool
 
@@ -73,11 +77,14 @@ class Locks:
         async def lock_and_unlock(caller: int) -> None:
             name = b"%s%d" % (keys.locks_prefix, 0 if self.contended else caller)
             async with clients[caller % len(clients)].lock(name, LOCK_TTL_S, timeout=timeout_s) as lock:
-                await lock.release()  # the end of the block would only log a failure
+                # Release the lock explicitly, so that a failure raises an exception. Leaving the block would only log
+                # it.
+                await lock.release()
 
-        # A lease that is cancelled during its grant may be granted after its revocation, and has no key by which the
-        # cleanup could find it. So an interrupted run lets the attempts go on for a moment.
-        attempts: dict[int, asyncio.Task[None]] = {}  # the latest of each caller
+        # The latest lock attempt of each caller. When a run is interrupted, these attempts may continue for
+        # `LOCK_GRACE_S`. If an attempt were cancelled while its lease is being granted, the grant could be applied
+        # after the revocation, and the lease would have no key by which the cleanup could find it.
+        attempts: dict[int, asyncio.Task[None]] = {}
 
         async def attempt(caller: int) -> None:
             task = attempts[caller] = asyncio.create_task(lock_and_unlock(caller))
@@ -93,13 +100,13 @@ class Locks:
 
 @dataclass(frozen=True)
 class Watches:
-    """Write one key, and wait until every watcher has the event."""
+    """The workload in which each operation writes one key, and waits until every watcher has received the event."""
 
     watchers: int
 
     @contextlib.asynccontextmanager
     async def start(self, clients: Clients, keys: Keyspace, timeout_s: float) -> AsyncIterator[Operation]:
-        deliveries: dict[bytes, _Delivery] = {}  # by tag
+        deliveries: dict[bytes, _Delivery] = {}  # by the value's tag
         tags = itertools.count()
         watch_failure = ""
 
@@ -117,7 +124,8 @@ class Watches:
             if delivery.missing:
                 text = f"{delivery.missing} of {self.watchers} watchers had no event after {timeout_s:g} s"
                 raise EventMissing(text + watch_failure)
-            return EndedAt(delivery.last_at)  # the event may arrive before the put's response
+            # Measure until the last watcher got the event, which may be before the put's response arrived.
+            return EndedAt(delivery.last_at)
 
         async def listen(watch: Watch) -> None:
             nonlocal watch_failure
@@ -134,7 +142,8 @@ class Watches:
         async with contextlib.AsyncExitStack() as stack:
 
             async def add_watcher(index: int) -> None:
-                # The SDK would merge equal watches into one. These differ in their end, which lies after all digits.
+                # The SDK would merge identical watches into one, so give each watch a different range end. Every range
+                # still covers all keys, because ":" sorts after the digits.
                 watch = clients[index % len(clients)].watch(keys.keys_prefix, b"%s:%d" % (keys.keys_prefix, index))
                 await stack.enter_async_context(watch)
                 stack.callback(asyncio.create_task(listen(watch)).cancel)
@@ -148,6 +157,7 @@ Workload: TypeAlias = Puts | Gets | Txns | Locks | Watches
 
 @dataclass
 class _Delivery:
-    missing: int  # the watchers that do not have the event yet
+    # The number of watchers that have not received the event yet.
+    missing: int
     last_at: float = 0.0
     done: asyncio.Event = field(default_factory=asyncio.Event)
