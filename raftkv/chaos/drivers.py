@@ -31,11 +31,13 @@ _HOOK_TIMEOUT_S = 120.0
 
 def supervisor_driver(send_request: Callable[..., Awaitable[Any]]) -> Driver:
     """Return a driver for a local cluster. `send_request(operation, **arguments)` calls the cluster's supervisor."""
-    lock = asyncio.Lock()  # two restarts of one node must not overlap
+    # Two restarts of one node must not overlap.
+    lock = asyncio.Lock()
 
     @contextlib.asynccontextmanager
     async def inject(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:
-        if kind in PROCESS_FAULTS:  # such as "kill" or "pause"
+        # Process faults are those such as "kill" and "pause".
+        if kind in PROCESS_FAULTS:
             async with lock:
                 affected_nodes = await send_request(kind, target=target)
             try:
@@ -95,7 +97,8 @@ def hook_driver(command: Sequence[str]) -> Driver:
             await run_hook("begin", *arguments)
         except BaseException as error:
             try:
-                await run_hook("end", *arguments)  # the failed `begin` may have injected part of the fault
+                # Run `end` anyway, because the failed `begin` may have injected part of the fault.
+                await run_hook("end", *arguments)
             except ChaosError as cleanup_error:
                 raise ChaosError(f"{error}; then {cleanup_error}") from error
             raise
@@ -116,7 +119,8 @@ def proxy_driver(proxies: Sequence[Proxy]) -> Driver:
 
     def update_proxies() -> None:
         for proxy in proxies:
-            proxy.link.set(conditions_of(active_faults))  # the combined delay, loss and so on of all active faults
+            # `conditions_of` combines the delay, the loss and the other effects of all active faults.
+            proxy.link.set(conditions_of(active_faults))
 
     @contextlib.asynccontextmanager
     async def inject(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:

@@ -18,8 +18,10 @@ from raftkv.common.durations import format_duration
 from raftkv.testing.checkers import CheckResult
 from raftkv.testing.checkers.result import SHOWN_MAX
 
-_COLUMNS = 150  # the number of time intervals in a throughput chart
-_SYMBOLS = {"holds": "✓", "VIOLATED": "✗", "untested": "?"}  # by `CheckResult.word`, a check's one-word outcome
+# The number of time intervals in a throughput chart.
+_COLUMNS = 150
+# The symbol for each value of `CheckResult.word`, which is the outcome of a check in one word.
+_SYMBOLS = {"holds": "✓", "VIOLATED": "✗", "untested": "?"}
 
 
 def render(report: ChaosReport) -> str:
@@ -27,8 +29,10 @@ def render(report: ChaosReport) -> str:
     scenario = report.scenario
     verdict = report.verdict
     template = Template(Path(__file__).with_name("report.html").read_text("utf-8"))
-    node_count = len(report.roles)  # `roles` maps each node to the Raft roles that it had
-    return template.substitute(  # each keyword is a placeholder in report.html
+    # `roles` maps each node to the Raft roles that it had.
+    node_count = len(report.roles)
+    # Each keyword is a placeholder in report.html.
+    return template.substitute(
         name=escape(scenario.name),
         description=escape(scenario.description),
         facts=f"{node_count} nodes · {scenario.clients} clients · {format_duration(scenario.duration_s)} · "
@@ -36,7 +40,8 @@ def render(report: ChaosReport) -> str:
         state="holds" if verdict.ok else "VIOLATED",
         verdict=escape(verdict.headline),
         checks="".join(map(_check_item, verdict.results)),
-        proofs="".join(  # the first few violations of each check, with the operations involved
+        # Show the first few violations of each check, with the operations that are involved.
+        proofs="".join(
             f"<pre><b>{result.name}:</b> {escape(str(violation))}</pre>"
             for result in verdict.results
             for violation in result.violations[:SHOWN_MAX]

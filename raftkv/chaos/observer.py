@@ -10,7 +10,8 @@ from raftkv.client import AsyncClient
 
 POLL_S = 0.1
 _TIMEOUT_S = 0.5
-SERVING_ROLES = ("leader", "follower")  # the roles in which a node can serve clients
+# The roles in which a node can serve clients.
+SERVING_ROLES = ("leader", "follower")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -18,8 +19,10 @@ class ObservedRole:
     """A node's role, and the time at which it was first observed."""
 
     time: float
-    name: str  # "leader", "follower", "no leader" (the node knows of none), or "silent" (the node did not respond)
-    term: int  # 0 unless the node is the leader
+    name: str
+    """One of "leader", "follower", "no leader" (the node knows of none) and "silent" (the node did not respond)."""
+    term: int
+    """The Raft term if the node is the leader, and otherwise 0."""
 
 
 class Observer:
@@ -29,9 +32,14 @@ class Observer:
         self.roles: dict[str, list[ObservedRole]] = {}  # each node's role changes
         self.leader = ""
         """The leader of the highest term so far."""
-        self.corrupt_alarms: set[str] = set()  # as the nodes have worded them; a repair clears such an alarm again
+        self.corrupt_alarms: set[str] = set()
+        """The text of each CORRUPT alarm that a node has reported during the run.
+
+        The alarms are collected while polling, because a repair may clear them before the run ends.
+        """
         self._term = 0
-        self._served_at: dict[str, float] = {}  # by node: the start of the last poll that found a serving role
+        # For each node, the start time of the latest poll that found it to be a leader or a follower.
+        self._served_at: dict[str, float] = {}
         self._clock = clock
         self._on_leader = on_leader
 

@@ -1,10 +1,12 @@
-"""The last check of a chaos run: all members hold the same keys and history, and none was found to differ meanwhile.
+"""The last check of a chaos run: all members must hold the same keys and key history.
 
-The clients read only a few keys, so their history does not show every difference between replicas.
+The check also fails if a replica was found to differ during the run. It is needed because the clients read only a few
+keys, so their recorded operations do not show every difference between replicas.
 
-The hashes do not cover leases, sessions and users. Learners are compared too, and a member that is not among the
-endpoints is asked at the address that it advertises. One that is down, lags for 30 s or refuses is left out, and the
-timeline says why. In a local cluster, a log line with one of the `DAMAGE_EVENTS` is a violation too.
+The compared hashes do not cover leases, sessions and users. Learners are compared too, and a member that is not among
+the endpoints is asked at the address that it advertises. A member that is down, lags for 30 s or rejects the request is
+left out, and the run's timeline says why. In a local cluster, a log line with one of the `DAMAGE_EVENTS` is a violation
+too.
 """
 
 from __future__ import annotations
@@ -22,13 +24,17 @@ from raftkv.testing.checkers import CheckResult, Violation
 PATIENCE_S = 30.0
 """How long a member may take to answer, and to catch up with a revision or a compaction."""
 STATUS_TIMEOUT_S = 5.0
-HASH_TIMEOUT_S = 600.0  # hashing reads the whole store
+# This timeout is long because a member reads all its stored keys to compute the hash.
+HASH_TIMEOUT_S = 600.0
 DAMAGE_EVENTS = ("replica_differs", "replica_damaged", "replicas_disagree")
-"""What a node logs when it finds wrong data. A repair may follow, after which the hashes agree again."""
+"""The events that a node logs when it finds that a replica's data is wrong.
+
+The check looks for these events because a repair may follow, after which the hashes agree again.
+"""
 
 
 class _Round(NamedTuple):
-    """What the members have answered about one revision, by their names."""
+    """The result of asking every member for its hash at `revision`. Hashes and errors are keyed by member name."""
 
     revision: int
     hashes: dict[str, HashKV]
@@ -36,7 +42,7 @@ class _Round(NamedTuple):
 
 
 def logged_damage(events: Iterable[NodeLogEvent]) -> list[str]:
-    """Describe each kind of damage that each node has logged."""
+    """Return one message for each node and each of the `DAMAGE_EVENTS` that the node has logged."""
     found = (f"{event.node} logged {event.name}" for event in events if event.name in DAMAGE_EVENTS)
     return list(dict.fromkeys(found))
 
@@ -47,8 +53,8 @@ async def compare_replicas(
     """Compare the members' HashKV at one revision. Other programs may write and compact meanwhile.
 
     Args:
-        members: by name, a client whose only endpoint is that member.
-        note: is told why a member was left out. That is no violation.
+        members: for each member's name, a client whose only endpoint is that member.
+        note: called with a message for each member that was left out. Being left out is not a violation.
     """
     try:
         revision, hashes, errors = await _hash_at_one_revision(control_client, members)
@@ -62,7 +68,7 @@ async def compare_replicas(
             problems.append(f"{name} has applied the same entries as the others, but lacks revision {revision}")
         else:
             note(f"{name} was not compared: {failure}")
-    # A hash leaves out the compacted history, so it says nothing about a member with another compact revision.
+    # A hash does not cover the compacted history, so compare only members that have the same compact revision.
     groups: dict[int, dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
     for name, found in sorted(hashes.items()):
         groups[found.compact_revision][found.hash].append(name)
@@ -84,7 +90,10 @@ def _result(compared: int, problems: Iterable[str]) -> CheckResult:
 
 
 async def _hash_at_one_revision(control_client: AsyncClient, members: Mapping[str, AsyncClient]) -> _Round:
-    """Hash the latest revision on every member. Begin again if a compaction has come between them."""
+    """Ask every member for its hash at the latest revision.
+
+    If a compaction makes the hashes incomparable, start again with a new revision, for up to `PATIENCE_S`.
+    """
     clock = asyncio.get_running_loop().time
     deadline = clock() + PATIENCE_S
     while True:
@@ -102,7 +111,8 @@ async def _hash_at_one_revision(control_client: AsyncClient, members: Mapping[st
 
 async def _hash_of(client: AsyncClient, revision: int, deadline: float) -> HashKV | RaftkvError:
     while True:
-        # Ask for the status first, so that a member that is down or frozen does not get the time of a hash.
+        # Ask for the status first, so that a member that is down or frozen is detected within `STATUS_TIMEOUT_S`, and
+        # not after the much longer `HASH_TIMEOUT_S`.
         (report,) = await client.cluster.status(timeout=STATUS_TIMEOUT_S)
         try:
             if report.status is None:
@@ -111,13 +121,18 @@ async def _hash_of(client: AsyncClient, revision: int, deadline: float) -> HashK
         except (FutureRevision, Unavailable) as error:
             if asyncio.get_running_loop().time() >= deadline:
                 return error
-        except RaftkvError as error:  # such as a user who is not root, or a learner of etcd
+        except RaftkvError as error:
+            # For example, HashKV is rejected if the user is not root, or if the member is an etcd learner.
             return error
         await asyncio.sleep(POLL_S)
 
 
 async def _lacks_revision(client: AsyncClient, revision: int, others: Iterable[AsyncClient]) -> bool:
-    """Return whether a member lacks a revision although it has applied as many entries as one that has it."""
+    """Return whether the member behind `client` lacks `revision` although it is not lagging.
+
+    `others` are the members that have the revision. The member is not lagging if it has applied at least as many log
+    entries as one of them.
+    """
     *theirs, own = [(await each.cluster.status(timeout=STATUS_TIMEOUT_S))[0].status for each in (*others, client)]
     if own is None or own.revision >= revision:
         return False

@@ -17,7 +17,8 @@ from raftkv.testing.checkers import History, Operation, Verdict
 _GAPS_SHOWN = 5
 # A fault's start is usually recorded after its injection, so the fault may take effect up to this long before.
 _START_TOLERANCE_S = 0.1
-_REFUSALS = ("ConditionFailed", "LockLost")  # expected after a failed compare-and-swap or a lost lock
+# These errors are expected after a failed compare-and-swap or a lost lock.
+_REFUSALS = ("ConditionFailed", "LockLost")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -26,9 +27,11 @@ class Episode:
 
     start: float
     end: float
-    kind: str  # such as "stop", a graceful shutdown of a node
+    kind: str
+    """The kind of fault, such as "stop", which is a graceful shutdown of a node."""
     target: str  # the affected nodes
-    text: str  # the fault's description in the timeline
+    text: str
+    """The fault's description in the timeline."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -38,10 +41,13 @@ class ChaosReport:
     scenario: Scenario
     seed: int
     history: History  # the clients' calls
-    timeline: list[tuple[float, str]]  # (time, description) of each event
+    timeline: list[tuple[float, str]]
+    """The time and the description of each event."""
     episodes: list[Episode]
-    roles: dict[str, list[ObservedRole]]  # node name -> the node's role changes
-    verdict: Verdict  # the results of the correctness checks
+    roles: dict[str, list[ObservedRole]]
+    """The role changes of each node, by the node's name."""
+    verdict: Verdict
+    """The results of the correctness checks."""
 
     @cached_property
     def calls(self) -> dict[str, list[Operation]]:

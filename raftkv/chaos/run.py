@@ -40,7 +40,8 @@ from raftkv.testing.checkers import CheckResult, History, Verdict, Violation, ch
 
 RECOVERY_S = 30.0
 """How long the cluster may take to recover after the last fault."""
-_WATCHER_COUNT = 3  # how many of the clients also run a watch
+# The number of clients that also run a watch.
+_WATCHER_COUNT = 3
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -52,10 +53,13 @@ class ClusterAccess:
     """
 
     endpoints: Sequence[str]
-    connect: Callable[[Sequence[str]], AsyncClient]  # creates a client for the given endpoints
+    connect: Callable[[Sequence[str]], AsyncClient]
+    """Creates a client for the given endpoints."""
     driver: drivers.Driver | None
-    is_local: bool = False  # whether raftkv started the cluster on this machine
-    logs: Mapping[str, Path] = dataclasses.field(default_factory=dict)  # of a local cluster, by node name
+    is_local: bool = False
+    """Whether raftkv started the cluster on this machine."""
+    logs: Mapping[str, Path] = dataclasses.field(default_factory=dict)
+    """The log file of each node of a local cluster, by the node's name."""
 
 
 class Run:
@@ -76,15 +80,19 @@ class Run:
         self._scenario = scenario
         self._cluster = cluster
         self._seed = seed
-        self._mistakes = mistakes  # the names of deliberate client bugs, which the checkers should detect
+        # The names of deliberate client bugs, which the checkers should detect.
+        self._mistakes = mistakes
         self._on_event = on_event
         self._started_at = time.monotonic()
         self._history = History(clock=self._now)
-        self._observer = Observer(self._now, self._on_leader)  # polls each node for its Raft role
-        self._prefix = f"raftkv-chaos/{uuid.uuid4().hex[:8]}/"  # all keys of this run have this prefix
+        # The observer polls each node for its Raft role.
+        self._observer = Observer(self._now, self._on_leader)
+        # All keys of this run have this prefix.
+        self._prefix = f"raftkv-chaos/{uuid.uuid4().hex[:8]}/"
         self._node_names: list[str] = []
         self._node_logs = NodeLogReader(cluster.logs)
-        self._episodes: list[Episode] = []  # one for each fault that was injected and healed
+        # There is one episode for each fault that was injected and healed.
+        self._episodes: list[Episode] = []
         self._timeline: list[tuple[float, str]] = []
         self._stop = asyncio.Event()
         self._exit_stack = contextlib.AsyncExitStack()
@@ -99,7 +107,8 @@ class Run:
             RaftkvError: the cluster was unavailable before the first fault.
         """
         async with self._exit_stack:
-            control_client = await self._connect(self._cluster.endpoints)  # for setup, the last check and cleanup
+            # This client is used for the setup, the last check and the cleanup.
+            control_client = await self._connect(self._cluster.endpoints)
             node_clients = await self._connect_to_each_node(control_client)
             await self._check_steps()
             await self._insert_proxies()
@@ -131,7 +140,8 @@ class Run:
         # If the client connects through a proxy, verify the TLS certificate against the host of the node behind it.
         client._context.pool.server_names = {
             proxy.address: split_host_port(endpoint)[0]
-            for proxy, endpoint in zip(self._proxies, self._cluster.endpoints, strict=False)  # there may be no proxies
+            # `zip` is not strict, because there may be no proxies.
+            for proxy, endpoint in zip(self._proxies, self._cluster.endpoints, strict=False)
         }
         await self._exit_stack.enter_async_context(client)
         await client.connect()
@@ -160,7 +170,8 @@ class Run:
                     f"{self._scenario.name} injects `{step.kind}` faults into nodes; pass a --hook program to do that, "
                     "or run bad-connections or calm, which need no hook"
                 )
-            await self._draw_fault(step, repetition=0, rng=random.Random(0))  # raises if the step is invalid
+            # Draw a fault once and discard it, because `_draw_fault` raises an error if the step is invalid.
+            await self._draw_fault(step, repetition=0, rng=random.Random(0))
 
     async def _insert_proxies(self) -> None:
         """Inject a no-op network fault, so that a local cluster inserts proxies between its nodes now.
@@ -173,7 +184,8 @@ class Run:
             if step.kind in INJECTED_FAULTS and step.target != CLIENTS_TARGET
         ]
         if self._cluster.is_local and self._cluster.driver and any(kind.is_network for kind in kinds):
-            async with self._cluster.driver("drop", "all", "0"):  # drop traffic with probability 0
+            # This fault drops traffic with the probability 0.
+            async with self._cluster.driver("drop", "all", "0"):
                 pass
 
     async def _connect_workers(self) -> list[Worker]:
@@ -233,14 +245,16 @@ class Run:
     async def _inject_and_heal(
         self, step: ScenarioStep, driver: drivers.Driver, repetition: int, rng: random.Random
     ) -> None:
-        while not self._observer.leader:  # the step's target may refer to the leader
+        # Wait until a leader is known, because the step's target may refer to the leader.
+        while not self._observer.leader:
             if not await self._wait_until(self._now() + POLL_S):
                 return
         target, amount, text = await self._draw_fault(step, repetition, rng)
         requested_at = self._now()
         async with driver(step.kind, target, amount):
             started_at = self._log_event(text)
-            await self._wait_until(started_at + rng.uniform(*step.lasts_s))  # (shortest, longest) duration
+            # Keep the fault in effect for a random time between the step's shortest and longest duration.
+            await self._wait_until(started_at + rng.uniform(*step.lasts_s))
         process_fault = PROCESS_FAULTS.get(step.kind)
         ended_at = self._log_event(
             f"{process_fault.end_text} {target}" if process_fault else f"healed {step.kind} {target}"
@@ -298,11 +312,13 @@ class Run:
                     await asyncio.sleep(POLL_S)
                 if revision <= newest_revision:
                     problems.append(f"the revision went backwards from {newest_revision}: a later write got {revision}")
-                    watches = {}  # the watches would wait forever for revisions that were lost
+                    # Skip the watches, which would wait forever for revisions that were lost.
+                    watches = {}
                 for name, watch in watches.items():
                     timeout_message = f"the watch of {name} has not caught up"
                     try:
-                        await watch  # a watch ends when it delivers the write of `final_worker`
+                        # A watch ends when it delivers the write of `final_worker`.
+                        await watch
                     except RaftkvError as error:
                         problems.append(f"the watch of {name} has failed: {error}")
         except TimeoutError:
@@ -312,9 +328,13 @@ class Run:
         )
 
     async def _check_replicas(self, control_client: AsyncClient, node_clients: dict[str, AsyncClient]) -> CheckResult:
-        """Compare the members' data. No fault damages data, so a difference that was repaired is a violation too."""
+        """Check that all members hold the same data, and that no damage was reported during the run.
+
+        No injected fault should damage data, so even a difference that has since been repaired is a violation.
+        """
         clients = dict(node_clients)
-        with contextlib.suppress(RaftkvError):  # the comparison reports a cluster that does not answer
+        # An error can be ignored here, because `compare_replicas` reports it if the cluster does not respond.
+        with contextlib.suppress(RaftkvError):
             for member in await control_client.cluster.members():
                 if (name := _name_of(member)) in clients:
                     continue
@@ -333,7 +353,8 @@ class Run:
             with contextlib.suppress(RaftkvError):
                 client = await self._exit_stack.enter_async_context(self._cluster.connect([url]))
                 (report,) = await client.cluster.status(timeout=replicas.STATUS_TIMEOUT_S)
-                if report.status is not None and report.status.member_id == member.id:  # not so behind NAT
+                # Check the member ID, because behind NAT the advertised address may lead to a different node.
+                if report.status is not None and report.status.member_id == member.id:
                     return client
         return None
 

@@ -34,7 +34,8 @@ class ProcessFault(NamedTuple):
     """A fault that affects a node's process. The two texts appear in reports, as in "killed n1"."""
 
     start_text: str
-    undo_operation: str  # the operation of the local cluster that heals the fault
+    undo_operation: str
+    """The operation of the local cluster that heals the fault."""
     end_text: str
 
 
@@ -53,21 +54,29 @@ class ScenarioStep:
     `amount` and `lasts_s` are (minimum, maximum) ranges. Each repetition draws a random value from each range.
     """
 
-    kind: str  # the kind of fault, such as "kill"; its key in the file is "do"
-    target: str  # nodes ("n1,n2"), the traffic between groups ("n1,n2/n3"), or the traffic in one direction ("n1:n2")
+    kind: str
+    """The kind of fault, such as "kill". Its key in the file is "do"."""
+    target: str
+    """Nodes ("n1,n2"), the traffic between groups ("n1,n2/n3"), or the traffic in one direction ("n1:n2")."""
     amount: tuple[float, float] | None
-    is_offset: bool  # for a clock fault: whether `amount` shifts the clock rather than changing its speed
-    first_s: float  # when the fault is first injected
-    every_s: float | None  # the interval between repetitions, or None if the fault is not repeated
-    lasts_s: tuple[float, float]  # how long the fault stays in effect
-    probability: float  # the chance that each repetition actually happens
+    is_offset: bool
+    """For a clock fault, whether `amount` shifts the clock rather than changing its speed."""
+    first_s: float
+    """The time at which the fault is first injected."""
+    every_s: float | None
+    """The interval between repetitions, or None if the fault is not repeated."""
+    lasts_s: tuple[float, float]
+    """The shortest and the longest time for which the fault stays in effect."""
+    probability: float
+    """The chance that each repetition actually happens."""
 
     def draw_amount(self, rng: random.Random) -> str | None:
         """Return a random amount as text: a number of seconds or bytes, a factor, or a probability."""
         if self.amount is None:
             return None
         amount = rng.uniform(*self.amount)
-        decimals = 9 if abs(amount) < 0.01 else 4  # four decimals would round a probability of 0.001 % to zero
+        # Small amounts need more decimals, because four would round a probability of 0.001 % to zero.
+        decimals = 9 if abs(amount) < 0.01 else 4
         return f"{amount:{'+' if self.is_offset else ''}.{decimals}f}".rstrip("0").rstrip(".")
 
     def draw_target(self, names: Sequence[str], leader: str, repetition: int, rng: random.Random) -> str:
@@ -80,9 +89,12 @@ class ScenarioStep:
             "follower": followers[:1],
             "followers": followers,
             "random": [rng.choice(names)],
-            "next": [names[repetition % len(names)]],  # a different node in each repetition
-            "minority": [leader, *followers][:minority_size],  # a minority that includes the leader
-            "other-minority": followers[-minority_size:],  # a minority without the leader
+            # "next" selects a different node in each repetition.
+            "next": [names[repetition % len(names)]],
+            # "minority" selects a minority that includes the leader.
+            "minority": [leader, *followers][:minority_size],
+            # "other-minority" selects a minority without the leader.
+            "other-minority": followers[-minority_size:],
         }
         nodes_by_word |= {name: [name] for name in names}
 
@@ -155,7 +167,8 @@ def _parse_step(table: Mapping[str, Any]) -> ScenarioStep:
         (low, unit), (high, high_unit) = (
             parse_amount(kind, bound) for bound in _parse_range("amount", table.get("amount"))
         )
-        if unit is not high_unit:  # only a clock fault has two units: an amount with a sign is an offset, else a rate
+        # Only a clock fault has two possible units: an amount with a sign is an offset, and any other amount is a rate.
+        if unit is not high_unit:
             raise ValueError("amount: a range must have two rates or two offsets")
         amount = None if unit is None else (low, high)
     elif "amount" in table:

@@ -20,14 +20,16 @@ from typing import Any
 from raftkv.client import AsyncClient, KeyValue, OutcomeUnknown, RaftkvError
 from raftkv.testing.checkers import History
 
-DATA_PREFIX = "data/"  # the watched prefix; all keys listed above are under it, except for locks/N
+DATA_PREFIX = "data/"
+"""The prefix that the watches cover. All keys of the workload are under it, except for locks/N."""
 LAST_KEY = f"{DATA_PREFIX}last"
 """This key is written at the end of the run. A watch that has delivered this key has caught up."""
 CALL_TIMEOUT_S = 3.0
 _REGISTER_COUNT = 5
 _LOCK_COUNT = 2
-_TTL_S = 2.0  # of locks and leases
-_PAUSE_S = 0.02  # the average pause between the iterations of a task; it limits history size and CPU use
+_TTL_S = 2.0  # for locks and leases
+# The average pause between the iterations of a task. It limits the size of the history and the use of the CPU.
+_PAUSE_S = 0.02
 
 
 class Worker:
@@ -53,7 +55,7 @@ class Worker:
                 await asyncio.sleep(self._rng.uniform(0, 2 * _PAUSE_S))
 
         async with asyncio.TaskGroup() as tasks:
-            # Two tasks run `_use_register` concurrently.
+            # `_use_register` is listed twice on purpose, so that two tasks run it concurrently.
             for one_round in (self._use_register, self._use_register, self._read, self._put_tally, self._hold_lock):
                 tasks.create_task(repeat(one_round))
             tasks.create_task(repeat(lambda: self._keep_lease(stop)))
@@ -61,9 +63,11 @@ class Worker:
     async def watch(self, start_revision: int) -> None:
         """Record all changes until `LAST_KEY` is written."""
         record_event = self._history.watch(DATA_PREFIX, start_revision, self.name)
-        if "late-watch" in self._mistakes:  # start late and at the current revision, which misses changes
+        if "late-watch" in self._mistakes:
+            # This deliberate bug starts the watch late and at the current revision, so that it misses changes.
             await asyncio.sleep(1)
-            start_revision = 0  # 0 means the current revision
+            # A start revision of 0 means the current revision.
+            start_revision = 0
         async with self._client.watch(DATA_PREFIX, prefix=True, start_revision=start_revision, timeout=None) as watch:
             async for event in watch:
                 record_event(event)
@@ -88,7 +92,7 @@ class Worker:
             await self._put(key, if_revision=item.mod_revision)
 
     async def _read(self) -> None:
-        """Read a register.
+        """Read one of the register keys, which all clients share.
 
         Stale reads are most likely on a partitioned node. This task never writes, because a write would hang on such a
         node and keep the task from reading.
@@ -98,7 +102,8 @@ class Worker:
 
     async def _put_tally(self) -> None:
         key = f"{DATA_PREFIX}tallies/{self.name}"
-        if "blind-retry" in self._mistakes:  # retry without deduplication, so the write may be applied twice
+        if "blind-retry" in self._mistakes:
+            # This deliberate bug retries the put without deduplication, so the write may be applied twice.
             with self._history.call("put", key, value := self._new_value(), client=self.name) as call:
                 try:
                     call.answer(await self._client.with_options(retry=None).put(key, value))
@@ -137,7 +142,8 @@ class Worker:
         # run exposes the mistake.
         if not guards or self._rng.random() < 0.3:
             await asyncio.sleep(10 * _PAUSE_S)
-            await write()  # simulates a holder that was paused after it had checked its lock
+            # This write simulates a holder that was paused after it had checked its lock.
+            await write()
 
     async def _keep_lease(self, stop: asyncio.Event) -> None:
         lease = await self._client.lease(_TTL_S)
@@ -146,10 +152,12 @@ class Worker:
             renew_until = self._history.clock() + self._rng.uniform(0, 2 * _TTL_S)
             # `lease.remaining()` is the number of seconds for which the lease is certainly alive, or 0 if it is lost.
             while self._history.clock() < renew_until and lease.remaining() and not stop.is_set():
-                self._history.alive(lease, self.name)  # records how long the lease is guaranteed to stay alive
+                # Record for how long the lease is guaranteed to stay alive.
+                self._history.alive(lease, self.name)
                 await asyncio.sleep(5 * _PAUSE_S)
         finally:
-            lease.let_run_out()  # stops the renewals without revoking the lease
+            # Stop the renewals without revoking the lease.
+            lease.let_run_out()
 
     async def _get(self, key: str) -> KeyValue | None:
         with self._history.call("get", key, client=self.name) as call:
