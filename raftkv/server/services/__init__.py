@@ -43,11 +43,17 @@ from raftkv.server.watch.seek_timer import SeekTimer
 HEALTH_NAME = "grpc.health.v1.Health"
 """gRPC's health service. It shares the server with these services, but is implemented in `raftkv.server.health`."""
 SMALL_RESPONSES_BYTES = 64 << 20
-"""The room that is left for other responses beside one of the largest size."""
+"""The memory that unsent responses may use beyond `max_response_bytes`, so that small responses still fit beside one
+response of the maximum size.
+"""
 
 
 class Services:
-    """The running services of one node: the standard ones, and one from each factory. `server` has not started yet."""
+    """The running gRPC services of one node.
+
+    The constructor registers the standard services, and one more service from each of `service_factories`, with
+    `server`, which must not have started yet.
+    """
 
     def __init__(self, server: MethodServer, node: NodeApi, *service_factories: Callable[[Access], Service]) -> None:
         admission = Admission(node.config, node.environment)
@@ -66,7 +72,8 @@ class Services:
             self._background_reads.start_in_thread,
             node.exit_fatal,
             LOOP_REVISIONS_MAX,
-            on_watched=node.local_readers.set_watched,  # a node with watches must learn of each commit at once
+            # A node that has watches must learn of each commit at once.
+            on_watched=node.local_readers.set_watched,
             revision_bytes_max=config.max_response_bytes,
             make_room=self.buffers.outgoing.make_room,
             seek_cost=SeekTimer(node.clock, node.environment.thread_clock).cost_of,
@@ -107,7 +114,8 @@ class Services:
         )
         for service in all_services:
             registry.add(server, service)
-        registry.add(server, cluster.raftkv_only_service())  # MemberReplace, which etcd does not have
+        # This service holds only MemberReplace, which etcd does not have.
+        registry.add(server, cluster.raftkv_only_service())
         self.names = tuple(name for service in all_services for name in service.names)
         """The full names of all services, raftkv's and etcd's."""
         # Reflection lists only each service's first name, which is raftkv's. It cannot describe the etcd names,
@@ -121,7 +129,9 @@ class Services:
         server.add_registered_method_handlers(reflection.SERVICE_NAME, {"ServerReflectionInfo": reflect})
 
     def _on_applied(self) -> None:
-        self._access.on_applied()  # must run first, so that a watch that has lost its permission gets no changes
+        # Permissions are rechecked before changes are delivered, so that a watch that has lost its permission gets no
+        # further changes.
+        self._access.on_applied()
         self.watches.deliver_changes()
         self.watch_service.on_applied()
 

@@ -19,8 +19,10 @@ from raftkv.server.observe.measures import Histogram, Measures
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.services.methods import Context, Service, ServiceMethod
 
-INTERVAL_S = 0.1  # the interval between reports
-SLOW_INTERVAL_S = 0.5  # the interval if the client asks for fewer reports
+INTERVAL_S = 0.1
+"""The interval between two reports."""
+SLOW_INTERVAL_S = 0.5
+"""The interval between two reports if the client asks for fewer reports."""
 DELAY_AFTER_EVENT_S = 0.02
 """An event triggers a report after this delay. The delay lets related events join the same report, and keeps the work
 of reporting from slowing an election."""
@@ -39,7 +41,8 @@ def seconds_to_next_multiple(interval_s: float, now: float) -> float:
 
     All nodes therefore report at the same moments, which makes their log indexes comparable.
     """
-    margin_s = 0.01  # the margin keeps a slightly early timer from firing twice
+    # The margin keeps a slightly early timer from firing twice.
+    margin_s = 0.01
     return interval_s + margin_s - (now + margin_s) % interval_s
 
 
@@ -104,7 +107,8 @@ class ActivityService:
         facts_due_at = 0.0
         with self._activity.subscribe() as subscription:
             while True:
-                caller.check_root()  # the permission may have been revoked since the call began
+                # Check before each report, because the permission may have been revoked since the call began.
+                caller.check_root()
                 report = self._report(subscription)
                 report.writes.extend(writes.take())
                 report.reads.extend(reads.take())
@@ -116,18 +120,21 @@ class ActivityService:
                 yield report.SerializeToString()
                 pause_s = seconds_to_next_multiple(interval_s, self._node.environment.wall_clock())
                 timer = loop.call_later(pause_s, subscription.report_due.set)
-                await subscription.report_due.wait()  # set by the timer, or earlier by an event
+                # `report_due` is set by the timer, or earlier if the node records an event, such as an election.
+                await subscription.report_due.wait()
                 timer.cancel()
                 if subscription.events:
                     await asyncio.sleep(DELAY_AFTER_EVENT_S)
 
     def _facts(self) -> NodeFacts:
-        import psutil  # imported lazily to save startup time and memory on nodes that nobody watches
+        # psutil is imported lazily, to save startup time and memory on nodes whose activity nobody follows.
+        import psutil
 
         config = self._node.config
         scrub = self._node.scrub.report()
         settings = {name: str(getattr(config, name)).lower() for name in SHARED_SETTINGS}
-        settings["auth_token"] = config.auth_token.partition(",")[0].strip()  # the rest names key files
+        # Report only the token type. The rest of the setting, after the first comma, names key files.
+        settings["auth_token"] = config.auth_token.partition(",")[0].strip()
         return NodeFacts(
             resident_bytes=psutil.Process().memory_info().rss,
             certificate_expiries={
@@ -155,8 +162,10 @@ class ActivityService:
         raft = self._activity.raft
         log = raft.log
         report = ActivityReport(
-            at=activity.clock(),  # `leader_since` and `written_at` use this clock too
-            incarnation=activity.incarnation,  # identifies this start of the node
+            # The times in `at`, `leader_since` and `written_at` all come from `activity.clock`.
+            at=activity.clock(),
+            # The incarnation identifies this start of the node.
+            incarnation=activity.incarnation,
             role=raft.role.value,
             leader=raft.leader,
             leader_since=activity.leader_since,
@@ -166,7 +175,8 @@ class ActivityService:
             log_terms=[
                 log.term(index) or 0 for index in range(max(log.first, log.last - LOG_TERMS_REPORTED + 1), log.last + 1)
             ],
-            written_at=activity.last_write_at,  # when this node last applied a write
+            # `written_at` is the time at which this node last applied a write.
+            written_at=activity.last_write_at,
             events=subscription.events,
             not_serving=sorted(node.not_serving_reasons),
             connected=filter(self._has_stream, raft.conf.members()),

@@ -43,7 +43,8 @@ class RateLimiter:
         Raises:
             TooManyRequests: the caller has exceeded a rate. The request was not counted.
         """
-        account = caller.rate_limit_key  # the user id, or the IP address if there is no user
+        # The account is the user ID, or the IP address if there is no user.
+        account = caller.rate_limit_key
         # `wait_s` returns the time until the account's bucket holds a token; 0 if it holds one already.
         requests_wait_s = self._requests.wait_s(account)
         bytes_wait_s = self._bytes.wait_s(account)
@@ -69,7 +70,7 @@ class RateLimiter:
         return max(self._requests.wait_s(account) if requests else 0.0, self._bytes.wait_s(account))
 
     async def charge_and_throttle(self, caller: Caller, size: int, requests: int = 0) -> None:
-        """Call `charge_message`, and sleep for as long as it says."""
+        """Count a message with `charge_message`, and sleep for the pause that the caller's rate limits require."""
         if wait_s := self.charge_message(caller, size, requests):
             await asyncio.sleep(wait_s)
 
@@ -86,8 +87,9 @@ class Admission:
         # Reads may use only part of the in-flight limit.
         self.inflight_reads = InflightShare(self.inflight, clock, uniform, kind="inflight_reads")
         self.intake_budget = Budget(budgets.INTAKE_PER_ITERATION)
-        """Limits how many requests from session streams go through steps 1 and 2 in one iteration. A *session stream*
-        is the gRPC stream over which raftkv's SDK sends its requests."""
+        """Limits how many requests from session streams are checked against the in-flight and rate limits in one
+        event-loop iteration. A *session stream* is the gRPC stream over which raftkv's SDK sends its requests.
+        """
         self.write_budget = Budget(budgets.WRITES_PER_ITERATION)
         self.read_budget = Budget(budgets.READS_PER_ITERATION)
         self.watch_budget = Budget(budgets.WATCHES_PER_ITERATION)
@@ -100,7 +102,8 @@ def to_session_error(error_status: ErrorStatus) -> SessionError:
         code=error_status.code.value[0],
         message=error_status.text,
         reason=error_status.name,
-        executed=error_status.executed,  # whether the request took effect: "no" or "unknown"
+        # `executed` says whether the request took effect: "no" or "unknown".
+        executed=error_status.executed,
         retry_after_ms=int(details.pop(RETRY_AFTER_TRAILER, 0)),
         more=details,  # the remaining trailers
     )

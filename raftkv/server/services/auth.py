@@ -60,7 +60,8 @@ class AuthService:
 
     def __init__(self, node: NodeApi, access: Access, passwords: Passwords) -> None:
         self._node = node
-        self._access = access  # identifies the caller of each request, and issues tokens
+        # `Access` identifies the caller of each request, and issues tokens.
+        self._access = access
         self._passwords = passwords
         self._limits = request_limits(node.config)
 
@@ -96,8 +97,9 @@ class AuthService:
     async def authenticate(self, raw: bytes, context: Context) -> bytes:
         """Exchange a name and a password for a token.
 
-        A member that is out of service logs in only root, who must be able to examine and defragment it. Other
-        users with the root role count only where a revocation of that role would arrive.
+        A node that is out of service still logs in root, who must be able to examine and defragment that node. It logs
+        in other users with the root role only if it still receives log entries, and so would learn that the role was
+        revoked. It logs in no other users.
         """
         request = pb.AuthenticateRequest.FromString(raw)
         verdict = self._node.verdict
@@ -109,7 +111,9 @@ class AuthService:
         except RequestError as error:
             if isinstance(error, TooManyRequests):
                 self._report_failure(request, context, "TOO_MANY_REQUESTS")
-            verdict.check()  # only a node with sound and current data may reject a login
+            # Only a node with healthy and current data may reject a login. A node that is out of service raises
+            # `OutOfService` in place of `error`.
+            verdict.check()
             raise
 
     async def _log_in(self, request: pb.AuthenticateRequest, context: Context) -> bytes:
@@ -123,7 +127,9 @@ class AuthService:
         is_current = True
         if self._node.verdict.offers < Needs.LOG:
             self._node.verdict.check(Needs.MEMBERSHIP)
-            is_current = False  # the other nodes reject the token if the password has changed since
+            # This node receives no log entries, so its copy of the password may be stale. If the password has changed,
+            # the other nodes reject the token that this node issues.
+            is_current = False
         elif request.allow_stale and self._node.machine.auth.enabled:
             is_current = await try_to_catch_up(self._node, deadline_of(context))
         else:
@@ -138,11 +144,14 @@ class AuthService:
         attempt = self._passwords.attempt(context.peer_address, request.name, user.password_hash)
         if not await self._passwords.check(attempt, request.password):
             self._report_failure(request, context, "AUTH_FAILED")
-            raise AuthFailed if is_current else NoLeader  # the password may be newer than this node's state
+            # If this node's state may be stale, the password may be correct but newer than that state. The client then
+            # gets `NoLeader`, and not `AuthFailed`.
+            raise AuthFailed if is_current else NoLeader
         return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
 
     def _report_failure(self, request: pb.AuthenticateRequest, context: Context, reason: str) -> None:
-        user = request.name if request.name in self._node.machine.auth.users else ""  # or it may be a password
+        # An unknown user name is not reported, because it may be a password that was typed in the wrong place.
+        user = request.name if request.name in self._node.machine.auth.users else ""
         self._access.refusals.add("Authenticate", reason, user=user, address=context.peer_address)
 
     async def status(self, raw: bytes, context: Context) -> bytes:
@@ -190,8 +199,8 @@ class AuthService:
     async def _read_auth_state(self, context: Context) -> tuple[Caller, AuthState]:
         """Wait until this node has applied all committed entries, then return the caller and the auth state.
 
-        The wait is skipped if there is no leader and the cluster has never had a restriction. A client that has a
-        password logs in before its first read. If that login waited for a leader, it would hold up the client's
+        The wait is skipped if there is no leader and the cluster has never had a user, role or quota. A client that has
+        a password logs in before its first read. If that login waited for a leader, it would hold up the client's
         serializable reads, which must work without a leader.
         """
         if self._node.leader or self._node.machine.has_had_restrictions:
@@ -239,8 +248,9 @@ class AuthService:
             return StoredUser(name=request.name)
         password = request.password
         if isinstance(request, pb.AuthUserChangePasswordRequest) and not password and not request.hashedPassword:
-            # As in etcd 3.5, no password is valid after a change to the empty one. One that nobody knows has that
-            # effect on nodes of every version. An empty hash would make the user certificate-only for good.
+            # As in etcd 3.5, no password is valid after a change to the empty password. Storing a random password that
+            # nobody knows has that effect on nodes of every version. Storing an empty hash would permanently restrict
+            # the user to logging in with a certificate.
             password = self._node.environment.random.randbytes(32).hex()
         # Instead of a password, the client may send its bcrypt hash as `hashedPassword`.
         password_hash = await self._passwords.hash(password, request.hashedPassword)

@@ -1,14 +1,15 @@
 """Serves reads of the state without blocking the event loop, which must keep sending heartbeats.
 
-A read begins on the event loop. If it costs too much (`TooMuchWork`), it is restarted in a thread, on a *view* of
-the database at that moment. Threaded reads share a pool of `THREADS` threads, so a flood of long reads delays
-only other long reads. A thread stops at its next step when the caller has gone.
+A read begins on the event loop. If it costs too much (`TooMuchWork`), it is restarted in a thread, on a *view* of the
+database at that moment. Threaded reads share a pool of `THREADS` threads, so a flood of long reads delays only other
+long reads. If the caller is cancelled, the thread stops at its next step.
 
 With LevelDB and 256-byte values, reading one key takes 3 to 4 µs, so `LOOP_COST_MAX` blocks the loop for half a
 millisecond. Using a thread adds about 90 µs.
 
-A thread builds up to `UNRESERVED_BYTES_MAX` of a response right away. It only measures a larger one, which is built
-once the memory for it is reserved. So a response beyond `max_response_bytes` is refused without ever being in memory.
+A thread builds a response of up to `UNRESERVED_BYTES_MAX` right away. A larger response is first only measured, and is
+built after the memory for it has been reserved. So a response that exceeds `max_response_bytes` is rejected without
+ever being in memory.
 """
 
 from __future__ import annotations
@@ -51,14 +52,19 @@ from raftkv.storage.errors import NodeFatal
 T = TypeVar("T")
 
 LOOP_COST_MAX = 256
-"""A read that costs more is not finished on the event loop. This is about 200 keys whose values are in the store, or
-2,000 that the index has encoded."""
+"""The highest cost of a read that runs on the event loop. A more expensive read is restarted in a thread.
+
+This cost covers about 200 keys whose values come from the database, or 2,000 keys that the index holds in encoded form.
+"""
 LOOP_BYTES_MAX = 2 << 20
 UNRESERVED_BYTES_MAX = 16 << 20
 FREE_RANGES = 4
 TXN_COST_MAX = 2_000_000
-"""If a transaction has more than `FREE_RANGES` ranges, they may hold about this many keys together.
-Otherwise a few kilobytes of request could keep every replica from applying anything else for hours."""
+"""The approximate number of keys that all ranges of a transaction may hold together, if it has more than `FREE_RANGES`
+ranges.
+
+Without this limit, a request of a few kilobytes could keep every replica from applying anything else for hours.
+"""
 
 THREADS = 2
 _WAITING = "waiting to build a response"
@@ -84,7 +90,9 @@ class BackgroundReads:
         self._executor = node.environment.executor(THREADS, "raftkv-reads")
         self._closing = False
         self._hashes: list[_RunningHash] = []
-        self._builders = asyncio.Semaphore(THREADS)  # so that few responses are built but not counted yet
+        # Limits how many responses are being built without a reservation, because their memory is not counted in
+        # `outgoing` yet.
+        self._builders = asyncio.Semaphore(THREADS)
 
     def close(self) -> None:
         """Refuse new reads and wait for running ones, because LevelDB must not be closed while a thread reads it."""
@@ -99,10 +107,10 @@ class BackgroundReads:
         The response reports this bound as `age_us`.
 
         Args:
-            context: the call, if the response goes straight to its connection.
+            context: the gRPC call to which the response will be sent, or None if the response stays within the node.
         Raises:
             Refused: FUTURE_REVISION or COMPACTED.
-            ResponseTooLarge: see `max_response_bytes`.
+            ResponseTooLarge: the response would exceed `max_response_bytes`.
         """
         with self._node.measures.ranges.timer(self._node.clock):
             return await self._range(request, context)
@@ -128,7 +136,9 @@ class BackgroundReads:
 
     def _if_it_fits(self, response: bytes, context: Context | None) -> bytes:
         if len(response) > SMALL_BYTES_MAX and not self._room.fits(len(response), context):
-            raise TooMuchWork  # a thread builds it again once there is room
+            # There is no memory for the response now. `TooMuchWork` makes the caller build it again in a thread, and
+            # wait for the memory.
+            raise TooMuchWork
         return response
 
     def single_key(self, request: RangeRequest) -> bytes:
@@ -138,7 +148,8 @@ class BackgroundReads:
             Refused: FUTURE_REVISION or COMPACTED.
         """
         node = self._node
-        # `timer` would slow down the most common read.
+        # Measure the duration by hand, because the context manager `durations.timer` would slow down this most common
+        # kind of read.
         durations = node.measures.ranges
         started_at = node.clock()
         try:
@@ -164,7 +175,8 @@ class BackgroundReads:
             fill_header(node, response.header)
             encoded = self._if_it_fits(response.SerializeToString(), context)
         except TooMuchWork:
-            response = TxnResponse()  # it must not stay in memory during the wait
+            # Drop the response that may have been built, so that it does not stay in memory while this call waits.
+            response = TxnResponse()
         else:
             node.measures.operations.add_txn(request, response, is_read_only=True)
             return encoded
@@ -177,7 +189,11 @@ class BackgroundReads:
         return await self._build(lazy_response, context)
 
     async def finish_write(self, lazy_response: LazyResponse, context: Context | None = None) -> Payload:
-        """Build the response of a write that has been applied. Every error says that it may have been."""
+        """Build the response of a write that has been applied.
+
+        Every `RequestError` from this method has `executed="unknown"`, so that the client does not assume that the
+        write had no effect.
+        """
         try:
             return await self._build(lazy_response, context)
         except ResponseTooLarge as error:
@@ -189,7 +205,12 @@ class BackgroundReads:
     def finish_write_later(
         self, lazy_response: LazyResponse, context: Context
     ) -> Callable[[], Coroutine[Any, Any, Payload]]:
-        """Return a function that calls `finish_write`, for a response that waits until the client reads again."""
+        """Return a function that calls `finish_write`, for a response that is built only when the client is ready for
+        it.
+
+        Until then, the response holds a database view. If the node preempts that view, the function raises
+        `TooManyRequests`.
+        """
 
         def preempt(_: NoRoom) -> None:
             lazy_response.reader = None
@@ -207,7 +228,9 @@ class BackgroundReads:
         return finish_now
 
     def may_be_too_much_work(self, request: TxnRequest) -> bool:
-        """Return whether a transaction must pass `check_work` before it is proposed."""
+        """Return whether a transaction's ranges may be too costly, so that it must pass `check_work` before its
+        proposal.
+        """
         with contextlib.suppress(TooMuchWork):
             if len(txn.ranges_of(request)) > FREE_RANGES:
                 finish(txn.rehearse(self._node.machine.reader(), request), LOOP_COST_MAX)
@@ -228,7 +251,11 @@ class BackgroundReads:
             raise InvalidField("txn", problem) from None
 
     async def lease_keys(self, lease: int, field_number: int, context: Context | None) -> list[bytes]:
-        """Return the keys of a lease, encoded as a repeated field. Raise ResponseTooLarge if there are too many."""
+        """Return the keys attached to a lease, encoded as the repeated protobuf field `field_number`.
+
+        Raises:
+            ResponseTooLarge: the keys would exceed `max_response_bytes`.
+        """
         reader = self._view_reader()
 
         def encode(bytes_max: int, kept_bytes_max: int) -> Steps[tuple[list[bytes] | None, int]]:
@@ -249,14 +276,17 @@ class BackgroundReads:
         return await self._within_budget(encode, context)
 
     async def lease_list(self, encode: Callable[[], bytes], size: int, context: Context) -> bytes:
-        """Run `encode` in a thread, once there is room for its result of about `size` bytes."""
+        """Run `encode` in a thread and return its result. If the estimated `size` is large, first
+        reserve the memory.
+        """
         async with self._room.reserve(size, context) if size > SMALL_BYTES_MAX else contextlib.nullcontext():
             return await asyncio.wrap_future(self._submit(encode))
 
     async def _build(self, lazy_response: LazyResponse, context: Context | None) -> Payload:
         reader = lazy_response.reader
         assert reader is not None, "only the node that answers builds a response"
-        fill_header(self._node, lazy_response.response.header)  # the node must not be accessed from the thread
+        # Fill in the header now, because the node must not be accessed from the thread.
+        fill_header(self._node, lazy_response.response.header)
 
         def encode(bytes_max: int, kept_bytes_max: int) -> Steps[tuple[list[bytes] | None, int]]:
             encoder = Encoder(bytes_max, kept_bytes_max)
@@ -267,7 +297,12 @@ class BackgroundReads:
     async def _within_budget(
         self, encode: Callable[[int, int], Steps[tuple[list[bytes] | None, int]]], context: Context | None
     ) -> list[bytes]:
-        """Run `encode(bytes_max, kept_bytes_max)`, which returns the pieces (None if not kept) and their size."""
+        """Build a response in a thread, within the node's limits on memory for responses, and return its parts.
+
+        `encode(bytes_max, kept_bytes_max)` returns the parts and their total size. It raises `TooLarge` if the size
+        exceeds `bytes_max`, and returns None for the parts if the size exceeds `kept_bytes_max`. If the parts are None
+        or do not fit into memory now, `encode` runs again after the memory has been reserved.
+        """
         cost = 1 if context is None else context.response_cost
         bytes_max = self._node.config.max_response_bytes // cost
         try:
@@ -293,11 +328,17 @@ class BackgroundReads:
         return parts
 
     def _while_waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Mark a wait during which the caller holds a view."""
+        """Return a context manager for a wait during which the caller holds a database view.
+
+        If the view keeps too much disk space or memory in use, the node interrupts the wait with `NoRoom`.
+        """
         return self._node.disk_budget.long_reads.interruptible(_WAITING)
 
     def _view_reader(self) -> Reader:
-        """Return a reader of the current state for any thread. Its view is released together with the reader."""
+        """Return a reader on a view of the current state, which may be used in any thread.
+
+        The view is released when the reader is garbage collected.
+        """
         machine = self._node.machine
         return machine.reader(machine.view())
 
@@ -329,14 +370,16 @@ class BackgroundReads:
         running = _RunningHash()
 
         def read(reader: Reader) -> HashKVResult:
-            steps = hashing.hash_kv_steps(reader, revision, HASH_STEP_RECORDS)  # its return value is the checksum
+            # The generator returns the checksum, which arrives in its `StopIteration`.
+            steps = hashing.hash_kv_steps(reader, revision, HASH_STEP_RECORDS)
             while running.is_wanted:
                 try:
                     next(steps)
                 except StopIteration as stop:
                     result: HashKVResult = stop.value
                     return result
-                self._check_open()  # give up if `close` was called, so that it need not wait for the whole checksum
+                # Give up if `close` was called, so that `close` need not wait for the whole checksum.
+                self._check_open()
                 running.records += HASH_STEP_RECORDS
             raise Stopping
 
@@ -344,16 +387,20 @@ class BackgroundReads:
         try:
             return await self.in_thread(read)
         finally:
-            running.is_wanted = False  # or the hashes of callers that gave up would occupy all threads
+            # Make the thread stop. Otherwise the hashes of callers that have given up would occupy all threads.
+            running.is_wanted = False
             self._hashes.remove(running)
 
     @property
     def hashed_records(self) -> int:
-        """About how many keys and changes the running calls of `hash_kv` have read."""
+        """The approximate number of keys and changes that the running calls of `hash_kv` have read so far."""
         return sum(running.records for running in self._hashes)
 
     async def count_keys(self) -> None:
-        """Count the keys of a state that does not know their number. From then on, the state keeps track."""
+        """Count all keys in a thread, to initialize the state machine's `key_count` when that number is unknown.
+
+        From then on, the state machine keeps the number up to date.
+        """
         finish_count = self._node.machine.key_count.begin_count()
         reader = self._view_reader()
         try:
@@ -384,7 +431,8 @@ class BackgroundReads:
         def release_view() -> None:
             if next_chunk is None:
                 close_view()
-            else:  # the thread may still be reading a chunk
+            else:
+                # The thread may still be reading a chunk, so close the view only when that read is done.
                 next_chunk.add_done_callback(close_view)
 
         def preempt(error: NoRoom) -> None:
@@ -395,7 +443,8 @@ class BackgroundReads:
         try:
             while not errors:
                 next_chunk = self._submit(lambda: next(chunks))
-                with node.measures.ranges.timer(node.clock):  # each chunk counts as a range
+                # In the metrics, each chunk counts as one range read.
+                with node.measures.ranges.timer(node.clock):
                     chunk = await asyncio.wrap_future(next_chunk)
                 if is_last := chunk.HasField("header"):
                     fill_header(node, chunk.header)
@@ -426,7 +475,8 @@ class BackgroundReads:
         except Stopping:
             view.close()
             raise
-        future.add_done_callback(lambda _: view.close())  # also runs if the read is cancelled before it begins
+        # The callback also closes the view if the read is cancelled before it begins.
+        future.add_done_callback(lambda _: view.close())
         return future
 
     def _submit(self, call: Callable[[], T]) -> concurrent.futures.Future[T]:
@@ -436,7 +486,8 @@ class BackgroundReads:
 
         try:
             return self._executor.submit(call_unless_closing)
-        except RuntimeError as error:  # `close` has shut down the threads
+        except RuntimeError as error:
+            # The executor raises this error after `close` has shut down its threads.
             raise Stopping from error
 
     def _check_open(self) -> None:
@@ -473,7 +524,8 @@ def _chunks(reader: Reader, request: RangeRequest) -> Generator[RangeResponse, N
 def _keys_in_range(reader: Reader, request: RangeRequest, revision: int) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over (key, encoded metadata) for the requested keys. Metadata holds revisions, version and lease."""
     if request.range_end:
-        start, stop = key_interval(request.key, request.range_end)  # the half-open range [start, stop)
+        # The requested keys are those in the half-open interval [start, stop).
+        start, stop = key_interval(request.key, request.range_end)
         return reader.walk(start, stop, revision)
     key_meta = reader.find_key_meta(request.key, revision)
     return iter(() if key_meta is None else ((request.key, key_meta),))

@@ -17,12 +17,14 @@ from __future__ import annotations
 WRITES_PER_ITERATION = 256
 READS_PER_ITERATION = 128
 WATCHES_PER_ITERATION = 64
-"""The budget for creating watches. Each new watch costs `CALL_COST`."""
+"""The budget for creating watches in one event-loop iteration. Each new watch costs `CALL_COST` units
+of this budget.
+"""
 INTAKE_PER_ITERATION = 1_024
 """The budget for *intake*: checking a session-stream request against the rate limits and the limit on in-flight
 requests. A check is very cheap. This budget must far exceed the others. Otherwise an overload would build a queue of
 unchecked requests, which the node should have rejected."""
 CALL_COST = 4
-"""What a request takes from the write or read budget if it arrives as a separate gRPC call."""
+"""The cost that a request charges to the write or read budget if it arrives as a separate gRPC call."""
 MESSAGE_COST = 4
 """The cost of one message on a session stream, in addition to the requests in the message."""

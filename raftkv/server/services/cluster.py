@@ -41,7 +41,8 @@ class ClusterService:
     def __init__(self, node: NodeApi, access: Access) -> None:
         self._access = access
         self._node = node
-        self._changes = MemberChanges(node)  # has the handlers that execute the changes on the leader
+        # `MemberChanges` has the handlers that execute membership changes on the leader.
+        self._changes = MemberChanges(node)
 
     def service(self) -> Service:
         """Return the definition of the etcd-compatible methods, registered under raftkv's and etcd's service names."""
@@ -80,7 +81,8 @@ class ClusterService:
             # Wait until this node has applied everything that is committed.
             await self._node.read_barrier(deadline_of(context))
         response = MemberListResponse(members=members_to_wire(self._node), history=self._node.history_id)
-        fill_header(self._node, response.header)  # as in etcd, this header has no revision
+        # As in etcd, this header has no revision.
+        fill_header(self._node, response.header)
         return response.SerializeToString()
 
     def _make_handler(self, name: str) -> Callable[[bytes, Context], Awaitable[bytes]]:
@@ -99,28 +101,33 @@ class ClusterService:
             retry_deadline = min(retry_deadline, deadline)
         while True:
             node.verdict.check()
-            last_error: Exception = NoLeader()  # raised if there is no time left to retry
+            # `last_error` is raised if there is no time left to retry.
+            last_error: Exception = NoLeader()
             try:
                 if node.leader == node.node_id:
                     caller.check_root()
                     return await self._changes.handlers_by_method[method_name](raw, retry_deadline)
-                if node.leader:  # 0 while no leader is known
+                # `node.leader` is 0 while no leader is known.
+                if node.leader:
                     # The leader does not check the permissions of a forwarded request. So this node checks them, after
                     # `read_barrier` has brought its users and roles up to date.
                     await node.read_barrier(retry_deadline)
                     caller.check_root()
                     response = await node.members.ask_leader(method_name, raw, retry_deadline)
-                    with contextlib.suppress(RequestError):  # the barrier fails if the change has removed this node
+                    # Ignore a failed read barrier, which occurs if the change has removed this node from the cluster.
+                    with contextlib.suppress(RequestError):
                         await node.read_barrier(min(retry_deadline, loop.time() + CATCH_UP_S))
                     return response + self._encode_local_header()
             except _RETRYABLE_ERRORS as error:
                 last_error = error
-            except RelayedError as error:  # the leader returned an error, whose gRPC status is attached
-                # A retry is safe only if the change certainly did not take effect.
+            except RelayedError as error:
+                # The leader returned an error, whose gRPC status is in `error.status`. A retry is safe only if the
+                # change certainly did not take effect.
                 if error.status.name not in _RETRYABLE_ERROR_NAMES or error.status.executed != "no":
                     raise
                 last_error = error
-            except OSError:  # the leader could not be reached, so nothing was sent
+            except OSError:
+                # The leader could not be reached, so nothing was sent.
                 last_error = RequestTimeout(executed="no")
             if loop.time() + RETRY_S >= retry_deadline:
                 raise last_error

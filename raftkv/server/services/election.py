@@ -46,7 +46,8 @@ class ElectionService:
     def __init__(self, node: NodeApi, access: Access, queue: LockQueue) -> None:
         self._node = node
         self._access = access
-        self._queue = queue  # candidates queue for a name just as waiters queue for a lock
+        # Candidates queue for a name just as waiters queue for a lock.
+        self._queue = queue
         self.observers = CallPool("election_observers", OBSERVERS_MAX, OBSERVER_BYTES_MAX)
 
     def service(self) -> Service:
@@ -81,7 +82,8 @@ class ElectionService:
         request = CampaignRequest.FromString(raw)
         caller = self._access.caller(context)
         try:
-            with self._queue.waiters.hold(caller.rate_limit_key, len(raw)):  # enforces the limits on waiting calls
+            # `hold` enforces the node's limits on the number and size of waiting calls.
+            with self._queue.waiters.hold(caller.rate_limit_key, len(raw)):
                 held_key = await self._queue.acquire(
                     caller, request.name, request.lease, request.value, deadline_of(context)
                 )
@@ -93,7 +95,8 @@ class ElectionService:
         leader.key = held_key.key
         leader.rev = held_key.create_revision
         leader.lease = held_key.lease
-        response.header.revision = held_key.revision  # the revision at which the key was found to be the oldest
+        # Report the revision at which the caller's key was found to be the oldest in the queue.
+        response.header.revision = held_key.revision
         fill_header(self._node, response.header)
         return response.SerializeToString()
 
@@ -144,8 +147,10 @@ class ElectionService:
             # The listener delivers key changes. It raises an error if the caller's read permission is revoked.
             with self._queue.listen(lambda: caller.check_read(*queue_key_range(name))) as listener:
                 try:
-                    if leader_kv is None:  # wait until a client campaigns
-                        listener.add(*queue_key_range(name), revision + 1)  # watch the range from this revision on
+                    if leader_kv is None:
+                        # Nobody is elected, so watch the candidates' keys from the next revision on, until a client
+                        # campaigns.
+                        listener.add(*queue_key_range(name), revision + 1)
                         while (await listener.next()).event.type == Event.DELETE:
                             pass
                         continue
@@ -153,7 +158,9 @@ class ElectionService:
                     listener.add(leader_kv.key, leader_kv.key + b"\0", revision + 1)
                     while (change := await listener.next()).event.type == Event.PUT:
                         yield self._leader_response(change.event.kv, change.revision)
-                except HistoryGone:  # the changes were compacted, so start over from the current leader
+                except HistoryGone:
+                    # The changes are no longer available, for example after a compaction, so start over from the
+                    # current leader.
                     continue
 
     async def resign(self, raw: bytes, context: Context) -> bytes:
@@ -164,7 +171,8 @@ class ElectionService:
             raise LeaderNotGiven
         leader = request.leader
         response = ResignResponse()
-        create_revision = leader.rev or _NO_SUCH_REVISION  # with 0, `release` would delete the key unconditionally
+        # Avoid a create_revision of 0, with which `release` would delete the key unconditionally.
+        create_revision = leader.rev or _NO_SUCH_REVISION
         _, response.header.revision = await self._queue.release(
             caller, leader.key, create_revision, deadline_of(context)
         )

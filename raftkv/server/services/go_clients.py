@@ -1,10 +1,11 @@
-"""Sends etcd's Go client on to another node.
+"""Makes etcd's Go client move to another node when this node cannot serve it.
 
-That client uses its endpoints in turn, and ignores their health. After UNAVAILABLE it repeats most reads and reopens
-its streams. It repeats any other call only if the message is one of two that mean that nothing was sent. So a node that
-is out of service gives it such a message, and a stuck one refuses the calls that would only time out.
+That client uses its endpoints in rotation, and ignores their health. After UNAVAILABLE, it retries most reads and
+reopens its streams. It retries any other call only if the error message is one of two that mean that nothing was sent.
+So a node that is out of service responds with such a message (`NOT_SENT`). A node that is *stuck*, which is a follower
+whose own linearizable reads do not complete, rejects the calls that would only time out.
 
-Behind a balancer, the client has one connection, which it replaces only after a GOAWAY.
+Behind a load balancer, the client has one connection, which it replaces only after an HTTP/2 GOAWAY.
 """
 
 from __future__ import annotations
@@ -24,18 +25,28 @@ from raftkv.server.node_api import NodeApi
 
 NOT_SENT: Final = "there is no connection available"
 ATTEMPTS: Final = 100
-"""The client gives up after this many."""
+"""The number of attempts after which etcd's Go client gives up on a call."""
 GOAWAY_DELAY_S: Final = 1.0
 GOAWAYS_PER_S: Final = 50
-"""A client that lists this node's own address comes straight back, with another TLS handshake."""
+"""The maximum rate of GOAWAY frames.
+
+The rate is limited because a client that has this node's own address as an endpoint reconnects at once, which costs
+another TLS handshake.
+"""
 GOAWAYS_PENDING_MAX: Final = 1000
 
 _LOCAL: Final = frozenset(("Status", "Defragment", "Hash", "HashKV", "MoveLeader", "Downgrade"))
-"""These are meant for one node."""
+"""The methods that are meant for one particular node, so the client should not retry them on another node."""
 _REPEATED_ANYWAY: Final = frozenset(("Range", "MemberList", "Alarm"))
-"""These keep the message with the reason, for `etcdctl endpoint health` and the like."""
+"""The methods that the Go client retries whatever the error message is.
+
+Their errors keep the message that states the real reason, which commands such as `etcdctl endpoint health` show.
+"""
 _KNOW_THEIR_OUTCOME: Final = frozenset(("Put", "DeleteRange", "Txn", "Lock", "Campaign"))
-"""Other writes may have several steps, of which an error describes only the last."""
+"""The writes for which `executed="no"` in an error holds for the whole call, even after the handler has started.
+
+Other writes may have several steps, and their error describes only the last step.
+"""
 
 
 def is_go_client(context: Context) -> bool:
@@ -44,7 +55,11 @@ def is_go_client(context: Context) -> bool:
 
 
 def repeatable(status: ErrorStatus, method: str, *, has_begun_write: bool) -> ErrorStatus:
-    """Reword the `OutOfService` of a unary call so that the client repeats it, if it certainly was not proposed."""
+    """Return `status` with the message `NOT_SENT`, which makes the Go client retry a unary call after `OutOfService`.
+
+    The original message moves to a trailer. Return `status` unchanged if the call may have been proposed to Raft, or if
+    `method` is in `_LOCAL` or `_REPEATED_ANYWAY`.
+    """
     is_certain = status.executed == "no" and (not has_begun_write or method in _KNOW_THEIR_OUTCOME)
     if not is_certain or method in _LOCAL or method in _REPEATED_ANYWAY:
         return status
@@ -52,7 +67,7 @@ def repeatable(status: ErrorStatus, method: str, *, has_begun_write: bool) -> Er
 
 
 def needs_leader(method: str, request: bytes) -> bool:
-    """Return whether a unary call waits for the leader."""
+    """Return whether a unary call needs the Raft leader, as writes and linearizable reads do."""
     if method == "Range":
         return not RangeRequest.FromString(request).serializable
     if method == "Txn":
@@ -64,20 +79,30 @@ def needs_leader(method: str, request: bytes) -> bool:
 
 
 def stream_would_stall(method: str, verdict: Verdict) -> bool:
-    """Return whether to refuse a new stream. Renewals need no entries, and their client may know no other node."""
+    """Return whether a new stream should be rejected, because this node is a follower that makes no progress.
+
+    LeaseKeepAlive is still accepted if the node is merely behind in the log. Renewals need no log entries, and the
+    client may know no other node.
+    """
     return bool(verdict.stuck) and not (method == "LeaseKeepAlive" and verdict.stuck == BEHIND)
 
 
 def awaits_events(method: str, context: Context) -> bool:
-    """Return whether this is a stream of the Go client on which a stuck node looks the same as a quiet cluster."""
+    """Return whether the call is a Watch or Observe stream of etcd's Go client.
+
+    On such a stream, the client cannot tell a node that makes no progress from a cluster in which nothing changes.
+    """
     return method in ("Watch", "Observe") and is_go_client(context)
 
 
 async def refuse_if_still_stuck(node: NodeApi) -> None:
-    """Refuse after a pause, so that a client without another node keeps trying as long as its call would have waited.
+    """Pause briefly, and then reject the call unless the node has recovered.
+
+    The pause spreads the Go client's `ATTEMPTS` retries over `request_timeout_s`. A client that knows no other node
+    therefore keeps trying for as long as its call would have waited.
 
     Raises:
-        OutOfService: the node has not recovered meanwhile.
+        OutOfService: the node is still stuck, or is out of service.
     """
     await asyncio.sleep(node.config.request_timeout_s / ATTEMPTS)
     if reason := node.verdict.stuck or node.verdict.out_of_service:
@@ -85,15 +110,18 @@ async def refuse_if_still_stuck(node: NodeApi) -> None:
 
 
 class GoAways:
-    """Sends GOAWAY to clients that were refused, at a bounded rate. Their calls in flight may finish."""
+    """Sends an HTTP/2 GOAWAY, at a limited rate, to the connections of clients whose calls this node has rejected.
+
+    A GOAWAY makes the client reconnect. Calls that are in flight on the old connection may still finish.
+    """
 
     def __init__(self, node: NodeApi) -> None:
         self._node = node
-        self._pending: set[str] = set()  # the addresses of connections
+        self._pending: set[str] = set()  # client addresses
         self._last_at = 0.0
 
     def schedule(self, context: Context) -> None:
-        """Send the call's connection away, unless the node recovers first."""
+        """Schedule a GOAWAY for the call's connection. The GOAWAY is not sent if the node has recovered by then."""
         if context.peer_address not in self._pending and len(self._pending) < GOAWAYS_PENDING_MAX:
             self._pending.add(context.peer_address)
             loop = asyncio.get_running_loop()

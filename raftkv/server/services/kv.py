@@ -62,10 +62,13 @@ class KVService:
     def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads, quota: StorageQuota) -> None:
         self._node = node
         self._access = access
-        self._reads = reads  # reads this node's state, in a thread if necessary
-        self._quota = quota  # refuses requests if space runs out, or if the nodes' data differs ("corrupt")
+        # `BackgroundReads` reads this node's state, in a thread if necessary.
+        self._reads = reads
+        # `StorageQuota` rejects requests if space runs out, or if the nodes' data differs (the CORRUPT alarm).
+        self._quota = quota
         self._limits = request_limits(node.config)
-        self._put_response = PutResponse()  # reused for each put without `prev_kv`, to save an allocation
+        # This message is reused for each put without `prev_kv`, to save an allocation.
+        self._put_response = PutResponse()
 
     def service(self) -> Service:
         """Return the service for registration with the gRPC server."""
@@ -94,7 +97,7 @@ class KVService:
         if not request.serializable:
             await self._node.read_barrier(deadline_of(context))
         else:
-            # Ask the leader to announce each commit to this node at once, so that such local reads stay fresh.
+            # Ask the leader to announce each commit to this node at once, so that serializable reads stay fresh.
             self._node.local_readers.on_read()
         caller.check_read(request.key, request.range_end)
 
@@ -227,8 +230,10 @@ class KVService:
         return await self._reads.txn(request, context)
 
     async def check_work(self, caller: Caller, request: TxnRequest, deadline: float | None) -> None:
-        """Refuse a transaction that would keep the replicas busy for too long; see `BackgroundReads.check_work`."""
-        await caller.check_with_catch_up(partial(caller.check_txn_keys, request), deadline)  # the error tells of keys
+        """Reject a transaction that would keep the replicas busy for too long; see `BackgroundReads.check_work`."""
+        # Check the permissions first, because the error from `check_work` reveals something about the keys in the
+        # ranges.
+        await caller.check_with_catch_up(partial(caller.check_txn_keys, request), deadline)
         await self._reads.check_work(request)
 
     async def finish_compact(self, raw: bytes, result: Result, deadline: float | None) -> bytes:
@@ -265,7 +270,12 @@ class KVService:
         return result.SerializeToString()
 
     async def _wait_for_sweep(self, deadline: float | None) -> None:
-        """Without a deadline, wait for as long as the sweep advances."""
+        """Wait until this node has removed the compacted revisions from its disk, which is called the *sweep*.
+
+        Raises:
+            RequestTimeout: the deadline has passed or, if there is no deadline, the sweep has not advanced for
+                `request_timeout_s`.
+        """
         loop = asyncio.get_running_loop()
         last_position = None
         wait_until = 0.0

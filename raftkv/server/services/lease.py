@@ -53,11 +53,11 @@ from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.validate import check_lease_grant, check_size
 
 MIN_TTL_IN_ELECTION_TIMEOUTS = 3
-"""A TTL is at least this many election timeouts, so that a failover alone never makes a lease expire."""
+"""The minimum TTL of a lease, in election timeouts. It ensures that a failover alone never makes a lease expire."""
 NEGATIVE_IDS_FEATURE_LEVEL = 2
 """The first feature level (version of the log entry format) that allows negative lease ids."""
 LEASES_MAX = 1_000_000
-"""The limit on the leases of the cluster. Every node keeps all of them in memory."""
+"""The limit on the number of leases in the cluster. Every node keeps all leases in memory."""
 PENDING_KEEP_ALIVES_MAX = 4_096
 """The node stops reading from a stream while that stream has this many keepalives in flight."""
 REQUESTED_LOCKS_MAX = 256
@@ -69,12 +69,15 @@ class LeaseService:
     def __init__(self, node: NodeApi, access: Access, quota: StorageQuota, reads: BackgroundReads) -> None:
         self._node = node
         self._access = access
-        self._quota = quota  # refuses requests if there is no space left or the nodes disagree about the data
-        self._reads = reads  # reads this node's state, in a thread if necessary
+        # `StorageQuota` rejects requests if there is no space left or the nodes disagree about the data.
+        self._quota = quota
+        # `BackgroundReads` reads this node's state, in a thread if necessary.
+        self._reads = reads
         self._limits = request_limits(node.config)
         self._ttl_ms_min = max(TTL_MS_MIN, MIN_TTL_IN_ELECTION_TIMEOUTS * node.config.election_ms)
         self.pool = ReplicatedPool("leases_max", LEASES_MAX, lambda: node.machine.leases, node.clock)
-        self._requested_locks: set[bytes] = set()  # the names in grants since the last result of joining a lock
+        # The names of the locks that lease grants have asked to join since the last call of `encode_lock_result`.
+        self._requested_locks: set[bytes] = set()
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -100,9 +103,11 @@ class LeaseService:
         while True:
             result = await caller.propose(CommandKind.LEASE_GRANT, payload, deadline)
             id_exists = isinstance(result, Refusal) and result.code is RefusalCode.LEASE_EXISTS
-            if not id_exists or LeaseGrantRequest.FromString(raw).ID:  # an id chosen by the client is never replaced
+            # Retry only if a random ID was already in use. An ID that the client has chosen is never replaced.
+            if not id_exists or LeaseGrantRequest.FromString(raw).ID:
                 return self.encode_result(result)
-            payload = self.build_grant_command(caller, raw)  # the random id is in use, so retry with a new one
+            # The random ID is in use, so retry with a new random ID.
+            payload = self.build_grant_command(caller, raw)
 
     async def revoke(self, raw: bytes, context: Context) -> bytes:
         """Revoke a lease and delete its keys."""
@@ -115,8 +120,10 @@ class LeaseService:
         node = self._node
         caller = self._access.caller(stream.context)
         pending_renewals: deque[asyncio.Future[LeaseTimeLeft]] = deque()
-        state_changed = asyncio.Event()  # set when `pending_renewals` or `input_closed` changes
-        input_closed = False  # whether the client has half-closed the stream
+        # This event is set when `pending_renewals` or `input_closed` changes.
+        state_changed = asyncio.Event()
+        # `input_closed` becomes True when the client has half-closed the stream.
+        input_closed = False
 
         async def send_responses() -> None:
             while True:
@@ -138,7 +145,7 @@ class LeaseService:
                     request = LeaseKeepAliveRequest.FromString(raw)
                     # A failed permission check is repeated once this node has caught up with the leader.
                     await caller.check_with_catch_up(partial(caller.check_may_renew, request.ID), deadline=None)
-                    # `ask_lease` sends the renewal to the leader, and returns a future for the answer.
+                    # `ask_lease` sends the renewal to the leader, and returns a future for the leader's response.
                     pending_renewals.append(
                         node.ask_lease(request.ID, renew=True, deadline=deadline_of(stream.context))
                     )
@@ -150,7 +157,8 @@ class LeaseService:
                 state_changed.set()
         finally:
             for future in pending_renewals:
-                node.abandon(future)  # the leader's answer is no longer needed
+                # The stream has ended, so the leader's response to this renewal is no longer needed.
+                node.abandon(future)
 
     async def time_to_live(self, raw: bytes, context: Context) -> Payload:
         """Return a lease's remaining time and, if requested, its keys."""
@@ -160,12 +168,14 @@ class LeaseService:
         return await self.encode_time_to_live(caller, request, time_left, context)
 
     async def ask_time_left(self, request: LeaseTimeToLiveRequest, deadline: float | None) -> LeaseTimeLeft:
-        """The part of `time_to_live` that waits for the leader."""
+        """Ask the leader for the lease's remaining time. This is the first half of `time_to_live`."""
         node = self._node
         future = node.ask_lease(request.ID, renew=False, deadline=deadline)
         try:
             if request.keys:
-                await node.read_barrier(deadline)  # the keys are read locally, so first apply all committed entries
+                # The lease's keys are read from this node's state, so first wait until all committed entries are
+                # applied.
+                await node.read_barrier(deadline)
             return await future
         finally:
             # Make the node stop tracking the future. If it has failed, `abandon` also retrieves its exception, which
@@ -175,13 +185,17 @@ class LeaseService:
     async def encode_time_to_live(
         self, caller: Caller, request: LeaseTimeToLiveRequest, time_left: LeaseTimeLeft, context: Context | None
     ) -> Payload:
-        """The part of `time_to_live` that checks the permission and reads the keys."""
+        """Return the serialized LeaseTimeToLive response. This is the second half of `time_to_live`.
+
+        If the request asks for the lease's keys, check the caller's permission and read the keys.
+        """
         node = self._node
         readable_ranges = caller.rights().read
         # Listing the keys requires read permission for all keys attached to the lease.
         caller.require(not request.keys or node.machine.lease_is_within(request.ID, readable_ranges))
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
-        if time_left.granted_ms:  # 0 if the lease does not exist
+        # `granted_ms` is 0 if the lease does not exist.
+        if time_left.granted_ms:
             response.TTL = time_left.remaining_ms // 1000
             response.ttl_ms = time_left.remaining_ms
             response.grantedTTL = time_left.granted_ms // 1000
@@ -195,14 +209,16 @@ class LeaseService:
 
     async def leases(self, raw: bytes, context: Context) -> bytes:
         """List all leases, in the order of their ids."""
-        LeaseLeasesRequest.FromString(raw)  # only to reject a malformed request
+        # The request has no fields. It is parsed only to reject malformed bytes.
+        LeaseLeasesRequest.FromString(raw)
         node = self._node
         await node.read_barrier(deadline_of(context))
         response = LeaseLeasesResponse()
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         leases = node.machine.leases
-        # Copying the ids is one step for the interpreter, so the event loop cannot change them meanwhile.
+        # The lambda runs in a thread. `list(leases)` is atomic under the GIL, so the event loop cannot change the
+        # leases while their IDs are copied.
         statuses = await self._reads.lease_list(lambda: _encode_statuses(list(leases)), 12 * len(leases), context)
         return response.SerializeToString() + statuses
 
@@ -238,9 +254,10 @@ class LeaseService:
         ).SerializeToString(deterministic=True)
 
     def build_lock_command(self, raw: bytes) -> bytes | None:
-        """Return the transaction that joins the lock of a valid grant request, or None if it names none.
+        """Return the serialized transaction that queues a new lease for the lock `lock_name` of its grant request.
 
-        A long name or value also gives None. The client then sends its own transaction, to which the limits apply.
+        `raw` must be a valid grant request. Return None if it names no lock, has no positive lease ID, or if the lock's
+        name or value is too long. The client then sends its own transaction, to which the usual limits apply.
         """
         request = LeaseGrantRequest.FromString(raw)
         name = request.lock_name
@@ -251,13 +268,16 @@ class LeaseService:
         if len(key := contender_key(name, lease)) > self._limits.key_bytes_max:
             return None
         join = join_txn(name, lease, value, if_free=request.lock_if_free)
-        if name in self._requested_locks:  # hardly free by the time that this is applied
+        if name in self._requested_locks:
+            # Another request for this lock is already in flight on this node, so the lock will probably be taken. Skip
+            # the check for a free lock, and join the queue directly.
             return join.SerializeToString()
         if len(self._requested_locks) >= REQUESTED_LOCKS_MAX:
             self._requested_locks.clear()
         self._requested_locks.add(name)
         txn = TxnRequest()
-        # A free lock needs no sorted range, and takes the fast path of `simple_txns`.
+        # First test whether the lock's queue is empty, and if so, only put the key. That case needs no sorted range
+        # read, and takes the fast path in `simple_txns`.
         txn.compare.add(key=name + b"/", range_end=name + b"0", target=Compare.CREATE, create_revision=0)
         put = txn.success.add().request_put
         put.key = key
@@ -267,14 +287,16 @@ class LeaseService:
         return txn.SerializeToString()
 
     def encode_lock_result(self, result: Result) -> bytes:
-        """Return the fields of a grant's response that hold the result of `build_lock_command`.
+        """Encode the result of the transaction from `build_lock_command` as extra fields of a `LeaseGrantResponse`.
 
-        A refusal gives none. The client then gets the error from its own transaction.
+        Return b"" if the state machine rejected the transaction. The client then sends its own transaction, and gets
+        the error from that.
         """
         self._requested_locks.clear()
         if not isinstance(result, TxnResponse):
             return b""
-        if len(result.responses) > 1:  # `join_txn` alone
+        if len(result.responses) > 1:
+            # The command was a plain `join_txn`, without the enclosing check for a free lock.
             return LeaseGrantResponse(joined=result.SerializeToString()).SerializeToString()
         if result.succeeded:
             return LeaseGrantResponse(fence=result.header.revision).SerializeToString()
@@ -295,7 +317,7 @@ class LeaseService:
         return LeaseRevokeRequest(ID=request.ID).SerializeToString()
 
     def encode_keep_alive_response(self, time_left: LeaseTimeLeft) -> bytes:
-        """Return the serialized keepalive response for the leader's answer to a renewal.
+        """Return the serialized keepalive response, given the leader's result for the renewal.
 
         A renewed lease has its whole granted TTL left. A TTL of 0 means that the lease does not exist.
         """
@@ -321,7 +343,10 @@ class LeaseService:
 
 
 def _encode_statuses(lease_ids: list[int]) -> bytes:
-    """Encode the list of a `LeaseLeasesResponse`. This runs in a thread, in parts that each hold the GIL briefly."""
+    """Return a serialized `LeaseLeasesResponse` that lists `lease_ids` in ascending order, and has no header.
+
+    This function runs in a thread. It sorts and encodes in small parts, so that no single call holds the GIL for long.
+    """
     runs = [sorted(lease_ids[first : first + 10_000]) for first in range(0, len(lease_ids), 10_000)]
     in_order = heapq.merge(*runs)
     parts = []

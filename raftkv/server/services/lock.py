@@ -37,10 +37,14 @@ class LockService:
                 ServiceMethod(
                     "Lock",
                     self.lock,
-                    mutates=True,  # a write, so an error must say whether the call was executed
-                    inflight_limited=False,  # exempt from the limits on in-flight requests; `lock` has its own limits
-                    login=RequiredLogin.ANY_USER,  # applies only while authentication is enabled
-                    waits_for_others=True,  # may wait for other clients, so the latency metrics exclude it
+                    # Lock is a write, so its errors must say whether the call was executed.
+                    mutates=True,
+                    # Lock is exempt from the limits on in-flight requests, because waiting calls have their own limits.
+                    inflight_limited=False,
+                    # A login is required only while authentication is enabled.
+                    login=RequiredLogin.ANY_USER,
+                    # Lock may wait for other clients, so the latency metrics exclude it.
+                    waits_for_others=True,
                 ),
                 ServiceMethod("Unlock", self.unlock, mutates=True, login=RequiredLogin.ANY_USER),
             ),
@@ -53,7 +57,7 @@ class LockService:
         passes the key's create_revision as `request.fence`, and the call then only waits.
         """
         request = LockRequest.FromString(raw)
-        caller = self._access.caller(context)  # the client's identity, for permission checks
+        caller = self._access.caller(context)
         _check_fence(request.fence)
         if request.fence and not request.lease:
             raise InvalidField("lease", "must not be 0 when fence is set")
@@ -61,17 +65,21 @@ class LockService:
         lease = request.lease
         deadline = deadline_of(context)
         try:
-            with self._queue.waiters.hold(caller.rate_limit_key, len(raw)):  # enforces the limits on waiting calls
+            # `hold` enforces the node's limits on the number and size of waiting calls.
+            with self._queue.waiters.hold(caller.rate_limit_key, len(raw)):
                 if request.fence:
                     held_key = await self._queue.wait_for_existing_key(caller, name, lease, request.fence, deadline)
                 else:
                     # With `value=None`, an existing key keeps its value.
                     held_key = await self._queue.acquire(caller, name, lease, value=None, deadline=deadline)
-        except KeyGone:  # the caller's key was deleted during the wait, for example because its lease expired
+        except KeyGone:
+            # The caller's key was deleted during the wait, for example because its lease expired.
             raise WaiterExpired from None
         response = LockResponse(key=held_key.key, fence=held_key.create_revision)
-        response.header.revision = held_key.revision  # a revision at which the caller's key was the oldest
-        fill_header(self._node, response.header)  # sets all fields but the revision
+        # Report a revision at which the caller's key was the oldest in the queue.
+        response.header.revision = held_key.revision
+        # `fill_header` sets all fields of the header except the revision.
+        fill_header(self._node, response.header)
         return response.SerializeToString()
 
     async def unlock(self, raw: bytes, context: Context) -> bytes:

@@ -101,11 +101,15 @@ class HeldKey(NamedTuple):
 class _KeyCalls:
     """The state shared by this node's concurrent `acquire` calls and withdrawals for one key."""
 
-    call_count: int = 0  # the number of running `acquire` calls
-    withdrawal_count: int = 0  # the number of tasks that are withdrawing the key
+    call_count: int = 0
+    """The number of running `acquire` calls."""
+    withdrawal_count: int = 0
+    """The number of tasks that are withdrawing (deleting) the key after a failed call."""
     written_revision: int = 0
-    """The revision at which this node last wrote the key, or 0 to forbid withdrawal. A call sets this field to 0
-    before reporting the key as held."""
+    """The revision at which this node last wrote the key, or 0 if a failed call must not withdraw (delete) the key.
+
+    A call sets this field to 0 before it reports the key as held.
+    """
     create_tasks: set[asyncio.Task[TxnResponse]] = field(default_factory=set)
     """Tasks that are creating or adopting the key."""
 
@@ -145,16 +149,23 @@ class LockQueue:
         leases: ReplicatedPool,
     ) -> None:
         self._node = node
-        self._access = access  # notifies waiting calls when permissions change
-        self._reads = reads  # runs large reads in a thread
-        self._quota = quota  # rejects requests while a NOSPACE or CORRUPT alarm is active
-        self._hub = hub  # notifies waiting calls when keys are deleted
-        self._leases = leases  # limits the leases that are granted for calls without one
+        # `Access` notifies waiting calls when permissions change.
+        self._access = access
+        # `BackgroundReads` runs large reads in a thread.
+        self._reads = reads
+        # `StorageQuota` rejects requests while a NOSPACE or CORRUPT alarm is active.
+        self._quota = quota
+        # The hub notifies waiting calls when keys are deleted.
+        self._hub = hub
+        # This pool limits the number of leases, including those that `_grant_lease` creates for calls that have no
+        # lease.
+        self._leases = leases
         self._limits = request_limits(node.config)
         self._calls_by_key: dict[bytes, _KeyCalls] = {}
         self._withdrawal_tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
-        self._listeners: dict[Listener, None] = {}  # of the calls that are waiting for a change
+        # The listeners of the calls that are waiting for a key to change.
+        self._listeners: dict[Listener, None] = {}
         self.waiters = CallPool("lock_waiters", WAITERS_MAX, WAITER_BYTES_MAX)
         """Counts and limits the waiting calls. The Lock and Election services register their calls here."""
 
@@ -182,7 +193,8 @@ class LockQueue:
         # If the permission check fails, this node catches up with the leader and then checks again.
         await caller.check_with_catch_up(partial(caller.check_txn, request), deadline)
         await self._quota.check_space()
-        has_written = False  # whether this call has created a lease or written a key
+        # `has_written` records whether this call has created a lease or written a key.
+        has_written = False
         try:
             if not lease:
                 lease = await self._grant_lease(caller, deadline)
@@ -192,7 +204,8 @@ class LockQueue:
                 response = await self._create_key(caller, key_calls, _create_txn(name, lease, value), lease, deadline)
                 has_written = True
                 held_key = await self._finish_acquire(caller, name, key, lease, response, key_calls, deadline)
-                key_calls.written_revision = 0  # the key is about to be reported as held, so forbid withdrawals
+                # The key is about to be reported as held, so forbid withdrawals.
+                key_calls.written_revision = 0
                 return held_key
         except RequestError as error:
             if has_written:
@@ -219,7 +232,9 @@ class LockQueue:
         if oldest_kv.create_revision == own_kv.create_revision and own_kv.lease == lease:
             return HeldKey(key, own_kv.create_revision, lease, revision, revision)
         held_key = await self._wait_until_oldest(caller, name, key, own_kv.create_revision, lease, deadline)
-        if held_key.mod_revision != key_calls.written_revision:  # another node may have written the key last
+        if held_key.mod_revision != key_calls.written_revision:
+            # Another node may have written the key last, and could still withdraw (delete) it. Rewriting the key
+            # prevents that.
             held_key = await self._claim(caller, held_key, deadline)
         return held_key
 
@@ -230,7 +245,8 @@ class LockQueue:
 
         Raises:
             KeyGone: no key with this lease was created at that revision, or it was deleted while the call waited.
-            InvalidField: the key before it may be data, which never goes away. The SDK then finds its own way.
+            InvalidField: the next older key may be ordinary data, which would never be deleted, and not a waiter's key.
+                The SDK then handles the wait itself.
             RequestError: the node abandoned the request.
         """
         key = contender_key(name, lease)
@@ -284,9 +300,12 @@ class LockQueue:
         request = TxnRequest(success=[_get_oldest(name)])
         check_txn(request, self._limits)
         await self._read_barrier(deadline, wait_for_quorum=wait_for_quorum)
-        caller.check_txn(request)  # in the state that is read
+        # Check the permission after the read barrier, so that the check uses the same state as the read.
+        caller.check_txn(request)
         response = await self._read_local(request)
-        caller.check_txn(request)  # an observer would not learn of a revocation during a read in a thread
+        # Check the permission again. Otherwise an Observe stream would miss a revocation that is applied while the read
+        # runs in a thread.
+        caller.check_txn(request)
         kvs = response.responses[0].response_range.kvs
         return (kvs[0] if kvs else None), response.header.revision
 
@@ -313,7 +332,10 @@ class LockQueue:
                 del self._listeners[listener]
 
     def end_waiting(self, reason: str) -> None:
-        """Make waiting calls fail because the node is out of service. Their keys are kept, as in a shutdown."""
+        """Make the waiting Lock, Campaign and Observe calls fail, because the node is out of service.
+
+        Their keys stay in the queues, as in a shutdown, so that a retry on another node keeps its place.
+        """
         for listener in self._listeners:
             listener.fail(OutOfService(reason))
 
@@ -396,19 +418,22 @@ class LockQueue:
     async def _withdraw(self, key: bytes, key_calls: _KeyCalls) -> None:
         while key_calls.create_tasks and not key_calls.call_count:
             await asyncio.wait(key_calls.create_tasks)
-        # Retry until the withdrawal has been applied or a new call uses the key. That can take a while, because the
-        # original call may have failed for lack of a leader. Proposing the withdrawal twice does no harm.
+        # Retry until the withdrawal (the deletion of a failed call's key) has been applied, or a new call uses the key.
+        # That can take a while, because the original call may have failed for lack of a leader. Proposing the
+        # withdrawal twice does no harm.
         while (written_revision := key_calls.written_revision) and not key_calls.call_count:
             try:
                 await self._propose(
                     Caller.for_node_itself(self._node), _withdraw_txn(key, written_revision), deadline=None
                 )
             except (Refused, Stopping):
-                return  # the key will be deleted when its lease expires
+                # Give up. The key will be deleted when its lease expires.
+                return
             except RequestError:
                 await asyncio.sleep(RETRY_S)
             else:
-                if key_calls.written_revision == written_revision:  # no new call has written the key meanwhile
+                # The withdrawal is complete, unless a new call has written the key meanwhile.
+                if key_calls.written_revision == written_revision:
                     key_calls.written_revision = 0
 
     async def _claim(self, caller: Caller, held_key: HeldKey, deadline: float | None) -> HeldKey:
@@ -424,9 +449,11 @@ class LockQueue:
         return held_key._replace(revision=revision, mod_revision=revision)
 
     async def _claim_long_key(self, caller: Caller, held_key: HeldKey, deadline: float | None) -> TxnResponse:
-        """Claim with a command that names the key only once: rewrite whichever key is there, and compare afterwards.
+        """Do the same as `_claim`, for a key so long that the usual transaction would exceed the request size limit.
 
-        If the key has been replaced meanwhile, its successor gets a new mod_revision, and keeps its value and lease.
+        The command names the key only once: it rewrites the key unconditionally, and this method compares the
+        create_revision and the lease afterwards. If the key was deleted and created again meanwhile, the new key gets a
+        new mod_revision, but keeps its value and lease.
         """
         put = PutRequest(key=held_key.key, ignore_value=True, ignore_lease=True, prev_kv=True)
         try:
@@ -461,7 +488,8 @@ class LockQueue:
             caller.require(caller.rights().write.covers(key))
 
         await caller.check_with_catch_up(check_permissions, deadline)
-        start_mark = self._node.mark_log_end()  # the end of the Raft log at the start of this call
+        # Remember where the Raft log ends at the start of this call.
+        start_mark = self._node.mark_log_end()
         has_read = False
         while True:
             self._check_serving()
@@ -479,7 +507,8 @@ class LockQueue:
                 self._quota.check_not_corrupt()
             response = await self._read_local(request)
             check_permissions()
-            has_read = True  # from now on, read linearizably
+            # All later reads must be linearizable.
+            has_read = True
             own_kvs = response.responses[0].response_range.kvs
             predecessor_kvs = response.responses[1].response_range.kvs
             exists = bool(own_kvs) and own_kvs[0].create_revision == create_revision and own_kvs[0].lease == lease
@@ -489,7 +518,8 @@ class LockQueue:
                 revision = response.header.revision
                 # Wait until either key is deleted. If the listener missed changes (HistoryGone), read again at once.
                 with contextlib.suppress(HistoryGone), self.listen(check_permissions) as listener:
-                    # A put can take the predecessor's lease away, and then nothing would delete it.
+                    # A put can detach the predecessor from its lease, and then nothing would delete that key. So with
+                    # `refuses_data`, a put to the predecessor also ends the wait.
                     for watched_key, no_put in ((predecessor_kvs[0].key, not refuses_data), (key, True)):
                         listener.add(watched_key, watched_key + b"\0", revision + 1, no_put=no_put)
                     await listener.next()
@@ -553,7 +583,8 @@ def _create_txn(name: bytes, lease: int, value: bytes | None) -> TxnRequest:
     adopt_put = PutRequest(key=key, value=value or b"", ignore_value=value is None, ignore_lease=True)
     adopt_txn = TxnRequest(compare=[_has_lease(key, lease)], success=[RequestOp(request_put=adopt_put)])
     return TxnRequest(
-        compare=[_created_at(key, revision=0)],  # true if the key does not exist
+        # This comparison is true if the key does not exist.
+        compare=[_created_at(key, revision=0)],
         success=[RequestOp(request_put=put), _get_oldest(name)],
         failure=[_get(key), RequestOp(request_txn=adopt_txn), _get_oldest(name)],
     )

@@ -52,7 +52,9 @@ ETCD_VERSION = "3.6.0"
 """The etcd version that raftkv imitates. Clients parse the version to decide which features to use."""
 
 NO_LEADER_REASONS = {NO_LEADER, STARTING}
-"""Status reports why the node is not serving, but omits these reasons. "etcdserver: no leader" stands for them."""
+"""The reasons for not serving that Status omits from its errors, because "etcdserver: no leader"
+already covers them.
+"""
 
 BLOB_BYTES = 32 * 1024
 """How much of a snapshot one message carries."""
@@ -64,7 +66,8 @@ class MaintenanceService:
     def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads) -> None:
         self._node = node
         self._access = access  # authentication and permissions
-        self._reads = reads  # reads the state, in a thread if necessary
+        # `BackgroundReads` reads this node's state, in a thread if necessary.
+        self._reads = reads
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -90,7 +93,8 @@ class MaintenanceService:
                     strict_login=RequiredLogin.ANY_USER,
                     needs=Needs.NOTHING,
                 ),
-                # A node with a full disk may have no other way back into service.
+                # Defragment is allowed on a node that is out of service with a full disk, because that node may have no
+                # other way back into service.
                 ServiceMethod("Defragment", self.defragment, inflight_limited=False, needs=Needs.MEMBERSHIP),
                 ServiceMethod("Hash", self.hash, inflight_limited=False, needs=Needs.LOG),
                 ServiceMethod("HashKV", self.hash_kv, inflight_limited=False, needs=Needs.LOG),
@@ -104,7 +108,8 @@ class MaintenanceService:
     async def alarm(self, raw: bytes, context: Context) -> bytes:
         """List the alarms of all nodes, or activate or deactivate one."""
         request = AlarmRequest.FromString(raw)
-        request.DiscardUnknownFields()  # they could exceed the limit on a request's size
+        # Unknown fields are dropped, because they could make the proposed command exceed the limit on a request's size.
+        request.DiscardUnknownFields()
         if request.action not in AlarmRequest.AlarmAction.values():
             raise InvalidField("action", f"{request.action} is not one of GET (0), ACTIVATE (1), DEACTIVATE (2)")
         if request.alarm not in AlarmType.values():
@@ -112,13 +117,14 @@ class MaintenanceService:
                 "alarm", f"{request.alarm} is not one of NONE (0), NOSPACE (1), CORRUPT (2), LOST_WRITES (100)"
             )
         node = self._node
-        await node.read_barrier(deadline_of(context))  # so that alarms and members are current
+        # Wait for a read barrier, so that the alarms and members are current.
+        await node.read_barrier(deadline_of(context))
         alarms = [alarm for alarm in self._alarms() if alarm_matches(request, alarm.memberID, alarm.alarm)]
         if request.action != AlarmRequest.GET:
             if request.action == AlarmRequest.ACTIVATE and request.alarm in (NONE, LOST_WRITES):
                 name = f"{AlarmType.Name(request.alarm)} ({request.alarm})"
                 raise InvalidField("alarm", f"{name} cannot be activated; use NOSPACE (1) or CORRUPT (2)")
-            caller = self._access.caller(context)  # the user who sent the request
+            caller = self._access.caller(context)
             result = await caller.propose(CommandKind.ALARM, request.SerializeToString(), deadline_of(context))
             if isinstance(result, Refusal):
                 raise Refused(result)
@@ -160,13 +166,15 @@ class MaintenanceService:
             storageVersion=ETCD_VERSION,
             raftkv_version=__version__,
             progress=self._progress(),
-            exposure=node.config.exposure(auth_enabled=node.machine.auth.enabled),  # warns of unprotected public ports
+            # `exposure` warns of unprotected public ports.
+            exposure=node.config.exposure(auth_enabled=node.machine.auth.enabled),
         )
         if not status.leader:
             response.errors.append("etcdserver: no leader")
         local_member = next((member for member in node.members.all() if member.member_id == node.node_id), None)
         reasons = set(node.not_serving_reasons) - NO_LEADER_REASONS
-        # `standing` is normally empty. If the cluster ignores this node's votes, as after a disk swap, it says why.
+        # `standing` is normally empty. If the cluster ignores this node's votes, as after a disk swap, `standing` gives
+        # the reason.
         if local_member is not None and local_member.standing:
             reasons.add(local_member.standing)
         response.errors.extend(f"raftkv: {reason}" for reason in sorted(reasons))
@@ -208,12 +216,14 @@ class MaintenanceService:
             await self._node.space.defragmenter.defragment()
         finally:
             self._node.measures.running_defragmentations -= 1
-        return DefragmentResponse().SerializeToString()  # no header, as in etcd
+        # As in etcd, this response has no header.
+        return DefragmentResponse().SerializeToString()
 
     async def hash(self, raw: bytes, context: Context) -> bytes:
         """Return the same checksum as `HashKV` does for the latest revision."""
         HashRequest.FromString(raw)
-        result = await self._reads.hash_kv(revision=0)  # 0 means the latest revision
+        # Revision 0 means the latest revision.
+        result = await self._reads.hash_kv(revision=0)
         response = HashResponse(hash=result.hash)
         response.header.revision = result.hash_revision
         fill_header(self._node, response.header)
@@ -240,7 +250,8 @@ class MaintenanceService:
         caller = self._access.caller(context)
         with self._access.audit("Snapshot", raw, context):
             async with node.open_backup(portable=_expects_etcd_format(context), compact=request.compact) as backup:
-                caller.check_root()  # the permission may have been revoked since the call began
+                # Check again, because the permission may have been revoked since the call began.
+                caller.check_root()
                 digest = hashlib.sha256()
                 while backup.remaining_bytes:
                     blob = await backup.read(BLOB_BYTES)
@@ -251,7 +262,10 @@ class MaintenanceService:
             await node.last_backup.record()
 
     async def confirm_snapshot(self, raw: bytes, context: Context) -> bytes:
-        """Record that a backup is saved. Having sent it proves less, because the client's disk may be full."""
+        """Record the time of the last backup, when the client confirms that it has saved the snapshot.
+
+        Sending a snapshot does not prove that it was saved, because the client's disk may be full.
+        """
         ConfirmSnapshotRequest.FromString(raw)
         await self._node.last_backup.record()
         response = ConfirmSnapshotResponse()
@@ -271,9 +285,11 @@ class MaintenanceService:
         node = self._node
         if node.leader != node.node_id:
             raise NotLeader
-        if request.targetID != node.node_id:  # a transfer to the current leader succeeds at once, as in etcd
+        # As in etcd, a transfer to the current leader succeeds at once.
+        if request.targetID != node.node_id:
             await node.transfer_leadership(request.targetID, deadline_of(context))
-        return MoveLeaderResponse().SerializeToString()  # no header, as in etcd
+        # As in etcd, this response has no header.
+        return MoveLeaderResponse().SerializeToString()
 
     async def downgrade(self, raw: bytes, context: Context) -> bytes:
         """Reject the request, because downgrades are not supported."""
@@ -281,9 +297,10 @@ class MaintenanceService:
 
 
 def _expects_etcd_format(context: Context) -> bool:
-    """Return False if the caller may be raftkv's SDK or CLI, whose released versions need their own format.
+    """Return whether the caller should get the snapshot in etcd's format, judging by its user agent.
 
-    They send no user agent, or one of grpcio's: `grpc-python-asyncio/…`, or `grpc-python/…` from the CLI of 0.1.0.
+    Return False if the caller may be raftkv's SDK or CLI, whose released versions need raftkv's own format. They send
+    no user agent, or one of grpcio's: `grpc-python-asyncio/…`, or `grpc-python/…` from the CLI of 0.1.0.
     """
     agent = context.header("user-agent")
     return agent is not None and "grpc-python" not in agent

@@ -65,7 +65,10 @@ REQUEST_TYPES = {
     **{name: f"Auth{name}" for name in _USER_AND_ROLE_METHODS},
     "Compact": "Compaction",
 }
-"""The key in `Measures.requests` for each method that has one. That of a Txn depends on whether it writes."""
+"""Maps a method's name to the key of its latency metrics in `Measures.requests`.
+
+Txn is not listed, because its key depends on whether the transaction writes.
+"""
 
 
 def requires_leader(context: Context) -> bool:
@@ -106,7 +109,8 @@ class ServiceMethod:
             only root (ROOT). Rate limits apply only to ANY_USER methods.
         strict_login: replaces `login` on a node with --strict-auth.
         waits_for_others: the method may wait for other clients, as Lock does. The latency metrics exclude the method.
-        needs: decides whether a node that is out of service refuses the method.
+        needs: what the method requires of the node's health. A node that is out of service rejects the method if the
+            node offers less.
     """
 
     name: str
@@ -161,7 +165,8 @@ class MethodRegistry:
         self._access = access
         self._admission = admission
         self._go_aways = go_clients.GoAways(node)
-        self.streams = Streams(node)  # interrupts open streams at shutdown or when the leader is lost
+        # `Streams` interrupts open streams at shutdown or when the leader is lost.
+        self.streams = Streams(node)
         self.counts: dict[str, MethodCounts] = {}  # by "raftkv.v1.Service/Method"
 
     def add(self, server: MethodServer, service: Service) -> None:
@@ -183,7 +188,8 @@ class MethodRegistry:
         inflight = self._inflight_limit_for(method)
 
         def check(call: Call, unstarted_count: int) -> CallStatus | None:
-            if "traceparent" in call.headers:  # leave a traced call to the handler, which records the trace
+            # Leave a traced call to the handler, which records the trace.
+            if "traceparent" in call.headers:
                 return None
             if (rejection := inflight.rejection_if_full(unstarted_count)) is None:
                 return None
@@ -245,7 +251,8 @@ class MethodRegistry:
                         await self._check_verdict(method, request, context)
                     if not node.leader and requires_leader(context):
                         raise NoLeader
-                    # A login token may mean that authentication is enabled, and this node has not applied that yet.
+                    # Check the login also if the call has a token, because authentication may have been enabled by a
+                    # log entry that this node has not applied yet.
                     if node.machine.auth.enabled or token_of(context):
                         await self._authorize(method, context)
                     if rate_limiter:
@@ -262,7 +269,8 @@ class MethodRegistry:
             except asyncio.CancelledError:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
-            except Exception as error:  # the client gets a status, never a traceback
+            except Exception as error:
+                # The client gets a status, never a traceback.
                 await self._fail(error, method, counts, context, request, has_begun=has_begun)
                 raise AssertionError("abort does not return") from error
             finally:
@@ -291,7 +299,8 @@ class MethodRegistry:
             try:
                 inflight.enter(size)
                 try:
-                    self._node.verdict.check(method.needs)  # `_authorize` might wait for a leader
+                    # Reject the call first if the node is out of service, because `_authorize` might wait for a leader.
+                    self._node.verdict.check(method.needs)
                     await self._authorize(method, context)
                     if rate_limiter:
                         rate_limiter.charge_request(caller := self._access.caller(context), size)
@@ -367,7 +376,9 @@ class MethodRegistry:
         return self._admission.rate_limiter if method.login is RequiredLogin.ANY_USER else None
 
     async def _check_verdict(self, method: ServiceMethod, request: bytes, context: Context) -> None:
-        """Raise `OutOfService` if this unary call belongs on another node."""
+        """Raise `OutOfService` if this node is too unhealthy for the unary call, so that the client
+        tries another node.
+        """
         verdict = self._node.verdict
         verdict.check(method.needs)
         if verdict.stuck and go_clients.is_go_client(context) and go_clients.needs_leader(method.name, request):
@@ -377,7 +388,8 @@ class MethodRegistry:
         """Raise `Refused` unless the caller has the login that `method` needs."""
         needs = method.strict_login if method.strict_login and self._node.config.strict_auth else method.login
         if needs is not RequiredLogin.NONE:
-            # A method that anyone may call by default also answers without a leader, and so must its refusal.
+            # A method that needs no login by default works without a leader. If --strict-auth requires a login for such
+            # a method, the rejection must not wait for a leader either.
             await self._access.authorize(
                 context, needs, deadline_of(context), waits_for_leader=method.login is not RequiredLogin.NONE
             )
@@ -394,7 +406,8 @@ class MethodRegistry:
     ) -> None:
         """Fail the call with the status for `error`. Always raises, as gRPC's `abort` does."""
         if isinstance(error, NodeFatal | StateDamaged) and not isinstance(error, Unreadable):
-            self._node.exit_fatal(error)  # exits the process, except in tests
+            # `exit_fatal` exits the process, except in tests.
+            self._node.exit_fatal(error)
         size = None if request is None else len(request)
         error_status = status_for_error(error, method=method.name, mutates=method.mutates, request_bytes=size)
         if isinstance(error, OutOfService) and go_clients.is_go_client(context):
@@ -403,7 +416,8 @@ class MethodRegistry:
                 error_status = go_clients.repeatable(
                     error_status, method.name, has_begun_write=has_begun and method.mutates
                 )
-        error.__traceback__ = None  # avoids a cycle if a frame in the traceback holds the future that raised `error`
+        # Dropping the traceback avoids a reference cycle if one of its frames holds the future that raised `error`.
+        error.__traceback__ = None
         counts.add_error(error_status)
         if error_status.name in DENIALS and not is_denied_probe(method.name, error_status.name, request, context):
             self._access.report_denial(self._access.caller(context), context, method.name, error_status.name)

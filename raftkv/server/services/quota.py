@@ -24,7 +24,7 @@ IGNORED_INFLIGHT_BYTES = 64 << 10
 """`_fits` ignores this many bytes of in-flight requests. These bytes may belong to long-running calls that write
 nothing, and a write should not wait for such calls to finish."""
 BOOKKEEPING_BYTES_MAX = 256 << 20
-"""More than the records of the largest number of sessions and leases."""
+"""An upper bound on the total size of the session and lease records, when both are at their maximum number."""
 APPLIED_POLL_S = 0.005
 """How often `_fits` checks whether earlier writes have been applied."""
 
@@ -34,23 +34,28 @@ class StorageQuota:
 
     def __init__(self, node: NodeApi, inflight: Inflight) -> None:
         self._node = node
-        self._inflight = inflight  # the number and total size of this node's in-flight requests
+        # `inflight` has the number and total size of this node's in-flight requests.
+        self._inflight = inflight
         self._limit_bytes = node.config.quota_backend_bytes
-        # Keys of this size leave room for the most that sessions and leases can take, which saves adding that up.
+        # While the keys and the in-flight requests stay below this size, the quota has space even for the largest
+        # possible sessions and leases. `may_lack_space` then need not add up their actual size.
         self._surely_fits_bytes = self._limit_bytes - stored_results_max(self._limit_bytes) - BOOKKEEPING_BYTES_MAX
-        self._waiting_writes = 0  # the number of writes in `wait_for_space`
-        self._waiting_bytes = 0  # their total size, which is also included in `inflight.bytes`
-        self._queue_lock = asyncio.Lock()  # serves the waiting writes one at a time
+        # The number of writes in `wait_for_space`.
+        self._waiting_writes = 0
+        # The total size of the writes in `wait_for_space`, which is also included in `inflight.bytes`.
+        self._waiting_bytes = 0
+        # This lock serves the waiting writes one at a time.
+        self._queue_lock = asyncio.Lock()
 
     def check_not_corrupt(self) -> None:
-        """Refuse the request if nodes disagree about the data.
+        """Reject the request if nodes disagree about the data.
 
         Raises:
             Corrupt: a cluster-wide CORRUPT alarm is active.
             OutOfService: the node has gone out of service since it admitted the request.
         """
         self._node.verdict.check()
-        machine = self._node.machine  # the state machine
+        machine = self._node.machine
         if machine.alarms and machine.corrupt:
             raise Corrupt
 
@@ -61,14 +66,17 @@ class StorageQuota:
             size: the size of the request in bytes. The request must already be counted in `inflight`.
         Raises:
             Corrupt, NoSpace: the corresponding alarm is active, or this call has just activated NOSPACE.
-            OutOfService: this node's disk is full, and the others go on without it.
+            OutOfService: this node's disk is full, and the other nodes continue without this node.
             RequestTimeout: space could not be freed in time; nothing was done.
         """
         if self.may_lack_space():
             await self.wait_for_space(size)
 
     async def wait_for_space(self, size: int) -> None:
-        """Run the slow path of `check_space`. Call this only after `may_lack_space` has returned True."""
+        """Wait until a write of `size` bytes fits under the quota, compacting old revisions if necessary.
+
+        This is the slow path of `check_space`. Call it only after `may_lack_space` has returned True.
+        """
         needed_bytes = size + OVERHEAD_BYTES
         self._waiting_writes += 1
         self._waiting_bytes += size
@@ -76,11 +84,13 @@ class StorageQuota:
             async with time_limits.timeout(self._node.config.request_timeout_s), self._queue_lock:
                 self._check_alarms()
                 await self._node.space.alarm.check()
-                await self._node.space.history.make_room(self._limit_bytes - needed_bytes)  # compacts down to this size
+                # Compact old revisions, to bring the state down to a size at which the write fits.
+                await self._node.space.history.make_room(self._limit_bytes - needed_bytes)
                 if not await self._fits(needed_bytes):
                     await self._node.space.alarm.raise_and_refuse(for_disks=False)
         except TimeoutError:
-            raise RequestTimeout(executed="no") from None  # tells the client that the write was not executed
+            # `executed="no"` tells the client that the write was not executed.
+            raise RequestTimeout(executed="no") from None
         finally:
             self._waiting_writes -= 1
             self._waiting_bytes -= size
@@ -109,7 +119,7 @@ class StorageQuota:
             raise NoSpace
 
     async def _fits(self, needed_bytes: int) -> bool:
-        """Return whether a write fits.
+        """Return whether a write of `needed_bytes` fits under the storage quota.
 
         If the write would fit without the other in-flight requests but not with them, first wait for them to finish.
         """

@@ -15,11 +15,15 @@ WAIT_S_MAX = 60.0
 
 
 class ResponseRoom:
-    """The room of one node. A `context` of None stands for a response that stays within the node."""
+    """Decides whether a node has enough memory for a large response, and reserves that memory.
+
+    In the methods, a `context` of None means that the response is used within the node, and is not sent to a client.
+    """
 
     def __init__(self, outgoing: HeldBytes, inflight_requests_max: int) -> None:
         self._outgoing = outgoing
-        # A waiting request is in flight, so clients that do not read must not fill that limit with them.
+        # A request that waits for memory counts as in flight. Allow such requests only a quarter of the in-flight
+        # limit, so that clients that do not read their responses cannot use up that limit.
         self._waiting = CallPool("waiting_responses", max(1, inflight_requests_max // 4))
 
     def fits(self, size: int, context: Context | None) -> bool:
@@ -30,7 +34,7 @@ class ResponseRoom:
 
     @contextlib.asynccontextmanager
     async def reserve(self, size: int, context: Context | None) -> AsyncIterator[None]:
-        """Wait until a response of this size fits, and keep the room for it during the block.
+        """Wait until there is memory for a response of `size` bytes, and keep that memory reserved during the block.
 
         Raises:
             TooManyRequests: too many responses are waiting, or this one has waited too long.
@@ -45,7 +49,8 @@ class ResponseRoom:
                         await reservation.enter_async_context(self._outgoing.reserve(size * cost))
                 except TimeoutError:
                     raise TooManyRequests("max_response_bytes", RETRY_AFTER_S) from None
-            # The connection counts the room too, or all its waiters would go on before the first is sent.
+            # Count the reservation against the connection's limit too. Otherwise all calls that wait on this connection
+            # would proceed before the first response is sent.
             if context is not None:
                 context.room.add(size)
                 reservation.callback(context.room.add, -size)

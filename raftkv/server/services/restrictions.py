@@ -18,7 +18,8 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refusal, Refused, Result
 from raftkv.state.store import MemoryStore
 
-GREETING_POLL_S = 0.05  # the pause between two polls
+GREETING_POLL_S = 0.05
+"""The pause between two polls for the members' feature levels."""
 GREETING_POLLS = 40
 """How many times to poll for the members' feature levels, which a freshly started node does not know yet."""
 
@@ -59,17 +60,20 @@ async def _prepare_first_restriction(
     unknown user), it is not proposed. The client gets the trial's result, which is also what older raftkv versions
     return. Any other command is proposed once all members support restrictions.
     """
-    await node.read_barrier(deadline)  # wait until this node has applied everything committed so far
+    # Wait until this node has applied everything that is committed so far.
+    await node.read_barrier(deadline)
     scratch_machine = StateMachine(MemoryStore())
     # Apply a log entry that holds just this command. An entry consists of groups, each with the commands from one
     # run (`incarnation`) of one node (`origin`). All the numbers are placeholders.
     entry_index = entry_term = 1
     sequence_number = 0
     command_group = Group(origin=0, incarnation=0, commands=((sequence_number, kind, payload),))
-    [[result]] = scratch_machine.apply(entry_index, entry_term, [command_group])  # by group, then by command
+    # `apply` returns a list of results for each group, with one result for each command.
+    [[result]] = scratch_machine.apply(entry_index, entry_term, [command_group])
     if not scratch_machine.has_had_restrictions and not node.machine.has_had_restrictions:
-        # Keep this no-op out of the log, because without restrictions a member may still be downgraded. After applying
-        # the entry, an older version would compute a different checksum, so the member's state would appear corrupt.
+        # Keep this no-op out of the log, because a member may still be downgraded while the cluster has no users, roles
+        # or quotas. After applying the entry, an older version would compute a different checksum, so the member's
+        # state would appear corrupt.
         return result
     for _ in range(GREETING_POLLS):
         if _all_members_support_restrictions(node):

@@ -41,10 +41,12 @@ from raftkv.state.txn import is_read_only, is_serializable, needs_space
 from raftkv.state.validate import check_session_call, check_session_open
 
 SESSIONS_MAX = 50_000
-"""Beyond this many sessions, only callers who hold few get more. The state machine's own limit is twice as high,
-because several nodes may admit requests at the same time."""
+"""The number of sessions in the cluster beyond which only callers that hold few sessions may open more.
+
+The state machine's own limit is twice as high, because several nodes may admit requests at the same time.
+"""
 CLOSED_SESSIONS_MAX = 1_000
-"""How many sessions one request may close."""
+"""The maximum number of sessions that one request may close."""
 
 
 class SessionService:
@@ -192,10 +194,13 @@ class SessionService:
         self._mutate(request, message, CommandKind.LEASE_GRANT, command, encode, uses_space=True, lock=lock)
 
     def _grant_and_lock(self, request: StreamRequest, kind: CommandKind, grant: bytes, lock: bytes) -> None:
-        """Submit a grant and the transaction that joins a lock with it. Respond as soon as the grant is done.
+        """Submit a lease grant, followed by the transaction `lock`, which queues the new lease for a lock.
 
-        Both nearly always share a log entry. Otherwise the response lacks the second result, and the client finds out.
-        The transaction needs no session: a repeat finds its key, or finds the lease gone.
+        Respond as soon as the grant has been applied. The two commands nearly always share a log entry. If they do not,
+        the response lacks the transaction's result, and the client must find out the outcome itself.
+
+        The transaction needs no session for deduplication. If it is repeated, it finds that its key already exists, or
+        that the lease is gone.
         """
         node = self._node
         lock_command = (CommandKind.TXN, lock)
@@ -204,7 +209,8 @@ class SessionService:
         granted: asyncio.Future[Result] = asyncio.Future()
         locked: asyncio.Future[Result] = asyncio.Future()
         node.submit_with_waiter(granted, kind, grant, request.deadline)
-        # An empty context keeps the steps of the same entry from appearing twice in a trace.
+        # Submit the second command in an empty `contextvars` context, which has no trace. Otherwise the request's trace
+        # would show the steps of the shared log entry twice.
         contextvars.Context().run(node.submit_with_waiter, locked, *lock_command, request.deadline)
         lock_fields = b""
 
@@ -216,7 +222,9 @@ class SessionService:
                 lock_fields = self._lease.encode_lock_result(locked.result())
 
         def encode(result: Result) -> bytes:
-            return self._lease.encode_result(result) + lock_fields  # not set in `result`, which the session keeps
+            # The lock's fields are appended to the encoded bytes and not set in `result`, because the session stores
+            # `result` for retries.
+            return self._lease.encode_result(result) + lock_fields
 
         granted.add_done_callback(collect)
         request.stream.respond_when_done(request, granted, encode)
@@ -228,8 +236,10 @@ class SessionService:
     def _lease_keep_alive(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         self._quota.check_not_corrupt()
         lease_id = LeaseKeepAliveRequest.FromString(payload).ID
-        request.stream.caller.check_may_renew(lease_id)  # requires write permission for the lease's keys
-        renewal = self._node.ask_lease(lease_id, renew=True, deadline=request.deadline)  # asks the leader
+        # A renewal requires write permission for the lease's keys.
+        request.stream.caller.check_may_renew(lease_id)
+        # `ask_lease` sends the renewal to the leader.
+        renewal = self._node.ask_lease(lease_id, renew=True, deadline=request.deadline)
         request.stream.respond_when_done(request, renewal, self._lease.encode_keep_alive_response)
 
     def _lease_time_to_live(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
@@ -246,7 +256,8 @@ class SessionService:
     def _open(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         open_request = SessionOpen.FromString(payload)
         check_session_open(open_request)
-        open_request.DiscardUnknownFields()  # they could exceed the limit on a request's size
+        # Unknown fields are dropped, because they could make the proposed command exceed the limit on a request's size.
+        open_request.DiscardUnknownFields()
         caller = request.stream.caller
         kind, command = caller.wrap_with_identity(CommandKind.SESSION_OPEN, open_request.SerializeToString())
         holder = caller.rate_limit_key
@@ -272,7 +283,10 @@ class SessionService:
         self._node.submit_with_waiter(request, kind, command, request.deadline)
 
     def _check_has_owner(self, session: int) -> None:
-        """Refuse a session from before authentication was enabled. Its first caller would become its owner."""
+        """Reject a session that was opened before authentication was enabled, and therefore has no owner.
+
+        Otherwise the first user to send a request in that session would become its owner.
+        """
         machine = self._node.machine
         if machine.auth.enabled and session not in machine.session_owners and session in machine.sessions:
             raise refusal_error(self._node, RefusalCode.SESSION_EXPIRED)
@@ -300,8 +314,8 @@ class SessionService:
             encode_result: encodes the result as the response.
             uses_space: whether the command needs space in the store.
             unchecked: the transaction, if it has yet to pass `KVService.check_work`.
-            lock: a transaction to follow this grant; see `_grant_and_lock`. It is left out if space is short, on
-                disk or among the requests in flight.
+            lock: for a lease grant, the transaction that joins a lock with the new lease; see `_grant_and_lock`. It is
+                not submitted if the storage quota may lack space, or if it would exceed the limit on in-flight bytes.
         """
         kind, payload = _session_command(message, kind, payload)
         auth = self._node.machine.auth
@@ -316,7 +330,8 @@ class SessionService:
         if uses_space or unchecked is not None:
             perhaps_done = message.perhaps_done and message.session > 0
             try:
-                may_lack_space = uses_space and self._quota.may_lack_space()  # NoSpace: the alarm is already active
+                # `may_lack_space` raises `NoSpace` if the NOSPACE alarm is already active.
+                may_lack_space = uses_space and self._quota.may_lack_space()
             except NoSpace:
                 if not perhaps_done:
                     raise
@@ -338,7 +353,9 @@ class SessionService:
                 if not perhaps_done:
                     raise
             except InvalidField as error:
-                if perhaps_done:  # the ranges may have been smaller at the earlier attempt
+                if perhaps_done:
+                    # An earlier attempt may have passed the check and been executed, because the transaction's ranges
+                    # may have held fewer keys then.
                     error.executed = "unknown"
                 raise
             result = await self._node.propose(kind, payload, request.deadline)
@@ -353,7 +370,8 @@ def _session_command(message: pb.SessionRequest, kind: CommandKind, payload: byt
     seq = message.seq
     if not (session or seq):
         return kind, payload
-    first_incomplete = message.first_incomplete  # the client has the responses to all lower sequence numbers
+    # The client has the responses to all sequence numbers below `first_incomplete`.
+    first_incomplete = message.first_incomplete
     check_session_call(session, seq, first_incomplete, kind)
     return CommandKind.SESSION_CALL, encode_session_call(session, seq, first_incomplete, kind, payload)
 

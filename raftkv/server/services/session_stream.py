@@ -13,8 +13,8 @@ Step 1 is charged to the *intake* budget, and step 2 to the read or write budget
 plus a fixed `MESSAGE_COST`.
 
 A request counts against the stream's capacity until its response is sent. So if a client stops reading responses, the
-node stops reading that client's requests. Long before that, it stops building responses to reads, and those above
-64 KiB to writes.
+node stops reading that client's requests. Long before that, the node stops building responses to reads, and stops
+building responses of more than 64 KiB to writes.
 
 An asyncio task costs more than a typical request. So a request runs in its own task only if it might read many keys or
 must await several things in turn. For all other requests, the result is delivered by a callback.
@@ -86,7 +86,8 @@ MUTATIONS = frozenset(
         pb.SESSION_METHOD_COMPACT,
         pb.SESSION_METHOD_LEASE_GRANT,
         pb.SESSION_METHOD_LEASE_REVOKE,
-        pb.SESSION_METHOD_OPEN,  # opens a client session, within which retried writes are deduplicated
+        # OPEN opens a client session, within which retried writes are deduplicated.
+        pb.SESSION_METHOD_OPEN,
         pb.SESSION_METHOD_CLOSE,
     )
 )
@@ -94,7 +95,7 @@ MUTATIONS = frozenset(
 
 
 Read = RangeRequest | Callable[[], Coroutine[Any, Any, Payload]]
-"""Builds a response that may be large: a range, or a function that returns the response."""
+"""A read whose response may be large: either a range request, or an async function that returns the response."""
 
 
 class StreamRequest:
@@ -124,15 +125,25 @@ class StreamRequest:
         self.durations = self.route.durations
         self.arrived_at = stream.clock()
         self.trace: RequestTrace | None = None
-        self.size = size  # the payload's length, and what `try_to_grow` has added
-        self.deadline: float | None = None  # in `loop.time()`; None if the client has set no timeout
-        self.encode_result: Callable[[Any], bytes] = bytes  # encodes the result as the response
-        self.on_not_executed: Callable[[], None] | None = None  # called if the node gives up on the command in time
-        self.future: asyncio.Future[Any] | None = None  # None if the node delivers the result directly
-        self.read: Read | None = None  # set for a linearizable read that waits without a future
+        # The bytes that this request counts as in flight: the payload's length, plus what `try_to_grow` has added.
+        self.size = size
+        # The deadline in `loop.time()`, or None if the client has set no timeout.
+        self.deadline: float | None = None
+        # The function that encodes the result as the response.
+        self.encode_result: Callable[[Any], bytes] = bytes
+        # The callback for the case that the node fails the request with `executed="no"`, so that the command certainly
+        # had no effect.
+        self.on_not_executed: Callable[[], None] | None = None
+        # The future or task that the request waits for, or None if the node delivers the result directly.
+        self.future: asyncio.Future[Any] | None = None
+        # The read to run, if this is a linearizable read that waits without a future.
+        self.read: Read | None = None
 
     def done(self) -> bool:
-        """Return False. The node calls this only while the request is in flight: it forgets cancelled requests."""
+        """Return False, as a pending future does.
+
+        The node calls this method only while the request is in flight, because the node forgets cancelled requests.
+        """
         return False
 
     def set_result(self, result: Result, /) -> None:
@@ -165,9 +176,12 @@ class Route:
     """How the requests of one method are started, counted and limited."""
 
     handler: RequestHandler
-    counts: MethodCounts  # how many requests have started, succeeded and failed
-    inflight: Inflight  # limits the number and total size of in-flight requests
-    rate_limiter: RateLimiter | None  # limits each caller's requests and bytes per second
+    counts: MethodCounts
+    """The numbers of requests that have started, succeeded and failed."""
+    inflight: Inflight
+    """Limits the number and total size of in-flight requests."""
+    rate_limiter: RateLimiter | None
+    """Limits each caller's requests and bytes per second."""
     durations: Durations | None = None
 
 
@@ -199,34 +213,49 @@ class SessionStreamHandler:
         self._node = node
         self.context = stream.context
         self._access = access
-        self.caller = access.caller(stream.context)  # the client's identity and permissions
-        self._reads = reads  # reads keys from this node's state, in a thread if necessary
+        # The client's identity and permissions.
+        self.caller = access.caller(stream.context)
+        # `BackgroundReads` reads keys from this node's state, in a thread if necessary.
+        self._reads = reads
         self._admission = admission
         self._stream = stream
         self.routes = routes
         self.clock = node.clock
         self._loop = asyncio.get_running_loop()
         self._in_flight: dict[int, StreamRequest] = {}  # by id
-        self._pending_count = 0  # requests whose responses have not been sent
-        self._pending_bytes = 0  # the size of in-flight requests and unsent responses
+        # The number of requests whose responses have not been sent.
+        self._pending_count = 0
+        # The total size of the in-flight requests and the unsent responses.
+        self._pending_bytes = 0
         # Admitted requests that wait for the read or write budget.
         self._deferred: OrderedDict[StreamRequest, pb.SessionRequest] = OrderedDict()
         self._deferred_task: asyncio.Task[None] | None = None  # runs `_start_deferred`
-        self._capacity_freed = asyncio.Event()  # set when `_pending_count` or `_pending_bytes` decreases
+        # This event is set when `_pending_count` or `_pending_bytes` decreases.
+        self._capacity_freed = asyncio.Event()
         # Reads that can now be served from this node's state.
         self._ready_reads: deque[tuple[StreamRequest, Read]] = deque()
-        self._ready_mutations: dict[StreamRequest, None] = {}  # those of them that count against the limit on writes
-        self._running_range_reads = 0  # the number of running multi-key reads
+        # The requests in `_ready_reads` whose method is in `MUTATIONS`, and which still count against the in-flight
+        # limit for writes.
+        self._ready_mutations: dict[StreamRequest, None] = {}
+        # The number of running multi-key reads.
+        self._running_range_reads = 0
         self._responses: deque[tuple[int, Payload, pb.SessionError | None]] = deque()  # (request id, payload, error)
         self._responses_bytes = 0
-        self._has_counted_queue = False  # whether `_responses_bytes` is part of the server's unsent bytes
-        # A rejection (the response to a request that exceeds a limit) need not wait for the next event-loop iteration.
+        # True if `_count_queued` has reported queued responses to the gRPC server, which counts them as unsent bytes.
+        self._has_counted_queue = False
+        # True if the response to a request that exceeded a limit is queued. `_admit_immediately` sends such rejections
+        # without waiting for the next event-loop iteration.
         self._has_unsent_rejections = False
-        self._is_send_scheduled = False  # whether `_send` runs in the next event-loop iteration
-        self._wake_writer = asyncio.Event()  # set when `_write_loop` has something to do
-        self._message_error: Exception | None = None  # the error that an invalid message has caused
-        self._requests_ended = False  # whether the client has finished sending
-        self._is_closed = False  # whether all responses are sent, or the client has disconnected
+        # True if `_send` runs in the next event-loop iteration.
+        self._is_send_scheduled = False
+        # This event is set when `_write_loop` has responses to send, or may have to finish.
+        self._wake_writer = asyncio.Event()
+        # The error that an invalid message has caused.
+        self._message_error: Exception | None = None
+        # True once the client has finished sending.
+        self._requests_ended = False
+        # True once all responses are sent, or the client has disconnected.
+        self._is_closed = False
         self._tasks: asyncio.TaskGroup
 
     async def run_to_end(self) -> None:
@@ -307,7 +336,7 @@ class SessionStreamHandler:
                 await asyncio.sleep(0)
 
     def _take_budget(self, first: pb.SessionRequest, count: int) -> bool:
-        """If `count` requests may start now, charge their budget and return True.
+        """Return whether `count` requests may start now, and if so, charge them to the read or write budget.
 
         `first` is the first of these requests. They may not start while older requests are still deferred.
         """
@@ -322,7 +351,8 @@ class SessionStreamHandler:
             await budget.wait(charged_count + MESSAGE_COST)
             # Requests that arrived during the wait join the batch, so that their responses share a message.
             count = min(len(self._deferred), REQUESTS_PER_BUDGET_CHECK)
-            budget.overdraw(max(0, count - charged_count))  # charges for the added requests without waiting
+            # Charge the budget for the added requests without waiting again.
+            budget.overdraw(max(0, count - charged_count))
             now = self._loop.time()
             for _ in range(count):
                 request, message = self._deferred.popitem(last=False)
@@ -376,7 +406,8 @@ class SessionStreamHandler:
     def _start(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         route = request.route
         try:
-            if self._node.out_of_service:  # the stream is about to end, but this request was already read
+            if self._node.out_of_service:
+                # The stream is about to end because the node is out of service, but this request was already read.
                 raise OutOfService(self._node.out_of_service)
             if request.trace is None:
                 route.handler(request, message, payload)
@@ -414,7 +445,10 @@ class SessionStreamHandler:
     # For request handlers.
 
     def try_to_grow(self, request: StreamRequest, size: int) -> bool:
-        """Count a command that is derived from a request as in flight with it. Return False if there is no room."""
+        """Add `size` to the in-flight bytes of `request`, for an extra command that the node submits on its behalf.
+
+        Return False, and add nothing, if that would exceed the limit on in-flight bytes.
+        """
         if not request.route.inflight.try_to_add_bytes(size):
             return False
         request.size += size
@@ -439,7 +473,8 @@ class SessionStreamHandler:
     ) -> asyncio.Task[None]:
         """Run `call` in a task and respond with its result. Cancelling the request cancels the returned task.
 
-        If the result is a read, that waits in the queue of reads, and gives the response.
+        If `call` returns a `Read`, that read is queued with the stream's other reads, and its result becomes the
+        response.
         """
 
         async def await_and_respond() -> None:
@@ -457,22 +492,29 @@ class SessionStreamHandler:
                     self._queue_response(request, payload, error=None)
 
         task = request.future = self._tasks.create_task(await_and_respond())
-        task.add_done_callback(lambda _: call.close())  # a task that is cancelled at once never starts `call`
+        # Close the coroutine `call`, because a task that is cancelled at once never starts it.
+        task.add_done_callback(lambda _: call.close())
         return task
 
     def respond_with_read(self, request: StreamRequest, read: Read, *, is_serializable: bool) -> None:
-        """Respond with the result of `read`, once the client has taken enough of the earlier responses."""
+        """Queue `read`, and respond with its result. A linearizable read first waits for Raft's ReadIndex.
+
+        Queued reads do not run while too many earlier responses are unsent.
+        """
         if is_serializable:
-            self._node.local_readers.on_read()  # asks the leader to announce each commit to this node at once
+            # Ask the leader to announce each commit to this node at once, so that serializable reads stay fresh.
+            self._node.local_readers.on_read()
             self._queue_read(request, read)
             self._run_reads()
             return
         if request.trace is None:
             request.read = read
-            self._node.submit_read_with_waiter(request, request.deadline)  # the node will call `request.set_result`
+            # The node calls `request.set_result` when the read may run.
+            self._node.submit_read_with_waiter(request, request.deadline)
             return
 
-        # A traced read waits on a future instead, because only `submit_read` records the wait in the trace.
+        # A traced read waits on a future from `submit_read`, because `submit_read_with_waiter` does not record the wait
+        # in the trace.
         def on_done(future: asyncio.Future[object]) -> None:
             if self._check_outcome(request, future):
                 self.on_read_confirmed(request, read)
@@ -512,9 +554,9 @@ class SessionStreamHandler:
     # Reads.
 
     def on_read_confirmed(self, request: StreamRequest, read: Read) -> None:
-        """Queue a read that may now run. The next call of `_send` runs it.
+        """Queue a read that may now run. The next call of `_send` runs the read.
 
-        The node calls this from its Raft processing, which would be delayed if the read ran here.
+        The node calls this method from its Raft processing, which would be delayed if the read ran here.
         """
         self._queue_read(request, read)
         if not self._is_send_scheduled:
@@ -528,20 +570,23 @@ class SessionStreamHandler:
     def _run_reads(self) -> None:
         """Run the reads in `_ready_reads`, as far as the limits allow."""
         if self._is_closed:
-            return  # a disconnect cancels the running reads, and queued reads must not take their place
+            # A disconnect cancels the running reads, and queued reads must not start in their place.
+            return
         while (
             self._ready_reads
             and self._responses_bytes < UNSENT_BYTES_MAX
             and self._running_range_reads < RANGE_READS_MAX
         ):
             if len(self._responses) >= READS_PER_MESSAGE:
-                break  # this method is called again after the queued responses are sent
+                # This method is called again after the queued responses are sent.
+                break
             request, read = self._ready_reads.popleft()
             if self._in_flight.get(request.id) is not request:
                 continue
             if callable(read) or read.range_end:
                 self._ready_mutations.pop(request, None)
-                with contextlib.suppress(RuntimeError):  # the stream is ending, and will drop the request
+                # The task group raises RuntimeError if the stream is ending. `run_to_end` then drops the request.
+                with contextlib.suppress(RuntimeError):
                     task = self.respond_in_task(request, read() if callable(read) else self._read_range(read))
                     task.add_done_callback(self._on_range_done)
                     self._running_range_reads += 1
@@ -560,7 +605,11 @@ class SessionStreamHandler:
             self._count_as_read(self._ready_mutations.popitem()[0])
 
     def _count_as_read(self, request: StreamRequest) -> None:
-        """Move a paused request to the limit on reads. Otherwise a client that does not read could block all writes."""
+        """Count a request against the in-flight limit for reads instead of writes, while it waits for a slow client.
+
+        Otherwise a client that does not read its responses could block all writes. The request fails if the limit for
+        reads is reached.
+        """
         writes = request.route.inflight
         reads = self._admission.inflight_reads
         writes.leave(request.size)
@@ -613,7 +662,8 @@ class SessionStreamHandler:
             if request.durations is not None:
                 request.durations.succeeded.observe(self.clock() - request.arrived_at)
             if request.trace is not None:
-                payload += request.trace.finish()  # appends the encoded trace data
+                # Append the encoded trace data.
+                payload += request.trace.finish()
             size = len(payload)
             if route.rate_limiter is not None:
                 route.rate_limiter.charge_response(self.caller, size)
@@ -667,7 +717,8 @@ class SessionStreamHandler:
         large_response: list[bytes] = []
         while responses and size < MESSAGE_BYTES_MAX:
             request_id, payload, error = responses.popleft()
-            if isinstance(payload, Pieces):  # it exceeds MESSAGE_BYTES_MAX, so it is the last response of this message
+            if isinstance(payload, Pieces):
+                # A payload in `Pieces` exceeds `MESSAGE_BYTES_MAX`, so it is the last response of this message.
                 head = pb.SessionResponse(id=request_id).SerializeToString()
                 head += field_header(pb.SessionResponse.PAYLOAD_FIELD_NUMBER, len(payload))
                 outer_head = field_header(pb.SessionResponses.RESPONSES_FIELD_NUMBER, len(head) + len(payload))

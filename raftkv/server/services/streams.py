@@ -30,8 +30,11 @@ CHECK_INTERVAL_S_MIN = 1.0
 """etcd checks once per election timeout, which is 1 s by default. raftkv's election timeout is shorter, but clients
 expect etcd's timing."""
 STALL_S_MAX = 30.0
-"""How long streams wait at a stuck node for its events. A client that moves sooner risks more than it gains, because a
-quiet watch is cancelled if it resumes at a compacted revision."""
+"""How long the Go client's Watch and Observe streams stay open on a follower that makes no progress (is *stuck*).
+
+Moving the client to another node sooner risks more than it gains, because a watch on rarely changed keys is cancelled
+if it resumes at a compacted revision.
+"""
 
 
 class Interrupt:
@@ -39,7 +42,8 @@ class Interrupt:
 
     def __init__(self) -> None:
         self.error: RequestError | None = None  # the exception to raise
-        self._timeout: asyncio.Timeout | None = None  # used to cancel the active block
+        # The timeout with which `set` cancels the active `interruptible` block.
+        self._timeout: asyncio.Timeout | None = None
 
     def set(self, error: RequestError) -> None:
         """Raise `error` in the active `interruptible` block and in all later ones.
@@ -49,7 +53,8 @@ class Interrupt:
         if self.error is None:
             self.error = error
             if self._timeout is not None:
-                self._timeout.reschedule(0.0)  # a deadline in the past fires immediately
+                # A deadline in the past fires immediately.
+                self._timeout.reschedule(0.0)
 
     @contextlib.asynccontextmanager
     async def interruptible(self) -> AsyncIterator[None]:
@@ -116,11 +121,14 @@ class Stream:
         await self.context.write(*responses)
 
     def write_nowait(self, *responses: Payload) -> bool:
-        """The first half of `write`. Return whether the stream is now blocked; if so, `drain` must follow."""
+        """Send responses in one write, without waiting, and return whether the stream is now blocked.
+
+        If the stream is blocked, the caller must await `drain`. Together, the two methods do the same as `write`.
+        """
         return self.context.write_nowait(*responses)
 
     async def drain(self) -> None:
-        """The second half of `write`: wait while the stream is blocked."""
+        """Wait while flow control blocks the stream. Call this after `write_nowait` has returned True."""
         await self.context.drain()
 
 
@@ -130,14 +138,22 @@ class Streams:
     def __init__(self, node: NodeApi) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
-        self._interrupt_on_stop: dict[Interrupt, None] = {}  # one for each stream that never finishes by itself
-        self._interrupt_without_leader: dict[Interrupt, None] = {}  # one for each stream that requires a leader
-        self._open: dict[Interrupt, tuple[Needs, bool]] = {}  # with the `needs` and `ends_if_cut_off` of each stream
-        self._interrupt_after_stall: dict[Interrupt, None] = {}  # one for each stream with `ends_after_stall`
-        self._stall_timer: asyncio.TimerHandle | None = None  # exists while the node is stuck
-        self._is_stall_long = False  # whether that timer has fired
-        self._has_disk_stalled = False  # since the node became stuck
-        self._checks_without_leader = 0  # how many consecutive checks have found no leader
+        # The interrupts of the streams that never finish by themselves, and so must be ended at shutdown.
+        self._interrupt_on_stop: dict[Interrupt, None] = {}
+        # The interrupts of the streams that require a leader.
+        self._interrupt_without_leader: dict[Interrupt, None] = {}
+        # Maps the interrupt of each open stream to the `needs` and `ends_if_cut_off` arguments of its `open` call.
+        self._open: dict[Interrupt, tuple[Needs, bool]] = {}
+        # The interrupts of the streams that were opened with `ends_after_stall`.
+        self._interrupt_after_stall: dict[Interrupt, None] = {}
+        # This timer exists while the node makes no progress (`Verdict.stuck`), and fires after `STALL_S_MAX`.
+        self._stall_timer: asyncio.TimerHandle | None = None
+        # True if `_stall_timer` has fired, which means that the node has made no progress for `STALL_S_MAX`.
+        self._is_stall_long = False
+        # True if the disk has stalled at some time since the node stopped making progress (`Verdict.stuck`).
+        self._has_disk_stalled = False
+        # The number of consecutive checks that have found no leader.
+        self._checks_without_leader = 0
         self._check_scheduled = False
         self._stopping = False
 
@@ -158,9 +174,12 @@ class Streams:
         Args:
             requires_leader: the client would rather fail than wait for a leader.
             endless: the stream never finishes by itself, so it must be interrupted at shutdown.
-            needs: the stream must not be open while the node offers less.
-            ends_if_cut_off: the client would not by itself leave a node that cannot reach its leader.
-            ends_after_stall: the client would wait for ever for the events of a stuck node.
+            needs: what the stream requires of the node's health. The stream is rejected or interrupted if the node
+                offers less.
+            ends_if_cut_off: interrupt the stream if the node cannot reach its leader, because the client would not
+                leave the node by itself.
+            ends_after_stall: interrupt the stream once the node has made no progress for `STALL_S_MAX`, because the
+                client would wait for events forever.
         Raises:
             NoLeader: the client requires a leader, and there has been none for a whole check interval.
             Stopping: the node is shutting down, or out of service.
@@ -190,14 +209,18 @@ class Streams:
             del self._open[interrupt]
 
     def enforce(self, verdict: Verdict) -> None:
-        """Interrupt the streams that a new verdict rules out, and time how long the node has been stuck."""
+        """Interrupt the streams that the node may no longer serve, given its new health status `verdict`.
+
+        Also start or cancel the timer that ends further streams once the node has made no progress for `STALL_S_MAX`.
+        """
         if verdict.stuck and self._stall_timer is None:
             self._stall_timer = self._loop.call_later(STALL_S_MAX, self._end_stalled_streams)
         elif not verdict.stuck and self._stall_timer is not None:
             self._stall_timer.cancel()
             self._stall_timer = None
             self._is_stall_long = False
-        # A node whose disk hangs across an election can seem cut off from the new leader.
+        # A node whose disk hangs during an election can seem to be cut off from the new leader. Remember the disk
+        # stall, so that streams with `ends_after_stall` wait for the timer and do not end at once.
         self._has_disk_stalled = bool(verdict.stuck) and (self._has_disk_stalled or DISK_STALLED in verdict.reasons)
         if reason := verdict.out_of_service or verdict.stuck:
             for interrupt, (needs, ends_if_cut_off) in self._open.items():

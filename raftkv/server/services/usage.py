@@ -1,4 +1,4 @@
-"""The service `raftkv.v1.Usage`, which tells what keys and folders take of the storage quota."""
+"""The service `raftkv.v1.Usage`, which reports how much of the storage quota is used by keys and folders."""
 
 from __future__ import annotations
 
@@ -19,7 +19,11 @@ from raftkv.state.usage import Position, scan_part
 from raftkv.state.validate import check_range
 
 PART_COST: Final = 2000
-"""About 20 ms of a read thread. A key costs at least twice its length, so a response has 1 MiB of names at most."""
+"""The maximum work for one Sizes request, which takes about 20 ms in a read thread.
+
+One unit is charged for each version of a key, and one for each KiB that it uses. A key uses at least twice the length
+of its name, so a response holds at most about 1 MiB of names.
+"""
 
 
 class UsageService:
@@ -37,7 +41,10 @@ class UsageService:
         return Service(("raftkv.v1.Usage",), (sizes, ServiceMethod("Largest", self.largest, inflight_limited=False)))
 
     async def sizes(self, raw: bytes, context: Context) -> bytes:
-        """Measure the next part of a range, in a thread."""
+        """Return the storage that the keys in a range use, measured in a thread.
+
+        One call measures only a part of a long range. The response then says where the next call should continue.
+        """
         request = pb.SizesRequest.FromString(raw)
         check_range(RangeRequest(key=request.key, range_end=request.range_end), request_limits(self._node.config))
         if len(request.change) not in (0, CHANGE_ID_BYTES):
@@ -49,7 +56,7 @@ class UsageService:
         return encode_response(self._node, await self._reads.in_thread(lambda reader: _measure(reader, request)))
 
     async def largest(self, raw: bytes, context: Context) -> bytes:
-        """Return the large folders, as of the node's last measurement."""
+        """Return the folders (key prefixes) that use the most storage, as of the node's last measurement."""
         pb.LargestRequest.FromString(raw)
         response = pb.LargestResponse()
         meter = self._node.growth

@@ -19,7 +19,7 @@ from functools import partial
 
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
-from raftkv.server.grpc_errors import REFUSALS  # the gRPC code and message for each kind of `Refused` error
+from raftkv.server.grpc_errors import REFUSALS
 from raftkv.server.load.limits import request_limits
 from raftkv.server.load.pools import CallPool
 from raftkv.server.node_api import NodeApi, fill_header
@@ -42,9 +42,11 @@ KEY_BYTES_MAX = 256 * MIB
 
 MANY_WATCHES = 1_000
 REPORTS_PER_STEP = 100
-"""When all resumable watches get a progress report, other work runs after about this many."""
+"""The approximate number of watches with `keep_resumable` that get a progress report in one event-loop iteration."""
 STOP_REPORTS_S = 0.05
-"""How long a node that is to stop lets its streams write those reports."""
+"""The time that a stopping node gives its streams to write the last progress reports to
+watches with `keep_resumable`.
+"""
 FILTERS_MAX = 16
 
 INVALID_ID = -1
@@ -62,27 +64,41 @@ class WatchService:
     """Serves raftkv.v1.Watch, which has the same method as etcdserverpb.Watch."""
 
     def __init__(self, node: NodeApi, access: Access, hub: WatchHub, admission: Admission) -> None:
-        self._admission = admission  # the node's limits on client load
+        # `Admission` holds the node's limits on client load.
+        self._admission = admission
         self._node = node
         self._access = access  # authentication and permissions
         self._hub = hub
         self._writers = WriterQueue(asyncio.get_running_loop().call_soon)
         self._limits = request_limits(node.config)
-        self._header_cache: dict[tuple[int, int, int], bytes] = {}  # encoded headers, by (revision, term, leader)
+        # Encoded response headers, by (revision, term, leader).
+        self._header_cache: dict[tuple[int, int, int], bytes] = {}
         self.streams = CallPool("watch_streams", STREAMS_MAX)
         self.watches = CallPool("watches", WATCHES_MAX, KEY_BYTES_MAX)
-        self._open: dict[_Watches, None] = {}  # those of each stream; used as an ordered set
-        self._compact_revision = node.machine.compact_revision  # as of the last round of reports
-        self._reports: Iterator[int] | None = None  # what is left of the current round
+        # The `_Watches` of every open stream. The dict serves as an ordered set.
+        self._open: dict[_Watches, None] = {}
+        # The compact revision that `on_applied` last saw. When it changes, watches with `keep_resumable` get a progress
+        # report.
+        self._compact_revision = node.machine.compact_revision
+        # An iterator that sends the remaining progress reports to watches with `keep_resumable`, or None if no reports
+        # are being sent.
+        self._reports: Iterator[int] | None = None
 
     def on_applied(self) -> None:
-        """After a compaction, move the resumable watches past it."""
+        """After a compaction, start sending a progress report to each watch with `keep_resumable`.
+
+        Without the report, a client whose keys have not changed would later resume its watch at a compacted revision.
+        """
         if self._node.machine.compact_revision != self._compact_revision:
             self._compact_revision = self._node.machine.compact_revision
             self._begin_reports()
 
     async def before_stop(self) -> None:
-        """Tell the resumable watches how far they have got, before their clients leave the node."""
+        """Send a progress report to the watches with `keep_resumable`, so that their clients resume at a recent
+        revision.
+
+        Call this before the node stops and the clients move to other nodes.
+        """
         if self._open:
             self._begin_reports()
             await asyncio.sleep(STOP_REPORTS_S)
@@ -111,11 +127,15 @@ class WatchService:
         caller = await self._access.authorize(stream.context, RequiredLogin.NONE, deadline=None)
         with self.streams.hold(caller.rate_limit_key):
             if not self._node.history_id and not self._node.leader and requires_leader(stream.context):
-                await self._node.read_barrier(None)  # a new or restored node learns its history from the first leader
+                # A new or restored node learns its lineage (`history_id`) from the first leader, so wait for that
+                # leader.
+                await self._node.read_barrier(None)
             await self._serve(stream, caller)
 
     def _progress_delay_s(self) -> float:
-        """Return the time until a stream's next progress report, with jitter so that not all report at once."""
+        """Return the time until a stream's next progress report, with jitter so that streams do not all
+        report at once.
+        """
         return self._node.config.watch_progress_notify_interval * self._node.environment.random.uniform(1.0, 1.1)
 
     async def _serve(self, stream: Stream, caller: Caller) -> None:
@@ -157,7 +177,8 @@ class WatchService:
             await self._admission.watch_budget.wait(CALL_COST)
             await watches.authorize_and_handle(caller, WatchRequest.FromString(raw), on_denied)
             await buffer.wait_for_capacity()
-        await stream.wait_end()  # the client has half-closed; keep serving until the call ends
+        # The client has half-closed the stream. Keep serving its watches until the call ends.
+        await stream.wait_end()
 
     def _encode_header(self, revision: int) -> bytes:
         """Return a serialized response that contains only a header."""
@@ -201,8 +222,9 @@ class _Watches:
     ) -> None:
         """
         Args:
-            progress_interval_s: a watch with `progress_notify` gets a progress report after being idle this long.
-            pool: counts the watches of all streams, and the bytes of their keys. These count for `holder`.
+            progress_delay_s: returns the time until the next progress report for idle watches with `progress_notify`.
+            pool: counts the watches of all streams, and the bytes of their keys.
+            holder: the user ID or IP address to which `pool` charges this stream's watches.
         """
         self._pool = pool or CallPool("watches", WATCHES_MAX, KEY_BYTES_MAX)
         self._holder = holder
@@ -212,12 +234,19 @@ class _Watches:
         self._hub = hub
         self._buffer = buffer
         self._by_id: dict[int, Watcher] = {}
-        self._bounds: tuple[bytes, bytes | None] = (b"", None)  # a range that contains those of all watches
+        # A key range (start, stop) that contains the ranges of all watches on this stream.
+        self._bounds: tuple[bytes, bytes | None] = (b"", None)
         self._next_id = 0
-        self._with_progress_notify: set[int] = set()  # ids of watches with progress_notify
-        self._resumable: dict[int, int] = {}  # id of a watch with keep_resumable -> the revision last reported for that
-        self._timer: asyncio.TimerHandle | None = None  # for the next progress report
-        buffer.on_cancelled = self._on_cancelled  # the buffer cancels a watch whose next revision is compacted
+        # The IDs of the watches with `progress_notify`.
+        self._with_progress_notify: set[int] = set()
+        # Maps the ID of each watch with `keep_resumable` to the revision that `report_to_resumable` last reported to
+        # it.
+        self._resumable: dict[int, int] = {}
+        # The timer for the next progress report.
+        self._timer: asyncio.TimerHandle | None = None
+        # The buffer calls `on_cancelled` when the hub cancels a watch, for example because its next revision is
+        # compacted.
+        buffer.on_cancelled = self._on_cancelled
 
     async def authorize_and_handle(
         self, caller: Caller, request: WatchRequest, on_denied: Callable[[str], None]
@@ -236,13 +265,16 @@ class _Watches:
                 self._refuse(_status_text(error))
                 return
         self.handle(request)
-        if len(self._by_id) > MANY_WATCHES and request.HasField("progress_request"):  # it has looked at each of them
+        if len(self._by_id) > MANY_WATCHES and request.HasField("progress_request"):
+            # A progress request examines every watch on the stream, so let other tasks run before the next request.
             await asyncio.sleep(0)
 
     def cancel_forbidden(self, caller: Caller) -> None:
         """Cancel the watches on keys that the caller may no longer read."""
         with contextlib.suppress(Refused):
-            if caller.rights().read.covers_span(*self._bounds):  # the usual case, in which no watch must be looked at
+            # Usually the caller may still read a range that contains all its watches, so they need not be checked one
+            # by one.
+            if caller.rights().read.covers_span(*self._bounds):
                 return
         for watch_id, watch in list(self._by_id.items()):
             try:
@@ -262,12 +294,13 @@ class _Watches:
         elif kind == "cancel_request":
             self._cancel(request.cancel_request.watch_id)
         elif kind == "progress_request" and all(map(self._hub.is_up_to_date, self._by_id.values())):
-            # Newer events must not overtake the report. A client would resume at the report, and get them twice.
+            # Newer events must not be added to responses that are queued before the progress report. A client that
+            # resumed at the report's revision would get those events twice.
             self._buffer.close_open_responses()
             self._buffer.respond(self._revision(), watch_id=INVALID_ID)
 
     def close(self) -> None:
-        """Stop the progress reports, and give the watches back to the pool."""
+        """Stop the progress reports, and stop counting this stream's watches against the node's limits."""
         self._pool.calls.add(self._holder, -len(self._by_id))
         self._pool.bytes.add(self._holder, -sum(map(_key_bytes, self._by_id.values())))
         self._by_id.clear()
@@ -303,7 +336,8 @@ class _Watches:
         self._count(watch, 1)
         low, high = self._bounds if len(self._by_id) > 1 else (key, stop)
         self._bounds = (min(low, key), None if high is None or stop is None else max(high, stop))
-        self._buffer.ids[watch] = (watch_id, request.fragment)  # the buffer needs both to encode the responses
+        # The buffer needs the watch ID and the `fragment` flag to encode the responses.
+        self._buffer.ids[watch] = (watch_id, request.fragment)
         if request.progress_notify:
             self._with_progress_notify.add(watch_id)
             self._schedule_progress_report()
@@ -359,19 +393,25 @@ class _Watches:
         self._resumable.pop(watch_id, None)
 
     def report_to_resumable(self) -> Iterator[int]:
-        """Report the progress of the watches with `keep_resumable`. Yields after each, so that it can be paused."""
+        """Queue a progress report for each watch with `keep_resumable` that is up to date.
+
+        This generator yields after each watch, so that the caller can spread the work over several event-loop
+        iterations.
+        """
         for watch_id in list(self._resumable):
             revision = self._revision()
             is_due = self._resumable.get(watch_id, revision) < revision and self._buffer.free_bytes() > 0
             if is_due and self._hub.is_up_to_date(self._by_id[watch_id]):
                 self._resumable[watch_id] = revision
-                self._buffer.close_open_responses()  # newer events must not overtake the report
+                # Newer events must not be added to responses that are queued before the progress report.
+                self._buffer.close_open_responses()
                 self._buffer.respond(revision, watch_id=watch_id)
             yield watch_id
 
     def _schedule_progress_report(self) -> None:
         if self._timer is None and self._with_progress_notify:
-            self._buffer.recently_sent.clear()  # start tracking which watches get a response during this interval
+            # Start tracking which watches get a response during this interval.
+            self._buffer.recently_sent.clear()
             self._timer = asyncio.get_running_loop().call_later(self._progress_delay_s(), self._report_progress)
 
     def _report_progress(self) -> None:
@@ -379,7 +419,8 @@ class _Watches:
         for watch_id in sorted(self._with_progress_notify - self._buffer.recently_sent):
             watch = self._by_id[watch_id]
             if self._buffer.free_bytes() <= 0:
-                break  # the client is not reading, and its queued responses will show the progress anyway
+                # The client is not reading, and its queued responses will show the progress anyway.
+                break
             # An *open* response is a queued response to which more events may be added.
             if self._hub.is_up_to_date(watch) and not self._buffer.has_open_response(watch):
                 self._buffer.respond(self._revision(), watch_id=watch_id)

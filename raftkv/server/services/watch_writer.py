@@ -21,12 +21,15 @@ TURN_BYTES = 64 * 1024
 """After writing this many bytes, a stream lets other streams write."""
 ITERATION_BYTES = 128 * 1024
 STREAM_COST_BYTES = 4096
-"""No further turn begins in an event-loop iteration after `ITERATION_BYTES`, which take about half a millisecond. Each
-turn counts as `STREAM_COST_BYTES` more than it has written."""
+"""The fixed cost, in bytes, that each stream's turn to write adds to the bytes that it has written.
+
+No further stream gets a turn in an event-loop iteration once the total reaches `ITERATION_BYTES`, which takes about
+half a millisecond.
+"""
 
 
 class WriterQueue:
-    """Gives the writers of a node their turns, a few per event-loop iteration.
+    """Lets the watch streams of a node take turns at writing, with only a few turns per event-loop iteration.
 
     A change that a thousand clients watch produces a thousand messages. If they were all sent in one iteration, the
     next put would have to wait for all of them.
@@ -46,7 +49,9 @@ class WriterQueue:
     def _run(self) -> None:
         writers = self._writers
         bytes_left = ITERATION_BYTES
-        for _ in range(len(writers)):  # a writer that queues again waits for the next iteration
+        # Serve only the writers that are queued now. A writer that queues itself again waits for the next event-loop
+        # iteration.
+        for _ in range(len(writers)):
             writer = writers.popleft()
             writer.is_queued = False
             if (bytes_left := bytes_left - STREAM_COST_BYTES - writer.take_turn()) <= 0:
@@ -79,7 +84,8 @@ class WatchWriter:
         self._start_task = start_task
         self._charge = charge
         self.is_queued = False
-        self._is_hurried = False  # whether a turn outside of the queue is scheduled
+        # True if `_hurry` has scheduled a write that skips the `WriterQueue`.
+        self._is_hurried = False
         self._is_paused = self._is_closed = False
         buffer.on_events = self._ask_for_turn
         buffer.on_reply = self._hurry
@@ -87,7 +93,8 @@ class WatchWriter:
     def close(self) -> None:
         """Write nothing more, and start no more tasks."""
         self._is_closed = True
-        self._buffer.on_events = self._buffer.on_reply = lambda: None  # breaks the reference cycle
+        # Clearing the callbacks breaks the reference cycle between this writer and its buffer.
+        self._buffer.on_events = self._buffer.on_reply = lambda: None
 
     def _ask_for_turn(self) -> None:
         if not (self.is_queued or self._is_paused):
@@ -95,7 +102,10 @@ class WatchWriter:
             self._queue.add(self)
 
     def _hurry(self) -> None:
-        """Pass the queue, so that a reply to a request does not wait for the events of all other streams."""
+        """Schedule a write that skips the `WriterQueue`.
+
+        The response to a client's request then does not wait for the events of all other streams.
+        """
         if not (self._is_hurried or self._is_paused):
             self._is_hurried = True
             self._queue.call_soon(self._take_hurried_turn)
@@ -105,7 +115,11 @@ class WatchWriter:
         self.take_turn()
 
     def take_turn(self) -> int:
-        """Write up to about `TURN_BYTES`. Return the cost in bytes, which is higher for the gateway's JSON."""
+        """Write up to about `TURN_BYTES` of buffered responses, and return the cost of that work in bytes.
+
+        For a stream of the HTTP gateway, which converts the responses to JSON, the cost is a multiple of the bytes
+        written.
+        """
         if self._is_paused or self._is_closed:
             return 0
         buffer = self._buffer
