@@ -42,8 +42,10 @@ request, plus 512 KiB."""
 
 WATCHES_REMOVED_AT_ONCE = 4096
 
-_WATCH_ID_TAG = b"\x10"  # the protobuf tag of `watch_id`; its value follows
-_FRAGMENT_FIELD = b"\x38\x01"  # `fragment: true`, as protobuf encodes it
+_WATCH_ID_TAG = b"\x10"
+"""The protobuf tag of `watch_id`, which precedes the field's value."""
+_FRAGMENT_FIELD = b"\x38\x01"
+"""The protobuf encoding of `fragment: true`."""
 
 
 class _PendingResponse:
@@ -54,10 +56,12 @@ class _PendingResponse:
     def __init__(self, watch: Watcher, watch_id: int, accepts_fragments: bool) -> None:
         self.watch = watch
         self.watch_id = watch_id
-        self.accepts_fragments = accepts_fragments  # whether the client lets a large response be split
+        # True if the client allows a large response to be split into fragments.
+        self.accepts_fragments = accepts_fragments
         self.events: list[bytes] = []  # encoded
         self.size = 0
-        self.through_revision = 0  # this response brings the watch up to date through this revision
+        # This response brings the watch up to date through this revision.
+        self.through_revision = 0
 
 
 class StreamBuffer:
@@ -86,19 +90,28 @@ class StreamBuffer:
         self.on_cancelled: Callable[[int], None] = lambda watch_id: None
         """Called with the id of each watch that the hub cancels."""
         self.on_overfull: Callable[[int], None] = lambda size: None
-        """Called when the bytes change that a large revision has added beyond the buffer's limit."""
+        """Called with the number of bytes by which the buffer exceeds twice its limit, whenever that number changes.
+
+        Such an excess arises from a large revision, whose events are never split.
+        """
         self.on_events: Callable[[], None] = lambda: None
         self.on_reply: Callable[[], None] = lambda: None
-        """Called when events have been queued, or a response without events. Neither may call `pop`."""
+        """`on_events` is called after events were queued, and `on_reply` after a response without events was queued.
+
+        Neither callback may call `pop`.
+        """
         self.response_cost = 1
         self.bytes = 0
         """Size of all queued responses."""
         self.responses: deque[_PendingResponse | bytes] = deque()
-        """The queue. Take from it only with `pop`."""
-        self._open_responses: dict[Watcher, _PendingResponse] = {}  # queued responses that are not full yet
-        self._drained: asyncio.Event | None = None  # `wait_for_capacity` waits on this event
+        """The queue of unsent responses. Remove responses from it only with `pop`."""
+        # The queued responses that are not full yet, so that more events may be added to them.
+        self._open_responses: dict[Watcher, _PendingResponse] = {}
+        # `wait_for_capacity` waits on this event.
+        self._drained: asyncio.Event | None = None
         self._is_closed = False
-        self._stopping = False  # whether the node is shutting down
+        # True if the node is shutting down.
+        self._stopping = False
 
     # The `Sink` interface, called by the hub.
 
@@ -201,7 +214,9 @@ class StreamBuffer:
         self.on_reply()
 
     def close_open_responses(self) -> None:
-        """Make later changes go behind everything that is queued now."""
+        """Stop adding events to the responses that are already queued, so that later events are sent after
+        all of them.
+        """
         self._open_responses.clear()
 
     def forget(self, watch: Watcher) -> int:
@@ -229,7 +244,8 @@ class StreamBuffer:
         prefix = self._encode_header(item.through_revision)
         if item.watch_id:
             prefix += _WATCH_ID_TAG + varint(item.watch_id)
-        if item.size < FRAGMENT_BYTES // 8:  # far too small for fragments or pieces
+        if item.size < FRAGMENT_BYTES // 8:
+            # The response is far too small to need fragments or `Pieces`, so simply join its events.
             return (prefix + b"".join(item.events),)
         return self._fragments(prefix, item)
 
@@ -285,7 +301,10 @@ class StreamBuffer:
 
 
 class HistoryGone(Exception):
-    """The changes that a listener needs next are compacted, damaged or too many. Read the current state instead."""
+    """The changes that a listener needs next are compacted, damaged, or too numerous to deliver.
+
+    The listener's owner should read the current state instead.
+    """
 
 
 class Listener:
@@ -297,8 +316,10 @@ class Listener:
         self._changes: deque[WatchChange] = deque()
         self.response_cost = 1
         self._bytes = 0
-        self._error: Exception | None = None  # raised by `next` once the queue is empty
-        self._changed = asyncio.Event()  # set when `next` has something to return or to raise
+        # The error that `next` raises once the queue is empty.
+        self._error: Exception | None = None
+        # This event is set when `next` has something to return or to raise.
+        self._changed = asyncio.Event()
 
     def __enter__(self) -> Self:
         return self
@@ -357,7 +378,9 @@ class Listener:
         return LISTENER_BYTES_MAX - self._bytes
 
     def add_changes(self, watch: Watcher, changes: Sequence[WatchChange], through_revision: int) -> None:
-        if isinstance(changes[0], PackedChanges):  # reading the current state is quicker than looking at these
+        if isinstance(changes[0], PackedChanges):
+            # The revision is very large. For the listener's owner, reading the current state is quicker than examining
+            # all its changes.
             self.fail(HistoryGone(through_revision))
             return
         self._changes.extend(changes)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from raftkv._pb.common_pb2 import Event
 from raftkv.state.index.encoded import varint
 
-_EVENTS_TAG = b"\x5a"  # field 11 of WatchResponse, length-delimited
+_EVENTS_TAG = b"\x5a"
+"""The protobuf tag of `WatchResponse.events`, which is field 11 and length-delimited."""
 
 
 class WatchChange:
@@ -35,7 +36,10 @@ class WatchChange:
 
 
 class PackedChanges(WatchChange):
-    """Several events of one very large revision, encoded for watches with the same options. It has no `event`."""
+    """Several events of one very large revision, already encoded for the watches that have the same range and options.
+
+    Unlike a `WatchChange`, this object has no `event` attribute.
+    """
 
     __slots__ = ()
 

@@ -36,16 +36,23 @@ THREAD_REVISIONS_MAX = 4096
 """The maximum number of revisions in a chunk that is read in a thread."""
 
 REVISIONS_PER_LOOKUP = 64
-"""Looking up the history of a key pays if that saves scanning this many revisions."""
+"""The number of revisions whose scan costs about as much as looking up the history of one key.
+
+The watched keys are looked up one by one only if that saves scanning at least this many revisions per key.
+"""
 
 CHUNK_BYTES_MAX = 64 * 1024
 """A chunk is full once its changes to watched keys exceed this size."""
 
 LOOP_COST_MAX = 1_000
 THREAD_COST_MAX = 20_000
-"""The most work in reading a chunk, in the units of `raftkv.state.steps`."""
+"""The maximum work for reading one chunk of history on the event loop (`LOOP_COST_MAX`) or in a thread
+(`THREAD_COST_MAX`). One unit is about one small key; see `raftkv.state.steps`.
+"""
 PACKED_BYTES_MAX = 16 << 20
-"""In a packed revision, all watches but one share this many bytes. Those that do not fit wait for another chunk."""
+"""The limit on the encoded events that are collected from one very large (*packed*) revision, in total for all watches
+except the first. A watch whose events do not fit waits for a later chunk.
+"""
 
 CHUNK_WATCHES_MAX = 1_024
 """The maximum number of watches that share one chunk."""
@@ -53,20 +60,33 @@ CHUNK_WATCHES_MAX = 1_024
 READ_COST_BYTES = 8 * 1024
 """Reading a chunk counts as delivering this many bytes, so a read is rate-limited even if it finds no changes."""
 WATCH_COST_BYTES = 16
-"""Each watch that a chunk is read for adds this much."""
+"""The bytes that each watch adds to `READ_COST_BYTES`, the rate-limiting cost of reading a chunk for a group of
+watches.
+"""
 
 SHARED_BYTES_PER_COST = 16
 EVENT_COST_BYTES = 16
-"""Events are read and encoded once. For each further watch, they count as a fraction of their size, plus this much."""
+"""The fixed rate-limiting cost, in bytes, of delivering an event that was already read and encoded for another watch.
+
+Such an event also costs its size divided by `SHARED_BYTES_PER_COST`.
+"""
 
 SLICE_BYTES = 64 * 1024
-"""The size of a slice. That much data fills four watch responses, and takes about a millisecond to build and send."""
+"""The amount of history that is delivered between two pauses, which is called a *slice*.
+
+That much data fills four watch responses, and takes about a millisecond to build and send.
+"""
 
 PAUSE_S = 0.010
-"""The pause after each slice while writes are arriving. It caps the reading of events at 6.5 MB/s."""
+"""The pause after each `SLICE_BYTES` of history while writes are arriving. It caps the reading of events
+at 6.5 MB/s.
+"""
 PAUSE_HALVES_EVERY_S = 120.0
-"""While any watch remains unsynced, the pause halves each time this many seconds pass. With a fixed pause, the
-catch-up rate would stay capped, and even a fast client would never catch up if writes arrived faster than that cap."""
+"""The interval at which the rate limiter's pause (`PAUSE_S`) halves, for as long as any watch is still catching up.
+
+With a fixed pause, the catch-up rate would stay capped, and even a fast client would never catch up if writes arrived
+faster than that cap.
+"""
 
 BUSY_AFTER_WRITE_S = 0.25
 """Rate limiting stays in effect for this long after the last write."""
@@ -79,9 +99,13 @@ class HistoryPacer:
         self._time = time
         self._busy_until = 0.0
         self._paused_until = 0.0
-        self._unsynced_since = float("inf")  # infinite while there are no unsynced watches
-        self._slice_bytes = 0  # the cost of the current slice
-        self._step_bytes = 0  # bytes delivered in the current step, shared or not
+        # The time since which there have been unsynced watches, or infinity while there are none.
+        self._unsynced_since = float("inf")
+        # The cost, in bytes, of the work since the last pause. A pause starts when this cost reaches `SLICE_BYTES`.
+        self._slice_bytes = 0
+        # The bytes delivered since the last `end_step`. Events that several watches share count at their full size for
+        # each watch.
+        self._step_bytes = 0
 
     def set_any_unsynced(self, any_unsynced: bool) -> None:
         """Record whether there are unsynced watches now."""
@@ -97,16 +121,22 @@ class HistoryPacer:
         self._step_bytes += size
 
     def count_shared(self, size: int, events: int) -> None:
-        """Count the delivery of events that another watch has paid for."""
+        """Count the delivery of events that were already read and encoded for another watch, at a reduced cost."""
         self._slice_bytes += min(size, size // SHARED_BYTES_PER_COST + events * EVENT_COST_BYTES)
         self._step_bytes += size
 
     def step_is_full(self) -> bool:
-        """Return whether other work must run now, including the writers that drain the sinks."""
+        """Return whether the hub has delivered enough for one event-loop iteration, and must let other work run.
+
+        That work includes the writers that drain the watches' buffers.
+        """
         return max(self._slice_bytes, self._step_bytes) >= SLICE_BYTES
 
     def end_step(self) -> None:
-        """Start a pause if the current slice is full. The hub calls this after each *step*, a batch of deliveries."""
+        """Start a pause if the deliveries since the last pause have cost `SLICE_BYTES` or more.
+
+        The hub calls this after each *step*, a batch of deliveries.
+        """
         self._step_bytes = 0
         if self._slice_bytes >= SLICE_BYTES:
             now = self._time()
@@ -124,7 +154,9 @@ class HistoryPacer:
 
 
 Shape = tuple[bytes, bytes | None, bool, bool, bool]
-"""Watches with the same range and options get the same events."""
+"""The range and options of a watch: (key, stop, prev_kv, no_put, no_delete). Watches with the same shape get the same
+events.
+"""
 
 
 def _shape_of(watch: Watcher) -> Shape:
@@ -134,16 +166,26 @@ def _shape_of(watch: Watcher) -> Shape:
 class HistoryChunk(NamedTuple):
     """The changes to watched keys within a run of consecutive revisions."""
 
-    last_revision: int  # the last revision that was read, whether or not it had matching changes
+    last_revision: int
+    """The last revision that was read, whether or not it had matching changes."""
     changes: dict[tuple[bytes, bytes | None], list[WatchChange]]
     """The changes for each watched (key, stop) range, in revision order. `stop` is the exclusive end, or None for no
     upper bound."""
     packed: dict[Shape, list[WatchChange] | None] | None = None
-    """In place of `changes`, if the chunk is one packed revision. None marks events that exceed the limit."""
-    size: int = 0  # roughly that of all its events, each counted once
+    """The encoded events for each `Shape` of watch, if the chunk is one very large revision. `changes` is then empty.
+
+    A value of None means that the events for that shape exceed the size limit of a response.
+    """
+    size: int = 0
+    """The approximate total size of the chunk's events in bytes. An event that several watches share
+    is counted once.
+    """
 
     def covers(self, watch: Watcher) -> bool:
-        """Return whether the chunk has the next revision of a watch that it was planned for."""
+        """Return whether the chunk contains the next revision that `watch` needs.
+
+        Unless the chunk is packed, `watch` must be one of the watches for which the chunk was read.
+        """
         if self.packed is None:
             return watch.next_revision <= self.last_revision
         return _shape_of(watch) in self.packed and watch.next_revision == self.last_revision
@@ -191,11 +233,13 @@ class ChunkPlan:
         revision_bytes_max: int = 1 << 30,
         seek_cost: SeekCost | None = None,
     ) -> None:
-        self.first_revision = min(watch.next_revision for watch in watches)  # the first revision to read
+        # The first revision to read.
+        self.first_revision = min(watch.next_revision for watch in watches)
         self.watches = watches
         newest_first = sorted(watches, key=attrgetter("next_revision"), reverse=True)
         oldest_per_range = {(watch.key, watch.stop): watch for watch in newest_first}.values()
-        self._matcher = Matcher(oldest_per_range)  # finds the ranges that contain a given key
+        # The matcher finds the watched ranges that contain a given key.
+        self._matcher = Matcher(oldest_per_range)
         self._needed_from = {watch: watch.next_revision for watch in oldest_per_range}
         self._prev_kv = any(watch.prev_kv for watch in watches)
         self._revisions_max = revisions_max
@@ -211,7 +255,9 @@ class ChunkPlan:
             return self._pack_first_revision(reader)
 
     def read_small(self, reader: Reader, cost_max: int) -> HistoryChunk:
-        """Like `read`, but raise TooMuchWork if the first revision alone costs more than `cost_max`."""
+        """Read the chunk as `read` does, but raise `TooMuchWork` if its first revision alone costs more than
+        `cost_max`.
+        """
         match = self._matcher.match
         is_watched = self._matcher.watched_predicate()
         changes: dict[tuple[bytes, bytes | None], list[WatchChange]] = {}
@@ -248,7 +294,10 @@ class ChunkPlan:
         return HistoryChunk(last_revision, changes, size=matched_bytes + matched_count * EVENT_COST_BYTES)
 
     def _keys_to_look_up(self, reader: Reader) -> list[bytes]:
-        """Return the watched keys if their own histories may be cheaper to read than all changes."""
+        """Return the watched keys, if looking up the history of each key may be cheaper than scanning all changes.
+
+        Otherwise, or if any watch covers more than a single key, return an empty list.
+        """
         watches = self._needed_from
         revisions = reader.revision - self.first_revision
         if len(watches) * REVISIONS_PER_LOOKUP > min(revisions, THREAD_REVISIONS_MAX):
@@ -281,7 +330,7 @@ class ChunkPlan:
 
 
 class _Pack:
-    """Collects the encoded events of one revision for one shape."""
+    """Collects the encoded events of one very large revision, for the watches that have the same range and options."""
 
     def __init__(self, revision: int) -> None:
         self.size = 0
@@ -309,6 +358,8 @@ class ChunkDelivery:
 
     def __init__(self, watches: Sequence[Watcher], chunk: HistoryChunk) -> None:
         self.chunk = chunk
-        self.unpaid_bytes = chunk.size  # what the pacer has yet to count in full
+        # The bytes of the chunk that the rate limiter (`HistoryPacer`) has yet to count at full cost. Further
+        # deliveries of the chunk count at a reduced cost.
+        self.unpaid_bytes = chunk.size
         self.watches = watches
         self.waiting_watches = deque(watches)

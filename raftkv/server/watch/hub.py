@@ -8,12 +8,12 @@ Each watch delivers into a bounded buffer, called its *sink*. A watch is in one 
     STUCK      Its next revision cannot be read. It is cancelled after `STUCK_S`.
 
 After entries are applied, the hub reads the new changes from the state once and delivers them to all synced watches. If
-that is too much for one turn, it only *sorts out* the watches that the changes concern, in steps, and makes them
-unsynced.
+that is too much work for one event-loop iteration, the hub *sorts out* the watches instead: over several iterations, it
+finds the watches that the changes affect, and makes them unsynced.
 
-Unsynced watches are served in `turns` from the history, one *chunk* of consecutive revisions at a time. Small chunks
-are read on the event loop and large ones in a thread. A *pacer* limits the rate of this catching up. A watch that
-starts in the past is initially unsynced.
+Unsynced watches are served from the history, one *chunk* of consecutive revisions at a time. The module `turns` chooses
+the watches for each chunk. Small chunks are read on the event loop and large ones in a thread. A *pacer* limits the
+rate of this catching up. A watch that starts in the past is initially unsynced.
 
 The hub stores only the next revision that each watch needs, since missed changes can be read from the state again. A
 client that stops reading therefore costs no more than its buffer.
@@ -66,14 +66,23 @@ BUFFERED_BYTES_MAX = 16 * 1024 * 1024
 Even at the limit, an empty sink accepts one response, so that slow clients cannot starve a client that keeps up.
 """
 DELIVERY_COST_MAX = 40_000
-"""The most work in one delivery to synced watches. One unit is one change for one watch, or about a microsecond."""
+"""The maximum work for delivering new changes to the synced watches in one event-loop iteration.
+
+One unit is one change for one watch, which takes about a microsecond.
+"""
 READ_COST_MAX = 6_000
-"""The most work in reading the changes for that delivery, in the units of `raftkv.state.steps`."""
+"""The maximum work for reading the new changes that are delivered to the synced watches in one event-loop iteration.
+
+One unit is about one small key; see `raftkv.state.steps`.
+"""
 WATCH_COST = 4
 SORTING_STEP_COST = 4_000
 STUCK_S = 8.0
-"""Clients take a cancellation as final. If a sound peer can serve instead, this node ends their streams within this
-time, and they resume there."""
+"""How long a watch whose next revision is unreadable waits before it is cancelled.
+
+Clients treat a cancellation as final. If a healthy peer can serve them instead, this node ends their streams within
+this time, and the clients resume their watches on that peer.
+"""
 
 
 class State(enum.Enum):
@@ -90,7 +99,7 @@ class Sink(Protocol):
     """A bounded buffer that receives changes, for a client's stream or for a listener inside this node."""
 
     response_cost: int
-    """How many bytes of memory it takes to pass on one byte of changes."""
+    """The number of bytes of memory that the sink needs to send one byte of changes."""
 
     def free_bytes(self) -> int:
         """Return the free capacity in bytes. The hub may exceed it to avoid splitting a revision."""
@@ -135,14 +144,22 @@ class Watcher:
     ) -> None:
         self.sink = sink
         self.key = key
-        self.stop = stop  # the exclusive end of the range, or None for no upper bound
-        self.start_revision = start_revision  # as requested; 0 means from now on
-        self.next_revision = start_revision  # the watch needs no changes from before this revision
+        # The exclusive end of the range, or None for no upper bound.
+        self.stop = stop
+        # The start revision as requested. 0 means from now on.
+        self.start_revision = start_revision
+        # The watch needs no changes from before this revision.
+        self.next_revision = start_revision
         self.prev_kv = prev_kv
-        self.no_put, self.no_delete = filters  # the event types to filter out
+        # The event types to filter out.
+        self.no_put, self.no_delete = filters
         self.state = State.GONE
-        self.last_turn = 0  # the hub's turn when the watch was added, or last got a chunk
-        self.is_quiet: bool | None = None  # False if its changes helped to fill that chunk; None before the first
+        # The value of the hub's chunk counter (`WatchHub._turn`) when the watch was added, or when it last got a chunk
+        # of history.
+        self.last_turn = 0
+        # False if the last chunk of history that this watch got was full and had changes in the watch's range, and True
+        # otherwise. None until the watch has got a chunk.
+        self.is_quiet: bool | None = None
 
     def wants(self, event: Event) -> bool:
         """Return whether the event passes this watch's type filters. The key is not checked."""
@@ -202,27 +219,46 @@ class WatchHub:
         self._make_room = make_room
         self._seek_cost = seek_cost
         self.revision = self._machine.revision
-        """The revision up to which synced watches have received all changes, unless they are being sorted out."""
+        """The revision up to which synced watches have received all changes.
+
+        While `is_sorting` is True, synced watches may still lack some changes up to this revision.
+        """
         self._sorting: Steps[None] | None = None
-        self._unsorted_revision = self._sorted_revision = 0  # the first and the last revision that `_sorting` covers
-        # Later revisions that are still to be sorted out, and were compacted: (a view that has them, the last of them).
+        # The first and the last revision of the changes for which `_sorting` is finding the affected watches.
+        self._unsorted_revision = self._sorted_revision = 0
+        # Database views that preserve revisions which were compacted while `_sorting` was still busy with earlier
+        # revisions. Each entry holds a reader on a view, and the last revision to examine with that reader.
         self._compacted_meanwhile: deque[tuple[Reader, int]] = deque()
-        self._waiting_for_room: dict[Sink, int] = {}  # blocked sinks, with the size of what they are to get
-        self._last_packed: HistoryChunk | None = None  # kept for the watches that could not take it at once
+        # The sinks that are blocked because the node lacks memory for responses, with the number of bytes that each
+        # sink needs.
+        self._waiting_for_room: dict[Sink, int] = {}
+        # The last chunk that held one very large revision. It is kept for the watches that could not accept it at once.
+        self._last_packed: HistoryChunk | None = None
         self.buffered_bytes = 0
         """The total bytes buffered for all client streams. Their sinks update this number."""
-        self._watches: dict[Watcher, None] = {}  # dicts with None values serve as ordered sets
-        self._synced = Matcher()  # the synced watches, indexed by key range
-        self._prev_kv_watch_count = 0  # how many synced watches want previous values
+        # Dicts with None values serve as ordered sets.
+        self._watches: dict[Watcher, None] = {}
+        # The synced watches, indexed by key range.
+        self._synced = Matcher()
+        # The number of synced watches that want previous values.
+        self._prev_kv_watch_count = 0
         self._unsynced: dict[Watcher, None] = {}
-        self._read_alone: set[Watcher] = set()  # unsynced watches whose shared chunk has met damage
-        self._blocked: dict[Sink, dict[Watcher, None]] = {}  # blocked watches, grouped by their full sink
-        self._pacer = HistoryPacer(loop.time)  # rate-limits the deliveries to unsynced watches
-        self._delivery: ChunkDelivery | None = None  # the chunk that is currently being delivered
-        self._turn = 0  # counts the chunks
+        # Unsynced watches whose shared chunk could not be read because of damaged data. Each now gets a chunk of its
+        # own.
+        self._read_alone: set[Watcher] = set()
+        # The blocked watches, grouped by their full sink.
+        self._blocked: dict[Sink, dict[Watcher, None]] = {}
+        # The pacer limits the rate of deliveries to unsynced watches.
+        self._pacer = HistoryPacer(loop.time)
+        # The chunk that is currently being delivered.
+        self._delivery: ChunkDelivery | None = None
+        # The number of times that watches have been chosen for a chunk of history.
+        self._turn = 0
         self._step_scheduled = False
-        self._reading = False  # whether a thread is reading a chunk
-        self._closed = False  # whether the node is shutting down
+        # True while a thread is reading a chunk.
+        self._reading = False
+        # True if the node is shutting down.
+        self._closed = False
 
     def __len__(self) -> int:
         return len(self._watches)
@@ -253,7 +289,8 @@ class WatchHub:
         """
         if self._closed:
             raise Stopping
-        if not self._watches:  # `deliver_changes` updates the machine and the revision only while there are watches
+        if not self._watches:
+            # `deliver_changes` updates the machine and the revision only while there are watches, so both may be stale.
             self._machine = self._get_machine()
             self.revision = self._machine.revision
             self._on_watched(True)
@@ -281,7 +318,10 @@ class WatchHub:
 
     @property
     def is_sorting(self) -> bool:
-        """Whether the hub is still finding out which watches a large change concerns. None is up to date meanwhile."""
+        """Whether the hub is still finding out which watches a large batch of changes affects.
+
+        Meanwhile, no watch counts as up to date.
+        """
         return self._sorting is not None
 
     def is_up_to_date(self, watch: Watcher) -> bool:
@@ -298,7 +338,8 @@ class WatchHub:
         if not self._watches:
             return
         machine = self._get_machine()
-        # After a jump of the revision, even a synced watch may have missed changes: those that the cluster has lost.
+        # `jump_revision` is the revision after the last REVISION_JUMP command, which skips ahead because the cluster
+        # may have lost writes. After a jump, even a synced watch may have missed changes, namely the lost ones.
         if machine is not self._machine or machine.jump_revision > self.revision:
             self._switch_machine(machine)
             return
@@ -316,7 +357,11 @@ class WatchHub:
             self._begin_sorting(machine.reader(machine.view()), first_revision, revision)
 
     def _deliver_at_once(self, first_revision: int, revision: int) -> bool:
-        """Deliver these revisions to the synced watches. If that is slow or fails, do nothing and return False."""
+        """Deliver the changes from `first_revision` to `revision` to the synced watches, and return True.
+
+        If that is too much work for one event-loop iteration, or the changes are unreadable, deliver nothing and return
+        False.
+        """
         reader = self._machine.reader()
         # One batch of applied entries may write revisions 10 to 12 and then compact to 12. The watches still need 10
         # and 11, so lower the reader's compact revision. Those revisions are still in the database: this batch's
@@ -350,7 +395,10 @@ class WatchHub:
         return True
 
     def _begin_sorting(self, reader: Reader, first_revision: int, last_revision: int) -> None:
-        """Begin to make the synced watches that these revisions concern unsynced. `reader` has a view."""
+        """Start finding the synced watches that these revisions affect, and making them unsynced.
+
+        The work is spread over several event-loop iterations, so `reader` must read from a fixed view of the database.
+        """
         self._unsorted_revision = first_revision
         self._sorted_revision = last_revision
         self._sorting = self._sort_out(reader, first_revision, last_revision)
@@ -381,7 +429,8 @@ class WatchHub:
                     self._loop.call_soon(self._sorting_step)
                     return
             self._sorting = None
-            # This revision and the later ones were applied during the sorting.
+            # The revisions from `first_revision` on were applied while the hub was finding the watches that earlier
+            # revisions affect. They have not been handled yet.
             first_revision = self._sorted_revision + 1
             if self._compacted_meanwhile:
                 reader, last_revision = self._compacted_meanwhile.popleft()
@@ -389,7 +438,9 @@ class WatchHub:
             elif first_revision <= self.revision and not self._deliver_at_once(first_revision, self.revision):
                 self._begin_sorting(self._machine.reader(self._machine.view()), first_revision, self.revision)
         except Unreadable:
-            self._switch_machine(self._machine)  # any watch may be concerned, so each must read for itself
+            # The unreadable changes may affect any watch. Make all synced watches unsynced, so that they read the
+            # history for themselves.
+            self._switch_machine(self._machine)
         except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
             self._fatal(error)
         finally:
@@ -435,14 +486,19 @@ class WatchHub:
             remove_from_group(self._blocked, watch.sink, watch)
 
     def _unsync(self, watch: Watcher, first_revision: int) -> None:
-        """Let a synced watch catch up, from `first_revision` at the earliest."""
+        """Make a synced watch unsynced, so that it catches up from the history, starting no earlier than
+        `first_revision`.
+        """
         self._detach(watch)
         watch.next_revision = max(watch.next_revision, first_revision)
         watch.state = State.UNSYNCED
         self._unsynced[watch] = None
 
     def _switch_machine(self, machine: StateMachine) -> None:
-        """Go on after a snapshot or a jump. Synced watches become unsynced, so that they catch up or are cancelled."""
+        """Continue with `machine`, after a snapshot was installed or the revision has jumped forward.
+
+        All synced watches become unsynced, so that they either catch up or are cancelled.
+        """
         assert machine.revision >= self.revision, "the installed snapshot is older than the state it replaces"
         first_revision = self.revision + 1 if self._sorting is None else self._unsorted_revision
         self._stop_sorting()
@@ -468,7 +524,8 @@ class WatchHub:
         previous_revision = changes[0].revision
         for index in range(deliver_count):
             change = changes[index]
-            if size >= free_bytes and change.revision != previous_revision:  # stop only between revisions
+            if size >= free_bytes and change.revision != previous_revision:
+                # The sink is full. Delivery stops only between revisions, so that a revision is never split.
                 deliver_count = index
                 break
             previous_revision = change.revision
@@ -488,9 +545,13 @@ class WatchHub:
         return size
 
     def _has_room(self, size: int) -> bool:
-        """Return whether the node can hold this many bytes besides the large responses that are still in sinks."""
+        """Return whether the node has memory for `size` more bytes of responses.
+
+        The bytes by which the sinks already exceed `BUFFERED_BYTES_MAX` count toward that memory too.
+        """
         excess = max(0, self.buffered_bytes - BUFFERED_BYTES_MAX)
-        # `_make_room` comes first, because it ends the stalled streams that hold the excess.
+        # Call `_make_room` before testing `excess`, because that call ends the stalled streams whose buffers hold the
+        # excess bytes.
         return self._make_room(excess + size) and (not excess or excess + size <= self._revision_bytes_max)
 
     def _wake_if_room(self) -> None:
@@ -532,9 +593,10 @@ class WatchHub:
             self._fatal(error)
             return
         self._pacer.set_any_unsynced(bool(self._unsynced))
-        self._pacer.end_step()  # starts a pause if this step has used up the pacer's byte budget
-        # Clear the flag only now. While it is set, `_schedule_step` does nothing, so the calls above cannot schedule
-        # the next step before `end_step` has set the pause.
+        # `end_step` starts a pause if this step has used up the pacer's byte budget.
+        self._pacer.end_step()
+        # Clear `_step_scheduled` only now. While it is set, `_schedule_step` does nothing, so the calls above cannot
+        # schedule the next step before `end_step` has set the pause.
         self._step_scheduled = False
         self._schedule_step()
 
@@ -556,7 +618,9 @@ class WatchHub:
                 lagging.append(watch)
         if not lagging:
             return []
-        if len(self._unsynced) > len(lagging):  # the next turn looks at the others
+        if len(self._unsynced) > len(lagging):
+            # Move the examined watches to the end of the queue, so that the next call examines the other unsynced
+            # watches.
             for watch in lagging:
                 self._unsynced[watch] = self._unsynced.pop(watch)
         self._turn += 1
@@ -583,7 +647,8 @@ class WatchHub:
         try:
             job = self._in_thread(plan.read)
         except Stopping:
-            self._closed = True  # the reading threads have stopped
+            # The reading threads have stopped.
+            self._closed = True
             return
         self._reading = True
         job.add_done_callback(lambda done: self._loop.call_soon_threadsafe(self._on_chunk_read, plan, done))
@@ -604,7 +669,11 @@ class WatchHub:
         self._schedule_step()
 
     def _on_unreadable(self, plan: ChunkPlan) -> None:
-        """Handle damage in the first revision of a chunk, or in a previous value that only some watches need."""
+        """Handle a chunk that could not be read because of damaged data.
+
+        The damage is in the chunk's first revision, or in a previous value that only some watches need. So the watches
+        at that revision first retry with a chunk of their own. A watch that fails alone becomes STUCK.
+        """
         for watch in plan.watches:
             if watch.state is not State.UNSYNCED or watch.next_revision != plan.first_revision:
                 continue
@@ -618,7 +687,8 @@ class WatchHub:
     def _end_stuck(self, watch: Watcher, damaged: StateMachine) -> None:
         if watch.state is not State.STUCK or self._closed:
             return
-        if damaged is not self._machine:  # a snapshot has replaced it
+        if damaged is not self._machine:
+            # A snapshot has replaced the damaged state machine, so the watch can try again.
             self._insert(watch)
         else:
             self.remove(watch)
@@ -648,10 +718,12 @@ class WatchHub:
             candidates = chunk.candidates_for(watch)
             watch.last_turn = self._turn
             watch.is_quiet = not candidates or chunk.size <= CHUNK_BYTES_MAX
-            pacer.count_delivered(candidates)  # the work counts even if nothing is delivered
+            # Examining the changes counts toward the rate limit, even if none of them is delivered.
+            pacer.count_delivered(candidates)
             if changes:
                 size = self._deliver(watch, changes, chunk.last_revision)
-                # The gateway shares nothing, because it converts the events to JSON for each stream.
+                # Events that were already encoded for another watch cost less. That does not hold for streams of the
+                # HTTP gateway (`response_cost > 1`), which converts the events to JSON separately for each stream.
                 own_bytes = size if watch.sink.response_cost > 1 else min(size, delivery.unpaid_bytes)
                 delivery.unpaid_bytes = max(0, delivery.unpaid_bytes - size)
                 pacer.count_delivered(own_bytes)
@@ -659,7 +731,8 @@ class WatchHub:
             if watch in self._unsynced:
                 watch.next_revision = chunk.last_revision + 1
                 self._detach(watch)
-                self._insert(watch)  # an unsynced watch goes to the end of the queue
+                # A watch that is still unsynced goes to the end of the queue.
+                self._insert(watch)
         if not delivery.waiting_watches:
             self._delivery = None
             if chunk.packed is not None:

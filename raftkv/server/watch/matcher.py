@@ -28,9 +28,11 @@ class Matcher:
     def __init__(self, watches: Iterable[Watcher] = ()) -> None:
         self._single_keys: dict[bytes, dict[Watcher, None]] = {}  # single-key watches, by key
         self._prefixes: dict[bytes, dict[Watcher, None]] = {}  # prefix watches, by prefix
-        self._length_counts: Counter[int] = Counter()  # how many watched prefixes have each length
+        # The number of watched prefixes of each length.
+        self._length_counts: Counter[int] = Counter()
         self._prefix_lengths: tuple[int, ...] = ()  # the keys of `_length_counts`
-        self._ranges: dict[tuple[bytes, bytes | None], dict[Watcher, None]] = {}  # all others, by (key, stop)
+        # All other watches, by (key, stop).
+        self._ranges: dict[tuple[bytes, bytes | None], dict[Watcher, None]] = {}
         for watch in watches:
             self.add(watch)
 
@@ -39,7 +41,7 @@ class Matcher:
 
     @property
     def lookup_cost(self) -> int:
-        """How many times as long it takes to match a key as with only a few watches."""
+        """The approximate factor by which matching a key is slower now than it is with only a few watches."""
         return 1 + (len(self._ranges) + len(self._prefix_lengths)) // 16
 
     def add(self, watch: Watcher) -> None:
@@ -107,8 +109,9 @@ class Matcher:
 def equivalent_prefix(key: bytes, stop: bytes | None) -> bytes | None:
     """Return the prefix that is equivalent to the range [key, stop), or None."""
     if stop is None:
-        return b"" if key in (b"", b"\0") else None  # b"\0" is the smallest valid key
-    return key if stop == prefix_end(key) else None  # `prefix_end` is the end of a prefix's range
+        # b"\0" is the smallest valid key, so an unbounded range from there covers all keys, as the empty prefix does.
+        return b"" if key in (b"", b"\0") else None
+    return key if stop == prefix_end(key) else None
 
 
 def remove_from_group(groups: dict[Any, dict[Watcher, None]], group: object, watch: Watcher) -> bool:

@@ -1,7 +1,7 @@
-"""Measures what a blind seek costs at present; see `raftkv.state.key_history`.
+"""Measures the current cost of a *blind seek*: a LevelDB seek for history entries of a key that may have none.
 
-That depends on how many deleted entries LevelDB still has, which it does not tell. The cost only chooses between two
-ways of reading the same changes.
+The cost depends on how many deleted entries LevelDB still stores, which LevelDB does not report. The measurement is
+used only to choose between two ways of reading the same changes; see `raftkv.state.key_history`.
 """
 
 from __future__ import annotations
@@ -12,14 +12,17 @@ from typing import Final
 from raftkv.server.tasks import Clock
 
 SCAN_S_PER_COST: Final = 3e-6
-"""The processor time of scanning one small change."""
+"""The CPU time for scanning one small change, which converts a measured time to units of cost."""
 SLOW_S: Final = 0.001
 TRIALS_SHARE: Final = 0.05
-"""Slow trials take at most this share of the time. They must recur, because LevelDB drops the deleted entries soon."""
+"""The largest fraction of time that may be spent on slow trial seeks.
+
+The trials must be repeated, because seeks become fast again as soon as LevelDB has dropped the deleted entries.
+"""
 
 
 class SeekTimer:
-    """Times trial seeks, for one thread at a time."""
+    """Estimates the cost of a LevelDB seek by timing a trial seek. Only one thread may use it at a time."""
 
     def __init__(self, clock: Clock, thread_clock: Clock) -> None:
         self._clock = clock
@@ -28,7 +31,11 @@ class SeekTimer:
         self._next_trial_at = float("-inf")
 
     def cost_of(self, seek: Callable[[], object]) -> float:
-        """Return the cost of a recent slow seek, or else try `seek`. The units are those of `raftkv.state.steps`."""
+        """Return the estimated cost of a seek, in the units of `raftkv.state.steps`.
+
+        If a recent trial was slow, return the cost of that trial. Otherwise run and time `seek`. A seek that is faster
+        than `SLOW_S` costs 0.
+        """
         if self._clock() >= self._next_trial_at:
             started_at = self._thread_clock()
             seek()

@@ -1,8 +1,8 @@
-"""Chooses the unsynced watches for which the next chunk of history is read.
+"""Chooses the unsynced watches for which the next chunk of history is read. Each such choice is a *turn*.
 
-A chunk begins at the next revision of one watch, and serves every watch that it reaches. Starting at the oldest
-revision gathers all watches into one pass over the history. By itself, that would make short backlogs wait for long
-ones, so some turns go to other watches.
+A chunk begins at the next revision of one watch, and also serves every other watch whose next revision it contains.
+Always starting at the oldest revision would gather all watches into one pass over the history, but would make watches
+with short backlogs wait for those with long backlogs. So some turns start at other watches.
 """
 
 from __future__ import annotations
@@ -16,26 +16,35 @@ if TYPE_CHECKING:
     from raftkv.server.watch.hub import Watcher
 
 SHORT_BACKLOG_FRACTION = 1 / 8
-"""A backlog this much shorter than another gets a pass of its own. A larger fraction causes more reading."""
+"""Watches whose backlog is below this fraction of the longest backlog get their own pass over the history.
+
+A larger fraction causes more reading.
+"""
 
 
 def watches_for_turn(turn: int, lagging: list[Watcher], revision: int, recent_count: int) -> list[Watcher]:
-    """Return the watch at which the chunk begins, followed by those that it may reach.
+    """Choose the watches for the next chunk of history.
+
+    The first watch in the result is the one at whose next revision the chunk begins. The others are the watches whose
+    next revision the chunk may contain.
 
     Args:
-        turn: counts the chunks.
-        lagging: the candidates; at least one.
+        turn: the sequence number of this chunk, which selects the rule for the choice.
+        lagging: the unsynced watches to choose from; at least one.
         revision: the current revision.
-        recent_count: watches that are fewer revisions behind have nearly caught up, and stay together.
+        recent_count: watches that are fewer than this many revisions behind have nearly caught up, and are served
+            together.
     """
     if turn % 2:
         lagging = _with_shortest_backlogs(lagging, revision, recent_count)
     phase = turn // 2 % 4
     if phase == 1 and (quiet := [watch for watch in lagging if watch.is_quiet]):
-        # Quiet watches advance much faster without those whose events fill the chunks.
+        # Watches with few matching changes (`is_quiet`) advance much faster if they do not share a chunk with the
+        # watches whose events fill it.
         first = min(quiet, key=attrgetter("next_revision"))
         lagging = [watch for watch in lagging if watch.is_quiet is not False]
-    elif phase == 3:  # the watch that has waited longest, so that a stream of older ones cannot starve it
+    elif phase == 3:
+        # Serve the watch that has waited longest, so that new watches that start at older revisions cannot starve it.
         first = min(lagging, key=lambda watch: (watch.last_turn, -watch.next_revision))
     else:
         first = min(lagging, key=attrgetter("next_revision"))
