@@ -34,7 +34,8 @@ from raftkv.state.commands import CommandKind, encode_as_user
 from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.rights import ALL_RIGHTS, Rights
 
-LEADERLESS_AFTER_S = 0.5  # longer than an election
+# `try_to_catch_up` waits this long before it concludes that the node has no leader. An election takes less time.
+LEADERLESS_AFTER_S = 0.5
 _AS_USER = CommandKind.AS_USER
 _KINDS_ALLOWED_WITHOUT_USER = (CommandKind.COMPACT, CommandKind.ALARM)
 """Nodes propose these commands themselves, so the state machine accepts them without a user. A lagging node may not
@@ -59,7 +60,10 @@ def refusal_error(node: NodeApi, code: RefusalCode) -> Refused:
 
 
 async def try_to_catch_up(node: NodeApi, deadline: float | None) -> bool:
-    """Wait for a read barrier. Return False instead once it is clear that the node has no leader."""
+    """Wait until this node has applied all committed entries, and return True.
+
+    Return False instead if the node turns out to have no leader.
+    """
     barrier = asyncio.ensure_future(node.read_barrier(deadline))
     try:
         while not barrier.done():
@@ -92,8 +96,10 @@ class Caller:
     ) -> None:
         self._node = node
         self.host = host  # the client's IP address
-        self._identity = identity  # from a valid token; None if there is no such token
-        self.common_name = common_name  # from the client's certificate
+        # The identity from the caller's token, or None if the caller has no valid token.
+        self._identity = identity
+        # The common name in the client's certificate.
+        self.common_name = common_name
         self._has_token = has_token
         self.has_newer_token = False
         """Whether the token names an auth revision that this node has not applied yet."""
@@ -131,11 +137,12 @@ class Caller:
     def rate_limit_key(self) -> int | str:
         """The key for rate limits: the user id, or the IP address if there is no user."""
         identity = self._find_identity() if self._node.machine.auth.enabled else None
-        return int(IDENTITY.unpack(identity)[0]) if identity else self.host  # field 0 is the user id
+        # The first field of an identity is the user id.
+        return int(IDENTITY.unpack(identity)[0]) if identity else self.host
 
     @property
     def user_name(self) -> str:
-        """The name for the log, or "" if the caller has none."""
+        """The caller's user name for log messages, or "" if the caller has none."""
         user = self._identity and self._node.machine.auth.users_by_id.get(IDENTITY.unpack(self._identity)[0])
         return user.name if user else self.common_name
 
@@ -155,7 +162,7 @@ class Caller:
         self.require(self.rights().allow_txn(request, self._node.machine.lease_is_within))
 
     def check_txn_keys(self, request: TxnRequest) -> None:
-        """Like `check_txn`, but leave out the leases of the puts, which may be thousands."""
+        """Like `check_txn`, but do not check the leases of the puts, because there may be thousands of them."""
         self.require(self.rights().allow_txn(request, lambda lease, ranges: True))
 
     def check_may_renew(self, lease: int) -> None:
@@ -172,8 +179,10 @@ class Caller:
         try:
             check()
         except Refused as refused:
-            with contextlib.suppress(RequestError):  # if the barrier fails, use the state that this node has
-                # After an invalid token comes a new login, which needs no quorum either.
+            # If the read barrier fails, repeat the check on the state that this node has.
+            with contextlib.suppress(RequestError):
+                # With an invalid token, do not wait for a leader either. The client must log in again, which may
+                # succeed without a quorum.
                 if not waits_for_leader or refused.refusal.code is RefusalCode.INVALID_AUTH_TOKEN:
                     await try_to_catch_up(self._node, deadline)
                 else:
@@ -208,7 +217,8 @@ class Access:
         jwt = load_jwt_settings(node.config.auth_token)
         self.tokens = Tokens(node.cluster_id, node.config.auth_token_ttl, jwt, node.environment.wall_clock)
         self.refusals = Refusals()
-        self._auth_revision = node.machine.auth.revision  # as of the last `on_applied`
+        # The auth revision as of the last call of `on_applied`.
+        self._auth_revision = node.machine.auth.revision
         self._auth_change_callbacks: dict[Callable[[], None], None] = {}  # an ordered set
 
     def caller(self, context: Context) -> Caller:
@@ -234,7 +244,7 @@ class Access:
     ) -> Caller:
         """Return the caller if it satisfies `needs`. If the token is newer than this node's state, catch up first.
 
-        Without `waits_for_leader`, a node that has no leader decides by the state that it has.
+        If `waits_for_leader` is False, a node that has no leader decides from its local state, which may be stale.
 
         Raises:
             Refused: the caller is not a valid user, or is not root although `needs` requires that.
@@ -251,13 +261,13 @@ class Access:
         return caller
 
     def report_denial(self, caller: Caller, context: Context, method: str, reason: str) -> None:
-        """Count and log a call that lacks a login or a permission."""
+        """Count and log a call that was denied because it lacks a login or a permission."""
         self.refusals.add(method, reason, user=caller.user_name, address=context.peer_address)
 
     @contextlib.contextmanager
     def audit(self, method: str, request: bytes, context: Context) -> Iterator[None]:
-        """Log the call that the block serves, with its result."""
-        # The name is read now, because the call may delete the user.
+        """Write an audit record for the call that is served inside the `with` block, including the call's result."""
+        # Look up the user's name before the call runs, because the call may delete the user.
         user = self.caller(context).user_name
         result = "OK"
         try:

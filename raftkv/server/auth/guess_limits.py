@@ -24,9 +24,12 @@ from raftkv.server.load.limits import RETRY_AFTER_S
 from raftkv.server.load.token_buckets import TokenBuckets
 from raftkv.server.tasks import Clock
 
-CONNECTION_GUESSES = 5  # the size of bucket 1
-USER_GUESSES = 10  # the size of bucket 2
-ADDRESS_GUESSES = 30  # the size of bucket 3
+CONNECTION_GUESSES = 5
+"""The size of bucket 1, which limits the wrong passwords per connection and user."""
+USER_GUESSES = 10
+"""The size of bucket 2, which limits the wrong passwords per IP address and user."""
+ADDRESS_GUESSES = 30
+"""The size of bucket 3, which limits the wrong passwords per IP address for all users together."""
 ADDRESS_RESERVE = 10
 """How many of the `ADDRESS_GUESSES` are reserved for users without a recent wrong password."""
 GUESSES_PER_S = 0.1
@@ -43,7 +46,9 @@ class LoginAttempt(NamedTuple):
     connection: str
     """The client's `host:port`."""
     password_hash: bytes
-    """The user's stored hash, or a decoy, which identifies the user."""
+    """The user's stored password hash, which also identifies the user. A user who does not exist or has no password
+    gets a decoy hash.
+    """
 
     @property
     def host(self) -> str:
@@ -55,7 +60,7 @@ class LoginAttempt(NamedTuple):
 
 
 class GuessLimits:
-    """The buckets of one node.
+    """The token buckets with which one node limits wrong passwords.
 
     A `TokenBuckets(refill rate, size)` holds one bucket per key. Its `wait_s(key, tokens=1)` returns the time until
     that bucket holds this many tokens, or 0 if it already does.
@@ -65,12 +70,16 @@ class GuessLimits:
         self._by_connection = TokenBuckets(GUESSES_PER_S / 3, CONNECTION_GUESSES, clock)
         self._by_address_and_user = TokenBuckets(GUESSES_PER_S, USER_GUESSES, clock)
         self._by_address = TokenBuckets(GUESSES_PER_S, ADDRESS_GUESSES, clock)
-        self._recent_failures = TokenBuckets(1 / RECENT_FAILURE_S, 1, clock)  # empty after a recent wrong password
-        self._successful_logins: dict[LoginAttempt, None] = {}  # an ordered set, oldest first
+        # Each of these buckets holds one token, which is missing if the address has recently sent a wrong password for
+        # the user.
+        self._recent_failures = TokenBuckets(1 / RECENT_FAILURE_S, 1, clock)
+        # The dict serves as an ordered set, with the oldest login first.
+        self._successful_logins: dict[LoginAttempt, None] = {}
 
     def check_guess_allowed(self, attempt: LoginAttempt) -> None:
         """Raise `TooManyRequests` unless buckets 1 and 2 allow another guess."""
-        # A connection that has logged in before may guess with an empty bucket 2, which overdraws that bucket.
+        # A connection that has logged in as this user before may try a password even if the bucket for its address and
+        # user is empty. That attempt overdraws the bucket.
         required_tokens = 0 if attempt in self._successful_logins else 1
         user_wait_s = self._by_address_and_user.wait_s(attempt.host_and_user, required_tokens)
         reject_if_must_wait(max(self._by_connection.wait_s(attempt), user_wait_s))
@@ -81,7 +90,10 @@ class GuessLimits:
         reject_if_must_wait(self._by_address.wait_s(attempt.host, reserved_tokens + 1))
 
     def charge_guess(self, attempt: LoginAttempt, tokens: int = 1) -> None:
-        """Take tokens from buckets 1 and 2. A negative number refunds them, which callers do for a correct guess."""
+        """Charge a guess to the buckets per connection and user, and per address and user.
+
+        Callers pass a negative `tokens` to refund a guess that was correct.
+        """
         self._by_connection.take(attempt, tokens)
         self._by_address_and_user.take(attempt.host_and_user, tokens)
 

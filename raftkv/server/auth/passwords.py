@@ -26,7 +26,9 @@ PENDING_CHECKS_MAX = 1_000
 """How many checks may wait for the worker thread."""
 CACHED_RESULTS_MAX = 10_000
 REPEATED_FAILURE_BATCH_S = 0.25
-"""A login that repeats a known wrong password sleeps until the clock reaches a multiple of this interval."""
+"""A login that repeats a known wrong password sleeps until the clock reaches a multiple of this interval, so that such
+logins share one linearizable read.
+"""
 _BCRYPT_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 
 
@@ -35,12 +37,15 @@ class Passwords:
 
     def __init__(self, cost: int, environment: Environment) -> None:
         self._environment = environment
-        self._cost = cost  # bcrypt's cost factor for new hashes
+        # This is bcrypt's cost factor for new hashes.
+        self._cost = cost
         self._thread = environment.executor(1, "raftkv-passwords")
-        self._bcrypt_lock = asyncio.Lock()  # held while the thread checks a password
+        # This lock is held while the thread checks a password.
+        self._bcrypt_lock = asyncio.Lock()
         self._limits = GuessLimits(environment.clock)
         self._pending_checks: dict[bytes, asyncio.Task[bool]] = {}  # by `_digest`
-        self._cached_results: dict[bytes, bool] = {}  # whether a password is correct, by `_digest`; oldest first
+        # The cache maps each `_digest` to whether the password was correct, with the oldest result first.
+        self._cached_results: dict[bytes, bool] = {}
         self._digest_key = environment.random.randbytes(32)
 
     def close(self) -> None:
@@ -65,7 +70,10 @@ class Passwords:
         return await asyncio.wrap_future(self._thread.submit(self._environment.hash_password, raw, self._cost))
 
     def attempt(self, connection: str, name: str, password_hash: bytes) -> LoginAttempt:
-        """Describe a login as the user `name`. `password_hash` is that user's stored hash, or empty."""
+        """Return the `LoginAttempt` for a login as the user `name`.
+
+        `password_hash` is that user's stored hash. If it is empty, a decoy hash that depends on `name` takes its place.
+        """
         if not password_hash:
             noise = base64.b64encode(hmac.digest(self._digest_key, name.encode(), "sha512"), altchars=b"./")
             password_hash = b"$2b$%02d$%b.%b" % (self._cost, noise[:21], noise[21:52])
@@ -87,7 +95,9 @@ class Passwords:
             try:
                 self._limits.check_bcrypt_allowed(attempt)
             except TooManyRequests:
-                self._limits.charge_guess(attempt)  # as in `_start_check`
+                # A rejected login still counts as a guess, because the rejection can reveal that the password was
+                # wrong. See `_start_check`.
+                self._limits.charge_guess(attempt)
                 raise
         elif self._cached_results.get(digest) is False:
             elapsed_s = asyncio.get_running_loop().time() % REPEATED_FAILURE_BATCH_S
@@ -134,7 +144,8 @@ class Passwords:
     async def _run_check(self, attempt: LoginAttempt, password: bytes, digest: bytes) -> bool:
         try:
             async with self._bcrypt_lock:
-                self._limits.check_bcrypt_allowed(attempt)  # other checks may have reached the limit meanwhile
+                # Check the limit again, because other checks may have reached it while this one waited for the lock.
+                self._limits.check_bcrypt_allowed(attempt)
                 future = self._thread.submit(self._environment.check_password, password, attempt.password_hash)
                 is_correct = await asyncio.wrap_future(future)
         finally:
@@ -150,7 +161,8 @@ class Passwords:
 
 
 def _significant_bytes(attempt: LoginAttempt, password: str) -> bytes:
-    # etcd, whose hashes begin with $2a$, has let users set longer passwords, and ignores the rest.
+    # etcd lets users set passwords that exceed bcrypt's limit, and ignores the excess bytes. So truncate the password
+    # if the hash comes from etcd, whose hashes begin with $2a$.
     return password.encode()[: PASSWORD_BYTES_MAX if attempt.password_hash.startswith(b"$2a$") else None]
 
 

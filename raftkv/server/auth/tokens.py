@@ -44,7 +44,8 @@ class Tokens:
     def __init__(self, cluster_id: int, ttl_s: float, jwt: JwtSettings | None, wall_clock: Clock) -> None:
         self._cluster_id = cluster_id
         self._cluster_id_hex = f"{cluster_id:x}"
-        self._ttl_s = jwt.ttl_s if jwt and jwt.ttl_s else ttl_s  # a TTL in the JWT settings takes precedence
+        # A TTL in the JWT settings takes precedence over `ttl_s`.
+        self._ttl_s = jwt.ttl_s if jwt and jwt.ttl_s else ttl_s
         self._jwt = jwt
         self._clock = wall_clock
         self._cache: dict[str, _VerifiedToken] = {}
@@ -86,7 +87,7 @@ class Tokens:
 
     def _add_to_cache(self, token: str, verified: _VerifiedToken) -> None:
         if len(self._cache) >= CACHED_TOKENS_MAX:
-            # Evict the half that expires first.
+            # Evict the half of the cached tokens that expires first.
             by_expiry = sorted(self._cache.items(), key=lambda item: item[1].expires_at)
             self._cache = dict(by_expiry[CACHED_TOKENS_MAX // 2 :])
         self._cache[token] = verified
