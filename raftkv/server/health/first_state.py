@@ -26,11 +26,13 @@ class FirstState:
             replica.read(self._received)
 
     def is_lacking(self) -> bool:
-        """Return whether the cluster has a state that this node has yet to receive."""
+        """Return whether the cluster is known to exist already, but this node has not received its state yet."""
         if self._received.done():
             return False
         raft = self._raft
-        # The empty state of a founder is right as long as nothing shows that the cluster exists already.
+        # While a new cluster is forming, an empty state is correct. The state counts as missing only once there is a
+        # sign that the cluster exists already: another node leads, this node is barred from leading, or its membership
+        # lists no `founders`.
         if raft.leader != raft.node_id and (raft.leader or raft.is_barred or not raft.conf.founders):
             self._is_known_to_lack = True
         return self._is_known_to_lack

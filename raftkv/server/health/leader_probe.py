@@ -73,7 +73,8 @@ class LeaderProbe:
         even do harm: a firewall that rate-limits new connections might refuse the probe's connection, which would make
         a live leader appear dead.
         """
-        leader = self._raft.leader  # 0 if no leader is known
+        # `leader` is 0 if no leader is known.
+        leader = self._raft.leader
         if peer != leader or leader in (0, self._raft.node_id) or self._peers.is_connected(leader):
             return
         if not self._is_probing and not self._is_stopping():
@@ -115,7 +116,8 @@ async def is_process_gone(address: str, has_stream: Callable[[], bool]) -> bool:
                     return True
                 await asyncio.sleep(pause_s)
     except TimeoutError:
-        pass  # inconclusive: the process may be alive, frozen or partitioned away
+        # The result is inconclusive: the process may be alive, frozen or partitioned away.
+        pass
     return False
 
 
@@ -137,7 +139,8 @@ async def _is_refused(host: str, port: int) -> bool:
             else:
                 return False
     except OSError:
-        return False  # an exiting process may reset connections before it closes its listening socket
+        # An exiting process may reset connections before it closes its listening socket.
+        return False
     return is_refused
 
 

@@ -33,15 +33,17 @@ UPDATE_GAP_MAX_S: Final = 0.2
 """A long gap between two `update` calls means that the process was not running. So when the probe measures a read,
 each gap counts for at most max(UPDATE_GAP_MAX_S, 2 * update interval) seconds."""
 LAG_FRACTION: Final = 0.5
-"""A follower lags if a read waits for this fraction of the stall timeout for entries that are not on its disk. A
-majority has those entries, so this singles out a slow follower, however slow the whole cluster is."""
+"""A follower counts as lagging if a read waits this fraction of the stall timeout for entries to reach its disk. A
+majority already has those entries, so this test identifies a slow follower even if the whole cluster is slow.
+"""
 DEPOSED_S: Final = 0.3
-"""A leader may have been deposed because nobody hears it. So its successor must answer it within this time, or within
-the election timeout if that is longer."""
+"""The time within which a former leader must get a read index from the new leader, or the election timeout if that is
+longer. The limit is short because the node may have lost its leadership when its messages stopped reaching the others.
+"""
 
 
 def stall_timeout_s(config: NodeConfig) -> float:
-    """Return how long a node may go without progress."""
+    """Return the number of seconds without progress after which a node reports a problem."""
     return max(STALL_S, STALL_ELECTION_TIMEOUTS * config.election_ms / 1000)
 
 
@@ -70,26 +72,36 @@ class ReadProbe:
         self._stall_timeout_s = stall_timeout_s(config)
         self._lag_timeout_s = LAG_FRACTION * self._stall_timeout_s
         self._deposed_timeout_s = max(DEPOSED_S, config.election_ms / 1000)
-        # A read that has its read index but takes longer than this is reported as a problem, even if it makes progress.
+        # Once a read has its read index, a total duration above this timeout is reported as a problem, even if the node
+        # keeps applying entries.
         self._total_timeout_s = max(self._stall_timeout_s, config.request_timeout_s)
         self._updated_at = self._clock()
         self._is_reading = False
-        self._elapsed_s = 0.0  # the duration of the current read or pause
-        self._stalled_s = 0.0  # since the read last made progress
-        # (leader, applied index). A change of either counts as progress. Until the leader has returned the read index,
-        # applying entries does not advance the read, so -1 stands in for the applied index.
+        # The duration of the current read or pause.
+        self._elapsed_s = 0.0
+        # The time since the current read last made progress.
+        self._stalled_s = 0.0
+        # `_progress` is (leader, applied index), and a change of either counts as progress. Until the leader has
+        # returned the read index, applying entries does not advance the read, so -1 stands in for the applied index.
         self._progress: tuple[NodeId, Index] = (0, 0)
-        self._applied: Index = 0  # at the last update
-        self._lagged_s = 0.0  # how long the current read has waited for entries to reach the disk
-        self._has_led = False  # since the last read that completed
+        # The applied index at the last `update`.
+        self._applied: Index = 0
+        # The time for which the current read has waited for entries to reach this node's disk.
+        self._lagged_s = 0.0
+        # This flag is set if this node has been the leader since the last completed read.
+        self._has_led = False
         self.passed_s = 0.0
-        """How long the process has run between the last two updates."""
+        """The time between the last two calls of `update`. It is capped, so that it omits most of a suspension."""
         self.is_excused = False
-        """Whether the node is still applying the same batch as at the last update. That time does not count."""
+        """Whether the node is still applying the same batch of entries as at the previous `update`. A read that has its
+        read index is not charged for that time.
+        """
         self.reason = ""
         """The reason why requests are not completing, or "" if they are."""
         self.delay = ""
-        """The reason why another node would serve clients sooner, or ""."""
+        """The reason why this follower is slower to serve clients than other nodes, or "" if it is not. This is an
+        earlier warning than `reason`.
+        """
 
     def update(
         self,
@@ -113,7 +125,8 @@ class ReadProbe:
         self._applied = applied
         now = self._clock()
         self.passed_s = min(now - self._updated_at, self._update_gap_max_s)
-        # A pause counts in full, because an idle node updates less often.
+        # The pause between two reads counts with its real duration, not the capped `passed_s`, because an idle node
+        # calls `update` less often.
         waited_s = self.passed_s if self._is_reading else now - self._updated_at
         self._updated_at = now
         if leader == self._node_id:
@@ -132,7 +145,8 @@ class ReadProbe:
                 self._start_read(self)
             return
         if not leader:
-            self._elapsed_s = self._stalled_s = 0.0  # the module `serving_status` reports a missing leader
+            # Do not time the read while there is no leader. The module `serving_status` reports that problem.
+            self._elapsed_s = self._stalled_s = 0.0
             return
         progress = (leader, applied if read_index else -1)
         if progress != self._progress:
@@ -157,7 +171,8 @@ class ReadProbe:
 
     def set_result(self, _: object, /) -> None:
         """Record that the read has completed, which shows that the node can serve requests."""
-        if self._lagged_s < self._lag_timeout_s / 2:  # a follower that has lagged stays unready until a read is quick
+        # A follower that has lagged stays unready until one of its reads completes with little lag.
+        if self._lagged_s < self._lag_timeout_s / 2:
             self.delay = ""
         self._is_reading = self._has_led = False
         self._elapsed_s = self._stalled_s = self._lagged_s = 0.0

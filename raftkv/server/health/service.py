@@ -27,8 +27,10 @@ from raftkv.rpc.shares import Shares
 from raftkv.server.settings.parsing import request_parser
 from raftkv.state.responses import field_header
 
-STOPPING = "stopping"  # the reason for NOT_SERVING during shutdown
-LIVENESS = ""  # the service name that stands for the whole process
+# The reason for NOT_SERVING during shutdown.
+STOPPING = "stopping"
+# The service name that stands for the whole process.
+LIVENESS = ""
 SERVICES_NEEDING_HEALTHY_NODE = (
     *("raftkv.v1.KV", "etcdserverpb.KV"),
     *("raftkv.v1.Lease", "etcdserverpb.Lease"),
@@ -47,7 +49,9 @@ SERVICES_UP_UNTIL_SHUTDOWN = (
     "raftkv.v1.Activity",
 )
 WATCHERS_MAX = 10_000
-"""The maximum number of concurrent watchers. They are shared by IP address."""
+"""The maximum number of concurrent `Watch` calls. A further reserve is kept for IP addresses that have few calls, so
+that one address cannot lock out the others.
+"""
 SERVICE_NAME_MAX = 256
 
 
@@ -56,7 +60,8 @@ class HealthService:
 
     def __init__(self) -> None:
         self._reasons: frozenset[str] = frozenset(("starting",))
-        self._change_event = asyncio.Event()  # set at the next change, and then replaced by a new event
+        # This event is set at the next change, and is then replaced by a new event.
+        self._change_event = asyncio.Event()
         self._watchers = Shares(WATCHERS_MAX)
 
     @property
@@ -66,12 +71,13 @@ class HealthService:
 
     @property
     def watcher_count(self) -> int:
-        """How many clients are told of each change."""
+        """The number of open `Watch` calls, which are notified when the status changes."""
         return self._watchers.total
 
     def register(self, server: MethodServer) -> None:
         """Add this service to `server`, which must not have started yet."""
-        # The generated code is not used, because its set of methods depends on the version of its package.
+        # Register the handlers by hand, because the methods in the generated gRPC code depend on the installed version
+        # of grpcio-health-checking.
         codec = request_parser(HealthCheckRequest), HealthCheckResponse.SerializeToString
         handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
             "Check": grpc.unary_unary_rpc_method_handler(self.Check, *codec),
@@ -107,9 +113,10 @@ class HealthService:
         return HealthCheckResponse(status=status)
 
     async def List(self, request: bytes, context: Context) -> bytes:
-        """Return the status of every service, as a HealthListResponse.
+        """Return the status of every service, as a serialized HealthListResponse.
 
-        Older versions of grpcio-health-checking lack that message: `map<string, HealthCheckResponse> statuses = 1`.
+        The message is encoded by hand, because older versions of grpcio-health-checking lack it. Its only field is
+        `map<string, HealthCheckResponse> statuses = 1`.
         """
         response = b""
         for service in (LIVENESS, *SERVICES_NEEDING_HEALTHY_NODE, *SERVICES_UP_UNTIL_SHUTDOWN):
@@ -128,7 +135,8 @@ class HealthService:
         try:
             last_sent_status: int | None = None
             while True:
-                change_event = self._change_event  # fetch the event before the status, so that no change is missed
+                # Fetch the event before the status, so that no change is missed.
+                change_event = self._change_event
                 status = self.status(request.service)
                 if status is None:
                     status = HealthCheckResponse.SERVICE_UNKNOWN

@@ -1,4 +1,7 @@
-"""Holds a node's current verdict, announces its changes, and times the facts that have a grace period."""
+"""Holds a node's current health verdict, and announces its changes.
+
+This module also decides when a missing leader or a slow disk write has lasted long enough to be reported.
+"""
 
 from __future__ import annotations
 
@@ -29,21 +32,25 @@ class ServingStatus:
         """
         self._clock = clock
         self._no_leader_grace_s = election_s * NO_LEADER_GRACE_FRACTION
-        self._leaderless_since = self._clock()  # inf while there is a leader
+        # The time since which this node has had no leader, or infinity while it has one.
+        self._leaderless_since = self._clock()
         self._had_leader = False
         self.on_change: Callable[[frozenset[str]], None] = lambda reasons: None
         """Called with the new reasons when they change."""
         self.verdict = Verdict(frozenset((STARTING,)))
 
     def update(self, verdict: Verdict) -> None:
-        """Put a new verdict in force."""
+        """Store the new health verdict. If its reasons have changed, log them and call `on_change`."""
         previous, self.verdict = self.verdict, verdict
         if verdict.reasons != previous.reasons:
             structlog.get_logger().info("health", serving=not verdict.reasons, reasons=sorted(verdict.reasons))
             self.on_change(verdict.reasons)
 
     def is_disk_stalled(self, late_since: float | None) -> bool:
-        """Return whether to report "disk stalled", given when the current write, if any, becomes late."""
+        """Return whether to report "disk stalled".
+
+        `late_since` is the time from which the current disk write counts as late, or None if no write is in progress.
+        """
         return late_since is not None and self._clock() - late_since > DISK_STALLED_S
 
     @property

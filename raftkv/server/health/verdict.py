@@ -1,14 +1,16 @@
-"""The one verdict on whether a node serves. Dispatch, open streams, readiness and the node's status all read it.
+"""Decides whether a node serves. Call dispatch, open streams, readiness and the node's status all use the result.
 
-The *verdict* is the node's health status: the result of judging the `Facts` about it.
+The *verdict* is the node's health status, which `judge` computes from the `Facts` about the node. It lists the node's
+problems as *reasons*, such as "no leader".
 
-Any reason makes a node *unready*: clients that watch its health leave, and it answers the others as well as it can.
-Two kinds of reason go further:
+Any reason makes a node *unready*. Clients that watch its health then switch to another node, and the node serves the
+remaining clients as well as it can. Two kinds of reason have further effects:
 
-- A node whose data must not be used is *out of service*. It refuses calls by what they need; see `Needs`.
+- A node whose data must not be used is *out of service*. It rejects each call that needs more than the node can offer;
+  see `Needs`.
 - A follower whose own reads do not complete is *stuck*. See `raftkv.server.services.go_clients`.
 
-Alarms are no part of the verdict. They concern the whole cluster, so another node would answer no better.
+Alarms are not part of the verdict. They concern the whole cluster, so switching to another node would not help.
 """
 
 from __future__ import annotations
@@ -35,15 +37,15 @@ BEHIND: Final = "not catching up"
 
 
 class Needs(enum.IntEnum):
-    """What a call needs of its node. Each level includes those before it."""
+    """The requirements that a node must meet to serve a call. Each level includes the lower levels."""
 
     NOTHING = 0
     MEMBERSHIP = 1
-    """The node belongs to this cluster, and has some state of it."""
+    """The call requires that the node belongs to this cluster and has a copy of its state, which may be stale."""
     LOG = 2
-    """The node gets new entries."""
+    """The call also requires that the node receives new log entries."""
     DATA = 3
-    """The node's data is not known to differ."""
+    """The call also requires that the node's data is not known to differ from that of the other replicas."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -53,27 +55,30 @@ class Facts:
     standing: Standing = GOOD
     is_stopping: bool = False
     is_left_out: bool = False
-    """The node gets no entries until its disk has room; see `raftkv.raft.room`."""
+    """Whether the leader sends this node no entries because its disk is too full; see `raftkv.raft.room`."""
     is_disk_stalled: bool = False
     lacks_state: bool = False
     is_diverged: bool = False
     is_restoring: bool = False
-    """The node installs a snapshot, or has far too many entries left to apply."""
+    """Whether the node is installing a snapshot, or has more than `apply_lag_max` committed entries left to apply."""
     lacks_leader: bool = False
     follows_leader: bool = False
     cannot_commit: bool = False
     read_failure: str = ""
-    """See `ReadProbe.reason`."""
+    """The reason why the node's own probe reads do not complete, or "". This is `ReadProbe.reason`."""
     read_delay: str = ""
-    """See `ReadProbe.delay`."""
+    """The reason why this follower serves more slowly than other nodes, or "". This is `ReadProbe.delay`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Each text is a reason, or "" if there is none."""
+    """A node's health status: why it is not ready, and which calls it can still serve.
+
+    `out_of_service` and `stuck` each hold the reason why the node is in that state, or "" if it is not.
+    """
 
     reasons: frozenset[str]
-    """Empty while the node is ready."""
+    """All the reasons why the node is not ready, such as "no leader". The set is empty while the node is ready."""
     out_of_service: str = ""
     offers: Needs = Needs.DATA
     stuck: str = ""
@@ -85,7 +90,7 @@ class Verdict:
 
 
 def judge(facts: Facts) -> Verdict:
-    """Return the verdict on a node."""
+    """Compute a node's health status from the facts about the node."""
     out_of_service, offers = _refusal(facts)
     progress = "" if facts.is_left_out else facts.read_failure or facts.read_delay
     holds = {
@@ -97,7 +102,8 @@ def judge(facts: Facts) -> Verdict:
         CANNOT_COMMIT: facts.cannot_commit and progress != NO_QUORUM,
     }
     found = {out_of_service or facts.standing.reason, progress, *(reason for reason in holds if holds[reason])}
-    # A leader is never stuck, so a cluster that is slow as a whole always has a node that takes calls.
+    # Only a follower can count as stuck and reject calls for that reason. So even if the whole cluster is slow, the
+    # leader still accepts calls.
     stuck = facts.read_failure if facts.follows_leader and not out_of_service else ""
     return Verdict(frozenset(found - {""}), out_of_service, offers, stuck)
 
