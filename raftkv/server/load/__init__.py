@@ -1,1 +1,1 @@
-"""Limits on what callers may use of a node."""
+"""Limits on how much of a node's resources its callers may use."""

@@ -46,15 +46,18 @@ class RetrySchedule:
         self._uniform = uniform
         self._interval_s = 1 / retries_per_s
         self._spread_s_max = spread_s_max
-        self._last_retry_at = 0.0  # the time of the last scheduled retry
+        # The time of the last scheduled retry.
+        self._last_retry_at = 0.0
         self._rejection_count = 0
-        self._group_delay_s = 0.0  # the additional delay for the current `RETRY_GROUP`
+        # The additional delay for the current `RETRY_GROUP`.
+        self._group_delay_s = 0.0
 
     def next_delay_s(self) -> float:
         """Add one rejected caller to the schedule, and return its retry delay."""
         now = self._clock()
         spread_s_max = self._spread_s_max
-        backlog_s = max(0.0, self._last_retry_at - now)  # how far ahead retries are already scheduled
+        # The backlog is how far ahead retries are already scheduled.
+        backlog_s = max(0.0, self._last_retry_at - now)
         if not backlog_s or self._rejection_count % RETRY_GROUP == 0:
             is_full = backlog_s > spread_s_max
             self._group_delay_s = self._uniform(spread_s_max / 2, spread_s_max) if is_full else backlog_s
@@ -98,7 +101,10 @@ class Inflight:
         self.bytes += size
 
     def try_to_add_bytes(self, size: int) -> bool:
-        """Count more bytes for a request that has entered, if they fit. Its `leave` must then include them."""
+        """Add `size` bytes to an in-flight request if the limit allows, and return whether they were added.
+
+        If they were, the size that is later passed to `leave` must include them.
+        """
         if self.bytes + size > self.bytes_max:
             return False
         self.bytes += size
@@ -159,7 +165,7 @@ def unlimited_inflight() -> Inflight:
 
 
 def stored_results_max(quota_bytes: int) -> int:
-    """Return how much of the storage quota the results that sessions keep for retries may take."""
+    """Return the maximum total size of the results that sessions store for retries, which is a quarter of the quota."""
     return quota_bytes // 4
 
 

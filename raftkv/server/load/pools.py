@@ -1,7 +1,7 @@
-"""The limits on what callers keep for a long time: waiting calls, sessions and leases.
+"""The limits on resources that callers hold for a long time: waiting calls, sessions and leases.
 
-Each limit has a reserve for callers who hold little (`raftkv.rpc.shares`), so one user or address cannot lock out the
-others. A *holder* is a user id, or an IP address if there is no user.
+Each limit has a reserve for callers who hold only a small share (see `raftkv.rpc.shares`), so one user or address
+cannot lock out the others. A *holder* is a user id, or an IP address if there is no user.
 """
 
 from __future__ import annotations
@@ -17,11 +17,14 @@ from raftkv.server.tasks import Clock
 
 RETRY_AFTER_S = 1.0
 UNKNOWN_OUTCOME_S = 600.0
-"""How long a request for a session counts if this node never learns its outcome."""
+"""The time for which a request to open a session counts against the limit if this node never learns its outcome."""
 
 
 class CallPool:
-    """Limits the number and the total request size of long-running calls. Errors name `<kind>_max` and so on."""
+    """Limits the number and the total request size of long-running calls.
+
+    In errors, the two limits are named `<kind>_max` and `<kind>_bytes_max`.
+    """
 
     def __init__(self, kind: str, calls_max: int, bytes_max: int = 1 << 62) -> None:
         self._kind = kind
@@ -30,7 +33,7 @@ class CallPool:
 
     @contextlib.contextmanager
     def hold(self, holder: Hashable, size: int = 0) -> Iterator[None]:
-        """Count a call for the duration of the block, or raise TooManyRequests."""
+        """Count a call for `holder` during the `with` block. Raise `TooManyRequests` if a limit is reached."""
         if not self.calls.allows(holder):
             raise TooManyRequests(f"{self._kind}_max", RETRY_AFTER_S)
         if not self.bytes.allows(holder, size):
@@ -46,17 +49,20 @@ class CallPool:
 
 @dataclass(slots=True)
 class Claim:
-    """A session or a lease that a caller has asked this node for."""
+    """A session or lease that a caller has requested through this node. It counts against the caller's share."""
 
     holder: Hashable
-    id: int | None  # None until it is known
-    pending_until: float  # until then it counts even if it does not exist
+    id: int | None
+    """The id of the session or lease, or None until the id is known."""
+    pending_until: float
+    """Until this time, the claim counts against the limit even if its session or lease does not exist in the state."""
 
 
 class ReplicatedPool:
-    """Limits the sessions or the leases of the cluster, before a request for one is proposed.
+    """Limits the number of sessions or of leases in the cluster. The limit is checked before a request is proposed.
 
-    The state does not record addresses, so each node counts what callers have got through it since it started.
+    The replicated state does not record clients' addresses. So each node counts, per caller, only the sessions or
+    leases that were requested through this node since it started.
     """
 
     def __init__(self, limit_name: str, limit: int, existing: Callable[[], Mapping[int, object]], clock: Clock) -> None:
@@ -65,10 +71,19 @@ class ReplicatedPool:
         self._existing = existing
         self._shares = Shares(limit)
         self._claims: deque[Claim] = deque()
-        self._unknown_ids = 0  # claims that are not among the existing ones yet, or never will be
+        # The number of claims whose id is still unknown. Their sessions are not in `existing` yet, and may never be.
+        self._unknown_ids = 0
 
     def claim(self, holder: Hashable, id: int | None, pending_s: float, at_least_held: int = 0) -> Claim:
-        """Count one more for `holder`, who is known to hold `at_least_held`, or raise TooManyRequests."""
+        """Count one more session or lease for `holder`, and return its `Claim`.
+
+        Args:
+            id: the id of the session or lease, or None if it is not known yet.
+            pending_s: how long the claim counts even if its session or lease does not exist.
+            at_least_held: how many `holder` is known to hold already, in case this node has counted fewer.
+        Raises:
+            TooManyRequests: the limit is reached.
+        """
         total = len(self._existing()) + self._unknown_ids + 1
         self._forget_ended(2 if total <= self._shares.limit else 32)
         if not allows(self._shares.limit, total, max(self._shares.held[holder], at_least_held) + 1):
@@ -80,13 +95,13 @@ class ReplicatedPool:
         return claim
 
     def resolve(self, claim: Claim, id: int) -> None:
-        """Record the id that a claim has got; 0 if it was refused."""
+        """Record the id of the session or lease that was created for `claim`, or 0 if none was created."""
         self._unknown_ids -= claim.id is None
         claim.id = id
         claim.pending_until = 0.0
 
     def _forget_ended(self, count: int) -> None:
-        """Look at the next few claims, in a circle."""
+        """Check the next `count` claims, round-robin, and drop those whose session or lease has ended."""
         existing = self._existing()
         now = self._clock()
         for _ in range(min(count, len(self._claims))):

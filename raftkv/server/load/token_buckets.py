@@ -11,7 +11,7 @@ _SWEEP_SIZE_MIN = 1024
 
 
 class TokenBuckets:
-    """Buckets by key.
+    """A set of token buckets, one for each key, that all have the same size and refill rate.
 
     A bucket's token count may go negative. A caller can therefore take the tokens after doing the work, or take more
     than `burst` tokens at once.
@@ -29,7 +29,8 @@ class TokenBuckets:
         # A bucket is stored as the time when it is full again, which implies its token count.
         # A full bucket needs no entry.
         self._full_at: dict[Hashable, float] = {}
-        self._sweep_size = _SWEEP_SIZE_MIN  # sweep when `_full_at` reaches this size
+        # The next sweep runs when `_full_at` reaches this size.
+        self._sweep_size = _SWEEP_SIZE_MIN
 
     def __len__(self) -> int:
         return len(self._full_at)
