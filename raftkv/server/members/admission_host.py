@@ -1,4 +1,4 @@
-"""Carries out what `AdmissionCheck` decides, with the node's disk and streams, and logs the node's standing."""
+"""Executes the decisions of `AdmissionCheck` on the node's disk and peer streams, and logs the admission status."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ from raftkv.storage import set_aside
 
 
 class NodeAdmissionHost:
-    """Implements `AdmissionHost` for a real node, and owns the node's `admission_check`."""
+    """Gives the node's `AdmissionCheck`, which does no I/O itself, access to the disk and the peer streams.
+
+    This class implements `AdmissionHost` for a real node, and owns `admission_check`.
+    """
 
     def __init__(
         self,
@@ -43,11 +46,13 @@ class NodeAdmissionHost:
         restart: Callable[[], None],
         on_votes_ignored: Callable[[], object],
     ) -> None:
-        """
+        """Create the node's `AdmissionCheck`.
+
         Args:
-            write_log: runs a function on the log thread, between two of its writes.
-            restart: restarts the node, whose data is marked to be set aside.
-            on_votes_ignored: called when this node's votes no longer count because its store is not on record.
+            write_log: runs a function on the thread that writes the Raft log, between two of its writes.
+            restart: restarts the node. It is called after the node's data has been marked to be set aside.
+            on_votes_ignored: called when this node's votes no longer count because its data directory is not
+                registered.
         """
         self._config = config
         self._environment = environment
@@ -72,7 +77,7 @@ class NodeAdmissionHost:
         )
 
     def update(self) -> Standing:
-        """Work out the node's standing, log any change, and return it."""
+        """Recompute and return the node's admission status, and log the status if it has changed."""
         self.admission_check.update()
         if self._storage.awaits_readmission and self._raft.store_records and self._raft.on_record:
             self._storage.note_readmission()

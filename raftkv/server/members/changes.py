@@ -2,7 +2,7 @@
 
 A new member starts as a learner, so that the quorum does not depend on it before it is running. Each request is
 validated before anything is proposed. A request that fails validation or is rejected by Raft has no effect.
-
+If a voter returns with a different data directory, its votes are ignored until MemberReplace readmits it.
 If a voter comes back with another store, its votes are ignored until MemberReplace readmits it.
 
 A peer is `active` if it has responded within the last election timeout. An error with `executed="no"` tells the client
@@ -82,7 +82,8 @@ def members_to_wire(node: NodeApi) -> list[Member]:
             peerURLs=member.peer_urls,
             clientURLs=member.client_urls,
             isLearner=member.is_learner,
-            standing=member.standing,  # the reason why the member's votes are ignored, or ""
+            # `standing` is the reason why the member's votes are ignored, or "".
+            standing=member.standing,
             joining=member.member_id in joining_ids,
         )
         for member in node.members.all()
@@ -123,13 +124,15 @@ class MemberChanges:
     async def _add(self, request_bytes: bytes, deadline: float | None) -> bytes:
         request = MemberAddRequest.FromString(request_bytes)
         urls = _normalize_peer_urls(request.peerURLs, self._node.config)
-        if request.name and not NAME_PATTERN.fullmatch(request.name):  # a node with an invalid name cannot start
+        # A node with an invalid name could not start.
+        if request.name and not NAME_PATTERN.fullmatch(request.name):
             raise InvalidField("name", f"{request.name!r} must be 1 to 63 letters, digits, '.', '_' or '-'")
         node = self._node
         await self._ensure_leading(deadline)
         if not any(_share_address(member.peer_urls, urls) for member in node.members.all()):
             await self._reject_node_of_any_cluster(address_of(urls[0]))
-        members = node.members.all()  # the members may have changed during the await
+        # Read the members again, because they may have changed during the await.
+        members = node.members.all()
         if any(_share_address(member.peer_urls, urls) for member in members):
             raise PeerUrlExists
         if request.name and any(member.name == request.name for member in members):
@@ -174,7 +177,8 @@ class MemberChanges:
             CommandKind.MEMBER_ATTR, attributes.SerializeToString(deterministic=True), deadline
         )
         if isinstance(result, Refusal):
-            raise Refused(result)  # the state machine has rejected the command
+            # The state machine has rejected the command.
+            raise Refused(result)
         response = MemberUpdateResponse(members=members_to_wire(self._node))
         fill_header(self._node, response.header)
         return response.SerializeToString()
@@ -188,7 +192,9 @@ class MemberChanges:
         progress = node.members.peer_progress().get(member_id)
         if progress is None or not progress.active or progress.match < node.status().commit * IN_SYNC_FRACTION:
             raise LearnerNotReady
-        if member_id in node.machine.diverged_members:  # it is about to give up the store that would be recorded
+        # A learner whose replica has diverged is about to replace its data directory, so a promotion would register a
+        # directory that is about to be given up.
+        if member_id in node.machine.diverged_members:
             raise LearnerNotReady
         await self._propose(ConfChangeKind.ADD_VOTER, member_id, deadline)
         response = MemberPromoteResponse(members=members_to_wire(node))
@@ -201,7 +207,8 @@ class MemberChanges:
         await self._ensure_leading(deadline)
         node = self._node
         member = self._require_member(member_id)
-        # A member that is down or was never started does not catch up, so there is no point in waiting for it.
+        # Find the other joining members that are catching up, because no voter is replaced while there is one. A member
+        # that is down or was never started does not catch up, so it is ignored.
         other_joining_ids = [
             other_id
             for other_id, progress in node.members.peer_progress().items()
@@ -233,13 +240,15 @@ class MemberChanges:
     async def _ensure_leading(self, deadline: float | None) -> None:
         """Make sure that this node leads and has applied all earlier changes."""
         try:
-            await self._node.read_barrier(deadline)  # waits as a linearizable read would
+            # The read barrier waits as a linearizable read would.
+            await self._node.read_barrier(deadline)
         except RequestTimeout as error:
             raise RequestTimeout(error.kind, executed="no") from error
         if self._node.leader != self._node.node_id:
             raise NotLeader(self._node.leader)
-        # `conf.founders` lists the members that bootstrap a new cluster. When bootstrapping ends, that list is cleared
-        # and `conf.stores` holds the voters' stores. If both are empty, a member is too old to support store records.
+        # `conf.founders` lists the members that bootstrap a new cluster. When bootstrapping ends, that list is cleared,
+        # and `conf.stores` registers the voters' data directories. If both are empty, a member runs a version that is
+        # too old to support this registration.
         if not self._node.conf.stores and not self._node.conf.founders:
             raise WrongVersion("a member runs an older version of raftkv: upgrade all nodes before changing members")
 
@@ -290,7 +299,10 @@ class MemberChanges:
             raise self._no_majority_error(error) from error
 
     def _check_repairs_without(self, member_id: int) -> None:
-        """Raise if the other voters have a majority only with one that is about to give up its data."""
+        """Raise `Unhealthy` if the voters other than `member_id` need a diverged replica to form a majority.
+
+        A voter whose replica has diverged is about to give up its data for a repair, so the majority cannot rely on it.
+        """
         node = self._node
         voters = set(node.conf.voters) - {member_id}
         progress = node.members.peer_progress()
@@ -316,8 +328,8 @@ class MemberChanges:
         if not unavailable_voters:
             return NoMajority(with_names(str(error), {each.member_id: each.name for each in self._node.members.all()}))
         reason = f"no majority would answer: {', '.join(map(_name_of, unavailable_voters))} cannot be counted on"
-        # As in etcd, there are two errors. `Unhealthy` says that all these voters have run before, and `NoMajority`
-        # says that one of them has never started. A voter has client URLs once it has started.
+        # As in etcd, there are two errors. `Unhealthy` means that all the unavailable voters have run before, and
+        # `NoMajority` means that one of them has never started. A voter has client URLs once it has started.
         return Unhealthy(reason) if all(member.client_urls for member in unavailable_voters) else NoMajority(reason)
 
 

@@ -7,7 +7,8 @@
 Either way the node learns the cluster id, its own id and the other members. It retries while host names do not resolve
 or the cluster is down. If joining can never succeed, the node exits with an explanation.
 
-A node that starts as a founder, but finds its cluster formed and its id gone, takes the second way; see `is_outdated`.
+A node that is configured to form a new cluster may find that the cluster exists already and no longer has its member
+id. It then joins in the second way; see `is_outdated`.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from raftkv._pb.cluster_pb2 import (
 from raftkv.common import time_limits
 from raftkv.common.safe_messages import SafeToLog
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.dialing import Dial  # a function that takes (address, connect timeout) and opens a connection
+from raftkv.rpc.dialing import Dial
 from raftkv.rpc.trailers import ERROR_TRAILER
 from raftkv.server.disk.node_storage import JoinInfo
 from raftkv.server.environment import Environment
@@ -53,14 +54,16 @@ MEMBERS_PATH: Final = "/raftkv.v1.Peer/Members"
 ADD_PATH: Final = "/raftkv.v1.Peer/AddMember"
 """A node that is not a member calls this peer-port method to be added."""
 CLIENT_MEMBERS_PATH: Final = "/raftkv.v1.Cluster/MemberList"
-# The methods that list and add members on each port.
+# Each pair holds the gRPC paths that list the members and add a member, for the peer port and for the client port.
 _PEER_PATHS = (MEMBERS_PATH, ADD_PATH)
 _CLIENT_PATHS = (CLIENT_MEMBERS_PATH, "/raftkv.v1.Cluster/MemberAdd")
 CALL_TIMEOUT_S = 15.0
 """The timeout for one call to another node."""
 READ_BARRIER_TIMEOUT_S = 2.0
-"""A member that serves `MEMBERS_PATH` performs a linearizable read before it returns the member list. If the read takes
-longer than this and two election timeouts, the joining node gets an error and tries the next member."""
+"""A member that serves `MEMBERS_PATH` performs a linearizable read before it returns the member list. This is the
+timeout for that read, unless two election timeouts are longer. After a timeout, the joining node gets an error and
+tries the next member.
+"""
 RETRY_S = 0.5
 """The pause before retrying after all addresses have failed."""
 # Retrying a call that failed with one of these codes would not help.
@@ -76,7 +79,7 @@ class JoinRefused(SafeToLog):
 
 
 class _AddressUnusable(JoinRefused):
-    """This node can never join through one address. Another address may work."""
+    """Joining through this particular address can never succeed, but another address may work."""
 
 
 async def join(config: NodeConfig, environment: Environment) -> JoinInfo:
@@ -102,7 +105,8 @@ async def join(config: NodeConfig, environment: Environment) -> JoinInfo:
                 return await _join_at(config, environment.dial_peer, address, _PEER_PATHS)
             except _AddressUnusable as error:
                 unusable = error
-            except CallStatus as status:  # the call ended with a gRPC error
+            except CallStatus as status:
+                # The call has ended with a gRPC error.
                 if _needs_login(status):
                     raise JoinRefused(
                         f"the cluster at {address} has authentication enabled, so root must add this node: "
@@ -113,7 +117,8 @@ async def join(config: NodeConfig, environment: Environment) -> JoinInfo:
                 if status.code in _PERMANENT_ERROR_CODES:
                     raise JoinRefused(f"{address} refused to let this node join: {status.reason}") from status
                 failure_log.add(address=address, reason=status.reason)
-            except OSError as error:  # includes timeouts and failed DNS lookups
+            except OSError as error:
+                # `OSError` includes timeouts and failed DNS lookups.
                 failure_log.add(address=address, reason=describe_connection_error(error))
         if unusable is not None:
             raise unusable
@@ -130,7 +135,7 @@ def _add_command(config: NodeConfig) -> str:
 
 
 async def _join_at_either_port(config: NodeConfig, environment: Environment, address: str) -> JoinInfo:
-    """Try `address` as a client port, and as a peer port if no node answers that way."""
+    """Join through `address`, trying it first as a client port and then, if no node responds there, as a peer port."""
     client_error: CallStatus | OSError
     try:
         return await _join_at(config, environment.dial_client_port, address, _CLIENT_PATHS)
@@ -156,20 +161,22 @@ def _needs_login(status: CallStatus) -> bool:
 
 
 def _is_answer(error: Exception) -> bool:
-    """Return whether a node has received the call at the right port, and has refused it."""
+    """Return whether `error` shows that the call reached a node at the right port, and that the node rejected it."""
     return isinstance(error, CallStatus) and ERROR_TRAILER in dict(error.trailers)
 
 
 def _tls_problem(error: Exception) -> str:
     """Return what went wrong with TLS, or "" if the error has another cause."""
-    if isinstance(error, CallStatus):  # with TLS 1.3, the server rejects our certificate after we have connected
+    # With TLS 1.3, the server rejects this node's certificate only after the connection is established. The error then
+    # arrives as the status of the call.
+    if isinstance(error, CallStatus):
         return error.reason if "TLS" in error.reason else ""
     is_tls_error = isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError)
     return describe_connection_error(error) if isinstance(error, OSError) and is_tls_error else ""
 
 
 async def list_members(dial: Dial, address: str, path: str) -> MemberListResponse:
-    """Ask the node at `address` for the members. The errors are those of `call_node`."""
+    """Return the member list of the node at `address`. This raises the same exceptions as `call_node`."""
     # The read must be linearizable. A lagging member might not list this node yet, or might still list a former member
     # that had the same address.
     request = MemberListRequest(linearizable=True)
@@ -208,10 +215,11 @@ async def _join_at(config: NodeConfig, dial: Dial, address: str, paths: tuple[st
 
 
 async def is_outdated(node: NodeApi, dial: Dial) -> bool:
-    """Return whether this founder must drop its empty log and `join`, because the cluster no longer has its id.
+    """Return whether this node must drop its empty log and call `join`, because its cluster no longer has its id.
 
-    A founder derives its id from --initial-cluster. If that member was removed, it can only return under a new id:
-    one that an operator has added for its address, or, with --rejoin, one that it asks for.
+    An initial member derives its id from --initial-cluster. If that member was removed, it can only return under a new
+    id. So the result is True only if an operator has added a member with this node's address, or if --rejoin lets the
+    node ask to be added.
     """
     config = node.config
     for address in config.peers.values():
@@ -237,7 +245,8 @@ def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
     """
     for member in members:
         if _has_own_address(config, member):
-            if member.name in ("", config.name):  # a member may have been added without a name
+            # The name may be empty, because a member can be added without a name.
+            if member.name in ("", config.name):
                 return member
             raise JoinRefused(f"the address {config.advertise_peer} already belongs to member {member.name}")
     for member in members:
@@ -250,8 +259,9 @@ def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
 
 
 def join_result(config: NodeConfig, cluster_id: int, node_id: int, members: Sequence[Member]) -> JoinInfo:
-    """Return what the member `node_id` needs to start without data."""
-    members_by_id = {  # member id -> (name, first peer address)
+    """Return the `JoinInfo` with which the member `node_id` can start from an empty data directory."""
+    # Map each member's id to its name and its first peer address.
+    members_by_id = {
         member.ID: (member.name or (config.name if node_id == member.ID else ""), address_of(url))
         for member in members
         for url in member.peerURLs[:1]
@@ -295,14 +305,18 @@ class MemberListService:
         call.send(response.SerializeToString())
 
     async def add(self, call: Call) -> None:
-        """Handle a call to `ADD_PATH`. The caller is trusted as a peer, but it is not root."""
+        """Add a member, for a call to `ADD_PATH`.
+
+        The caller is trusted as a peer but is not root, so the call is denied while authentication is enabled.
+        """
         request = await call.read() or b""
         node = self._node
         user = call.common_name
         address = call.peer_address
         deadline = asyncio.get_running_loop().time() + node.config.request_timeout_s
         try:
-            await node.read_barrier(deadline)  # authentication may have been enabled just now
+            # Catch up first, because authentication may just have been enabled.
+            await node.read_barrier(deadline)
             if node.machine.auth.enabled:
                 raise Refused(
                     Refusal(RefusalCode.PERMISSION_DENIED, node.machine.revision, node.machine.compact_revision)
@@ -316,7 +330,9 @@ class MemberListService:
             status = status_for_error(cause, method="AddMember", mutates=True)
             if status.name in DENIALS:
                 self._refusals.add("MemberAdd", status.name, user=user, address=address)
-            elif status.executed != "no":  # a joining node repeats other failures without end
+            elif status.executed != "no":
+                # Audit a failure only if the request may have taken effect. A joining node retries the other failures
+                # indefinitely, which would flood the log.
                 log_audit("MemberAdd", request, user=user, address=address, result=result_name(cause, "MemberAdd"))
             raise CallStatus(status.code, status.text, status.trailers) from None
         log_audit("MemberAdd", request, user=user, address=address, result="OK")

@@ -1,4 +1,4 @@
-"""`Members`: the cluster's members as one node knows them, and its requests to change them."""
+"""`Members`: lists the cluster's members as this node knows them, and proposes or forwards membership changes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftkv.server.settings.config import NodeConfig
 
 
 class Members:
-    """Implements `MembersApi`."""
+    """Lists and changes the cluster's members. This class implements `MembersApi`."""
 
     def __init__(
         self,
@@ -50,7 +50,8 @@ class Members:
     def all(self) -> Sequence[MemberInfo]:
         """Return all members, sorted by id."""
         conf = self._raft.conf
-        attributes_by_member = self._storage.machine.members  # each member's published name and URLs
+        # The state machine has the name and the URLs that each member has published.
+        attributes_by_member = self._storage.machine.members
         member_infos = []
         for member, addresses in sorted(self._storage.peer_addresses(conf).items()):
             attributes = attributes_by_member.get(member)
@@ -65,7 +66,8 @@ class Members:
                     else tuple(map(self._config.peer_url, addresses[:1])),
                     client_urls=tuple(attributes.client_urls) if attributes else (),
                     is_learner=not conf.is_voter(member),
-                    standing=self._admission_check.reason_votes_ignored(member),  # "" if the member's votes count
+                    # `standing` is "" if the member's votes count.
+                    standing=self._admission_check.reason_votes_ignored(member),
                 )
             )
         return member_infos
@@ -75,7 +77,7 @@ class Members:
         return self._raft.status().progress
 
     def invite(self, member: NodeId) -> None:
-        """If `member` runs in another history, tell it to preserve its data and join this one."""
+        """If `member` runs in another lineage of the cluster, invite it to set its data aside and join this lineage."""
         self._admission_check.invite(member)
 
     async def change_conf(self, change: ConfChange, deadline: float | None) -> None:

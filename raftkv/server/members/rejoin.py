@@ -1,7 +1,7 @@
-"""Asks the leader to readmit this node: with --rejoin, or after the node itself has set its data aside.
+"""Asks the leader to readmit this node, if it runs with --rejoin or has set its own data aside.
 
-The cluster records the id of each voter's data directory. A node is *not on record* if the id of its directory differs
-from the recorded id. The node's votes then do not count until it is readmitted.
+The cluster registers the id of each voter's data directory. If a node's directory has another id, the node has the
+status `NOT_ON_RECORD`, and its votes do not count until it is readmitted.
 
 --rejoin is the automatic equivalent of `raftkv member replace`.
 """
@@ -30,30 +30,34 @@ REQUEST_TIMEOUT_S = 10.0
 
 
 async def rejoin(node: NodeApi, admission_check: AdmissionCheck, storage: NodeStorage) -> None:
-    """Send MemberReplace requests for this node until the cluster has readmitted it, unless that is up to an operator.
+    """Send MemberReplace requests for this node until the cluster has readmitted it.
 
-    The node rejoins as a learner, and is promoted after catching up.
+    The node rejoins as a learner, and is promoted after catching up. Requests are sent only with --rejoin, or if the
+    node itself has set its data aside. Otherwise an operator must readmit the node.
 
     Args:
         node: this node.
-        admission_check: reports whether this node is on record.
-        storage: reports whether its store has taken the place of data that was set aside.
+        admission_check: reports whether this node's data directory is registered.
+        storage: reports whether the data directory has replaced data that the node set aside.
     """
     request = MemberReplaceRequest(ID=node.node_id).SerializeToString()
     log = structlog.get_logger()
-    failures = RateLimitedLog(log, "rejoin_refused")  # `add` logs the event "rejoin_refused", at a limited rate
+    # `failures.add` logs the event "rejoin_refused" at a limited rate.
+    failures = RateLimitedLog(log, "rejoin_refused")
     was_accepted = False
     while admission_check.standing.reason == NOT_ON_RECORD and (node.config.rejoin or storage.awaits_readmission):
         if node.leader and (node.config.rejoin or await _is_past_repair(node)):
             try:
                 deadline = asyncio.get_running_loop().time() + REQUEST_TIMEOUT_S
                 await node.members.ask_leader("MemberReplace", request, deadline)
-            except RelayedError as error:  # the leader has refused, or has not answered in time
+            except RelayedError as error:
+                # The leader has rejected the request, or has not responded in time.
                 failures.add(reason=error.status.text)
             except OSError as error:
                 failures.add(reason=describe_connection_error(error))
             else:
-                log.info("rejoining")  # the leader has accepted the request
+                # The leader has accepted the request.
+                log.info("rejoining")
                 if not was_accepted:
                     log_audit("MemberReplace", request, user="", address=node.config.advertise_peer, result="OK")
                 was_accepted = True
@@ -61,7 +65,10 @@ async def rejoin(node: NodeApi, admission_check: AdmissionCheck, storage: NodeSt
 
 
 async def _is_past_repair(node: NodeApi) -> bool:
-    """Return whether the node has caught up and has no alarm of a repair, during which the leader readmits it."""
+    """Return whether this node has caught up and no CORRUPT alarm marks its replica as diverged.
+
+    While that alarm is active, the replica is being repaired, and the leader readmits the node without being asked.
+    """
     try:
         await node.read_barrier(None)
     except RequestError:

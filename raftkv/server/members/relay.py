@@ -26,8 +26,9 @@ from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.incoming import PeerService
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, Peers
 
-CHANGE_PATH: Final = "/raftkv.v1.Peer/ChangeMembers"  # the gRPC method that `MemberChangeService.change` serves
-# These are keys of gRPC metadata.
+# The gRPC method that `MemberChangeService.change` serves.
+CHANGE_PATH: Final = "/raftkv.v1.Peer/ChangeMembers"
+# These gRPC metadata keys carry the method name and the timeout of a forwarded request.
 _METHOD_HEADER = "raftkv-method"
 _TIMEOUT_HEADER = "raftkv-wait-ms"
 TIMEOUT_MS_MAX = 600_000
@@ -60,13 +61,15 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
             call.send(request)
             call.half_close()
             response = await call.read()
-    except CallStatus as status:  # the call ended with a gRPC error
+    except CallStatus as status:
+        # The call has ended with a gRPC error.
         raise RelayedError(ErrorStatus.relayed(status.code, status.reason, status.trailers)) from status
     except TimeoutError as error:
         raise _timeout_error() from error
     finally:
         connection.abort("the call has ended")
-    if response is None:  # the call ended without a response, so its outcome is unknown, as after a timeout
+    if response is None:
+        # The call has ended without a response, so its outcome is unknown, as after a timeout.
         raise _timeout_error()
     return response
 
@@ -92,12 +95,14 @@ class MemberChangeService:
     """The leader's side: executes the membership requests that other members forward."""
 
     def __init__(self, node: NodeApi, peers: PeerService) -> None:
-        self._peer_service = peers  # serves the streams that other members open to this node
+        # The `PeerService` checks whether a caller may talk to this node.
+        self._peer_service = peers
         self._changes = MemberChanges(node)
 
     async def change(self, call: Call) -> None:
         """Handle one forwarded request."""
-        self._peer_service.check_caller(call)  # raises unless the caller is a member of this cluster
+        # `check_caller` raises unless the caller is a member of this cluster.
+        self._peer_service.check_caller(call)
         handler = self._changes.handlers_by_method.get(call.headers.get(_METHOD_HEADER, ""))
         timeout_ms_text = call.headers.get(_TIMEOUT_HEADER, "")
         if handler is None or not timeout_ms_text.isdecimal():
