@@ -32,7 +32,8 @@ from raftkv.state.commands import Command
 PeerMessage = ReplicaMessage | LeaseRequest | LeaseReply | CheckMessage | TraceRequest | TraceReply
 """Any message on the long-lived stream between two nodes. Its protobuf form is `pb.PeerMessage`."""
 
-_NORMAL = EntryKind.NORMAL  # nearly all entries have this kind, and a constant is faster than `EntryKind(kind)`
+# Nearly all entries have this kind, and a constant is faster than `EntryKind(kind)`.
+_NORMAL = EntryKind.NORMAL
 _SENTENCES = {int(sentence): sentence for sentence in Sentence}
 
 # Encoders. Each function copies one type of message into the protobuf message `out`.
@@ -61,7 +62,8 @@ def _encode_heartbeat(out: pb.PeerMessage, message: raft_messages.Heartbeat) -> 
     heartbeat = out.heartbeat
     heartbeat.term = message.term
     heartbeat.commit = message.commit
-    heartbeat.token = message.token  # the sequence number of the heartbeat round, which the reply echoes
+    # The token is the sequence number of the heartbeat round, which the reply echoes.
+    heartbeat.token = message.token
     if message.verdict:
         heartbeat.verdict = message.verdict
 
@@ -72,7 +74,8 @@ def _encode_heartbeat_reply(out: pb.PeerMessage, message: raft_messages.Heartbea
     reply.token = message.token
     if message.wants_commit_notice:
         reply.eager = True
-    if message.disk_ticks:  # the sender's disk write latency, in Raft ticks
+    # `disk_ticks` is the sender's disk write latency, in Raft ticks.
+    if message.disk_ticks:
         reply.disk_ticks = message.disk_ticks
     if message.space:
         reply.space = message.space
@@ -91,8 +94,10 @@ def _encode_pre_vote_reply(out: pb.PeerMessage, message: raft_messages.PreVoteRe
         pb.RaftPreVoteReply(
             term=message.term,
             granted=message.granted,
-            commit=message.commit,  # in a rejection: the voter's commit index
-            commit_term=message.commit_term,  # the term of the entry at that index
+            # In a rejection, `commit` is the voter's commit index, and `commit_term` is the term of the entry at that
+            # index.
+            commit=message.commit,
+            commit_term=message.commit_term,
             disk_ticks=message.disk_ticks,
         )
     )
@@ -104,7 +109,8 @@ def _encode_vote(out: pb.PeerMessage, message: raft_messages.Vote) -> None:
             term=message.term,
             last_index=message.last_index,
             last_term=message.last_term,
-            transfer=message.transfer,  # whether the campaign is part of a leadership transfer
+            # `transfer` says whether the campaign is part of a leadership transfer.
+            transfer=message.transfer,
         )
     )
 
@@ -139,7 +145,8 @@ def _encode_forward(out: pb.PeerMessage, message: Forward) -> None:
     """
     forward = out.forward
     forward.term = message.term
-    forward.incarnation = message.incarnation  # this id changes whenever the sender restarts
+    # The incarnation is an id that changes whenever the sender restarts.
+    forward.incarnation = message.incarnation
     forward.commands.extend(
         [
             pb.ForwardedCommand(seq=command.seq, kind=command.kind, payload=command.payload)
@@ -151,8 +158,10 @@ def _encode_forward(out: pb.PeerMessage, message: Forward) -> None:
 def _encode_lease_request(out: pb.PeerMessage, message: LeaseRequest) -> None:
     request = out.lease_ask
     request.term = message.term
-    request.context = message.context  # a request id, which the reply echoes
-    request.renew.extend(message.renew)  # the ids of the leases to renew
+    # `context` is a request id, which the reply echoes.
+    request.context = message.context
+    # `renew` holds the ids of the leases to renew.
+    request.renew.extend(message.renew)
     request.look.extend(message.query)
 
 

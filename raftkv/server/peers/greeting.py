@@ -1,6 +1,7 @@
 """Converts a `Greeting` and a `GreetingRefusal` to gRPC metadata and back.
 
-Numbers are hexadecimal, and separated by dots. Older versions send only the first groups, and ignore unknown headers.
+A *greeting* describes the calling node to a peer. Numbers are hexadecimal, and separated by dots. Older versions of
+raftkv send only the first groups of the headers below, and ignore unknown headers.
 
     raftkv-cluster, raftkv-from, raftkv-to    ids of the cluster, of the caller, and of the called node
     raftkv-incarnation                        a number that changes with each start of the caller
@@ -108,7 +109,7 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
 
 
 def to_status(refusal: GreetingRefusal) -> CallStatus:
-    """Return the status with which a refused call ends."""
+    """Return the gRPC status with which this node ends a peer's call after refusing its greeting."""
     trailers = () if refusal.greeting is None else to_headers(refusal.greeting)
     if refusal.verdict is not Verdict.NONE:
         trailers += (("raftkv-verdict", refusal.verdict.value),)
@@ -116,7 +117,7 @@ def to_status(refusal: GreetingRefusal) -> CallStatus:
 
 
 def from_status(status: CallStatus) -> GreetingRefusal:
-    """Return the refusal in the status of a call. What this version cannot read is left out."""
+    """Extract the `GreetingRefusal` from a call's status, omitting what this version cannot parse."""
     trailers = dict(status.trailers)
     refusal = GreetingRefusal(status.reason)
     with contextlib.suppress(ValueError):
@@ -130,7 +131,7 @@ def _format(numbers: Iterable[int]) -> str:
 
 
 def _parse(headers: Mapping[str, str], name: str, count: int) -> list[int]:
-    """Parse a header with at least `count` numbers. Later versions may add more."""
+    """Parse the header `name` as a list of at least `count` numbers. Later versions of raftkv may send more numbers."""
     with contextlib.suppress(KeyError, ValueError):
         numbers = [int(part, 16) for part in headers[name].split(".")]
         if len(numbers) >= count and all(0 <= number < 1 << 64 for number in numbers):

@@ -24,7 +24,10 @@ class IncomingHandler(Protocol):
     """The callbacks through which the peers' streams reach the local node."""
 
     def on_greeted(self, caller: PeerCaller | None) -> None:
-        """React to a greeting that the admission check has judged. `caller` is None unless a stream was admitted."""
+        """Handle a peer's greeting after the admission check has accepted or refused it.
+
+        `caller` is the peer if its stream was admitted, and None otherwise.
+        """
 
     def on_stream_lost(self, peer: NodeId) -> None:
         """Handle the loss of a stream from `peer`."""
@@ -38,15 +41,18 @@ class IncomingStreams:
     """
 
     def __init__(self) -> None:
-        self._streams: dict[NodeId, Call] = {}  # the newest stream from each peer
+        # The newest stream from each peer.
+        self._streams: dict[NodeId, Call] = {}
         self._streams_by_caller: dict[PeerCaller, Call] = {}
-        self._message_counts: dict[NodeId, int] = {}  # the number of messages received from each peer
-        self.received_bytes: dict[NodeId, int] = {}  # the total size of those messages
+        # The number of messages received from each peer.
+        self._message_counts: dict[NodeId, int] = {}
+        # The total size of the messages received from each peer.
+        self.received_bytes: dict[NodeId, int] = {}
         self._last_check: tuple[NodeId, int, int] = (0, 0, 0)
         """(peer, message count, bytes of data) as of the previous call to `is_receiving_message`."""
 
     def opened(self, caller: PeerCaller, stream: Call) -> None:
-        """Register an admitted stream."""
+        """Register a peer's stream that has passed the admission check."""
         self._streams[caller.node] = self._streams_by_caller[caller] = stream
 
     def closed(self, caller: PeerCaller) -> None:
@@ -55,7 +61,7 @@ class IncomingStreams:
         self._streams = {other.node: stream for other, stream in self._streams_by_caller.items()}
 
     def cancel(self, caller: PeerCaller) -> None:
-        """End a stream. The peer then dials again, and learns from the refusal what is wrong."""
+        """Cancel the stream from `caller`. The peer then reconnects, and the refusal of its new stream tells it why."""
         if caller in self._streams_by_caller:
             self._streams_by_caller[caller].cancel()
 
@@ -72,7 +78,8 @@ class IncomingStreams:
         """Return whether a large message from `peer` is still arriving.
 
         That is the case if data has arrived since the previous call of this method, but no message was completed.
-        Pings are not data: a leader that has stepped down still sends them, and must not hold up the election.
+        Pings do not count as data, because a leader that has stepped down still sends them and must not delay the
+        election.
         Return False if the previous call named a different peer.
         """
         stream = self._streams.get(peer)
@@ -120,7 +127,7 @@ class PeerService:
                 self._handler.on_greeted(None)
                 raise to_status(caller)
         except CallStatus as status:
-            # The header is unvalidated, so cut it to the length of a node id: 16 hex digits.
+            # The `raftkv-from` header is not validated, so truncate it to the length of a node id: 16 hex digits.
             self._refusal_log.add(peer=call.headers.get("raftkv-from", "")[:16], reason=status.reason)
             raise
         await self._serve(caller, call)
@@ -137,7 +144,9 @@ class PeerService:
         def on_message(message: bytes) -> None:
             nonlocal last_bytes, last_messages
             count_message(sender, len(message))
-            if message == last_bytes:  # quiet heartbeats repeat, and decoding them takes 5% of an idle node's time
+            # An idle leader sends identical heartbeats, so reuse the last decoded one. Decoding each of them would take
+            # 5% of an idle node's time.
+            if message == last_bytes:
                 handle_messages(caller, last_messages)
                 return
             batch = parse(message)
@@ -171,7 +180,7 @@ class PeerService:
         """Check that the caller may talk to this node, and return its id.
 
         Raises:
-            CallStatus: it may not.
+            CallStatus: the caller may not talk to this node.
         """
         sender, greeting = self._identify(call.headers)
         refusal = self._admission_check.check_call(sender, greeting, is_snapshot=is_snapshot)

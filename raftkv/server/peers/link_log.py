@@ -40,7 +40,8 @@ def describe_connection_error(error: OSError) -> str:
     if isinstance(error, TimeoutError) and not error.errno:
         return str(error) or "timed out"
     if error.errno:
-        return os.strerror(error.errno).lower()  # asyncio's own text includes the address, which is logged separately
+        # Do not use asyncio's own error text, because it includes the address, which is logged separately.
+        return os.strerror(error.errno).lower()
     return str(error) or type(error).__name__
 
 

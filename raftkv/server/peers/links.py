@@ -28,14 +28,15 @@ from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import Dial, dial
 from raftkv.server.observe.measures import LinkMeasures
-from raftkv.server.peers import codec  # converts messages to and from protobuf
+from raftkv.server.peers import codec
 from raftkv.server.peers.codec import PeerMessage
 from raftkv.server.peers.greeting import from_status, to_headers
 from raftkv.server.peers.link_log import LinkLog
 from raftkv.server.tasks import Spawn
 
 STREAM_PATH: Final = "/raftkv.v1.Peer/Stream"
-SNAPSHOT_PATH: Final = "/raftkv.v1.Peer/Snapshot"  # snapshots are sent in separate gRPC calls, not over a link
+# Snapshots are sent in separate gRPC calls to this method, not over a link's stream.
+SNAPSHOT_PATH: Final = "/raftkv.v1.Peer/Snapshot"
 
 CONNECTION_LOST_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 """The status codes that indicate a lost connection. Any other status means that the peer rejected the stream."""
@@ -44,7 +45,7 @@ BATCH_BYTES_MAX = 4 << 20
 OUTBOX_BYTES_MAX = 64 << 20
 """The stream is reset if the outbox exceeds this size while the socket's send buffer is full."""
 DIAL_TIMEOUT_S = 1.0
-"""The timeout for one connection attempt. TLS and a longer election timeout extend it."""
+"""The minimum timeout for one connection attempt. It is longer with TLS or with a long election timeout."""
 RECONNECT_BACKOFF = Backoff(0.05, 0.3)
 """The bounds of the reconnect backoff, which doubles after each failed or rejected attempt."""
 CLOSE_AFTER_REMOVAL_S = 1.0
@@ -101,10 +102,12 @@ class Link:
         self._outbox: list[PeerMessage] = []
         self._connection: Connection | None = None
         self._call: Call | None = None  # None while disconnected
-        self._opening: Call | None = None  # a stream that the peer has not answered yet
-        self._is_greeting_outdated = False  # whether the greeting has changed since the stream's metadata was made
+        # The newest stream, which is set even before the peer has accepted it, so that `reset` can cancel it.
+        self._opening: Call | None = None
+        # This flag is set if the greeting has changed since it was put into the metadata of the stream that is opening.
+        self._is_greeting_outdated = False
         self.peer_is_up = asyncio.Event()
-        """Set this to end the pause after a dial that did not reach the peer."""
+        """Set this event when the peer is known to be up. That ends the backoff after a failed connection attempt."""
 
     @property
     def address(self) -> str:
@@ -139,7 +142,8 @@ class Link:
         """
         call = self._call
         while self._outbox and call is not None:
-            if call.blocked:  # the socket's send buffer is full
+            # A call is blocked while the socket's send buffer is full.
+            if call.blocked:
                 self._reset_if_outbox_too_large(call)
                 return
             batch = self._next_batch()
@@ -152,7 +156,7 @@ class Link:
 
     def _reset_if_outbox_too_large(self, call: Call) -> None:
         if sum(map(codec.size_hint, self._outbox)) > OUTBOX_BYTES_MAX:
-            self._log.reset(unsent_count=len(self._outbox))  # logs that the stream is being reset
+            self._log.reset(unsent_count=len(self._outbox))
             self._call = None
             call.cancel()
 
@@ -168,7 +172,10 @@ class Link:
             call.cancel()
 
     def greet_again(self) -> None:
-        """Send the current greeting on the stream, ahead of all later messages."""
+        """Send this node's current greeting on the stream, ahead of all later messages.
+
+        If the stream is still opening, the greeting is sent once the peer has accepted the stream.
+        """
         self._is_greeting_outdated = self._call is None
         if self._call is not None:
             self._call.send(PeerBatch(greeting=dict(self._metadata())).SerializeToString())
@@ -195,17 +202,20 @@ class Link:
                     failures += 1
                     self._log.refused(address, status)
                     self._handler.on_refused(self.peer, from_status(status))
-                # This pause is never cut short, or two nodes that end each other's streams would dial without rest.
+                # `peer_is_up` does not shorten this pause. Otherwise two nodes that keep closing each other's streams
+                # would reconnect in a tight loop.
                 await asyncio.sleep(RECONNECT_BACKOFF.pause_s(failures))
 
     def _deprioritize(self, address: str) -> None:
         """Move an address that has failed to the end of the list."""
-        self.addresses.sort(key=lambda other: other == address)  # the other addresses keep their order
+        # The sort is stable, so the other addresses keep their order.
+        self.addresses.sort(key=lambda other: other == address)
 
     async def _run_stream(self, address: str) -> CallStatus:
         """Open a stream, wait until it closes, and return its final status."""
         connection = self._connection = await self._dial(address, DIAL_TIMEOUT_S)
-        connection.on_round_trip = self.measures.round_trips.observe  # records the duration of each ping
+        # Record the duration of each ping.
+        connection.on_round_trip = self.measures.round_trips.observe
         try:
             self._is_greeting_outdated = False
             call = self._opening = connection.open(STREAM_PATH, self._metadata())
@@ -213,9 +223,11 @@ class Link:
             if call.final_status is not None:
                 if call.final_status.code in CONNECTION_LOST_CODES:
                     self._log.unreachable(address, call.final_status)
-                self._deprioritize(address)  # the address may belong to a different program or node
+                # The address may belong to a different program or node.
+                self._deprioritize(address)
                 return call.final_status
-            self.prefer([address])  # the list may have been reordered while we were connecting
+            # The list of addresses may have been reordered while this link was connecting.
+            self.prefer([address])
             self._call = call
             call.on_unblocked = lambda: self.flush(encoded_batches={})
             if self._is_greeting_outdated:
@@ -237,7 +249,8 @@ class Link:
     def _next_batch(self) -> list[PeerMessage]:
         """Take messages from the outbox, up to about `BATCH_BYTES_MAX`."""
         outbox = self._outbox
-        if len(outbox) == 1:  # the usual case needs no measuring
+        # The outbox usually holds a single message, whose size need not be computed.
+        if len(outbox) == 1:
             self._outbox = []
             return outbox
         size = count = 0
@@ -252,7 +265,9 @@ class Peers:
     """The streams from one node to all others."""
 
     handler: PeerHandler
-    """Is notified when a stream opens or closes. It is built from this object, so it is set afterwards."""
+    """The handler that is notified when a stream opens or closes. It is assigned after construction, because the
+    handler's own constructor needs this `Peers` object.
+    """
 
     def __init__(self, node_id: NodeId, incarnation: int, dial: Dial) -> None:
         """
@@ -265,9 +280,12 @@ class Peers:
         self._node_id = node_id
         self._incarnation = incarnation
         self._links: dict[NodeId, Link] = {}
-        self._link_tasks: dict[NodeId, asyncio.Task[None]] = {}  # the task that runs each link
-        self._removal_timers: dict[NodeId, asyncio.TimerHandle] = {}  # these close the links to removed members
-        self._links_to_flush: dict[Link, None] = {}  # links with new messages; the dict serves as an ordered set
+        # The task that runs each link.
+        self._link_tasks: dict[NodeId, asyncio.Task[None]] = {}
+        # The timers that close the links to removed members.
+        self._removal_timers: dict[NodeId, asyncio.TimerHandle] = {}
+        # The links that have new messages. The dict serves as an ordered set.
+        self._links_to_flush: dict[Link, None] = {}
 
     def metadata(self, peer: NodeId, *, with_snapshot: bool = False) -> tuple[tuple[str, str], ...]:
         """Return the gRPC metadata that identifies this node in every call to `peer`."""
@@ -306,12 +324,12 @@ class Peers:
         self._link_tasks.pop(peer).cancel()
 
     def redial(self) -> None:
-        """Reopen all streams, so that peers of every version get a new greeting."""
+        """Reopen all streams to send each peer a new greeting. Unlike `greet_again`, this works with older peers."""
         for link in self._links.values():
             link.reset()
 
     def greet_again(self) -> None:
-        """Send the current greeting on all streams."""
+        """Send this node's current greeting to all peers, without reopening their streams."""
         for link in self._links.values():
             link.greet_again()
 
@@ -329,7 +347,10 @@ class Peers:
         return link is not None and link.is_connected
 
     def prefer(self, peer: NodeId, address: str) -> None:
-        """Try `address` next and at once, because `peer` has announced it. Do nothing while its stream is open."""
+        """Dial `peer` next at `address`, which it has announced, and end any backoff after a failed connection attempt.
+
+        This has no effect while the stream to `peer` is open.
+        """
         self._links[peer].prefer([address])
         self._links[peer].peer_is_up.set()
 
