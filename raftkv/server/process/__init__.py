@@ -1,1 +1,1 @@
-"""The node as a process: its limits, sockets, certificates and service manager."""
+"""The process-level parts of a node: resource limits, listening sockets, TLS certificates, signals and systemd."""

@@ -1,4 +1,4 @@
-"""Decides whether to accept a certificate that OpenSSL has verified: by its names, and by a revocation list."""
+"""Checks a certificate that OpenSSL has already verified against the allowed names and a revocation list."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from raftkv.server.errors import ConfigError
 from raftkv.server.settings.config import NodeConfig
 
 _PEM_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?(?:-----END X509 CRL-----|\Z)", re.DOTALL)
-# OpenSSL accepts some certificates that Python cannot decode, and does not verify those that the chain does not need.
+# Decoding a certificate can raise these errors even after a successful handshake. OpenSSL accepts some certificates
+# that Python cannot decode, and it does not verify extra certificates that the chain does not need.
 _DECODING_ERRORS: Final = (ValueError, ssl.SSLError)
 _UNREADABLE: Final = "a certificate in its chain cannot be decoded"
 
 
 class CertificatePolicy:
-    """The policy of one port."""
+    """The allowed names and the revocation list for the certificates that one port accepts."""
 
     def __init__(self, config: NodeConfig, side: str) -> None:
-        """`side` selects the settings: "client" or "peer".
+        """Load the policy of one port. `side` selects the port's settings: "client" or "peer".
 
         Raises:
             ConfigError: the revocation list cannot be used.
@@ -72,10 +73,10 @@ class CertificatePolicy:
         return self.revocation(connection)
 
     def revocation(self, connection: ssl.SSLObject) -> str:
-        """Return which of the certificates that the other side has sent is revoked, or "" if none is.
+        """Return a message if a certificate that the other side has sent is revoked or cannot be decoded, or else "".
 
-        As in etcd, only serial numbers are compared. The list's signature and dates do not matter, so a list that
-        nobody has renewed does not lock everybody out.
+        As in etcd, only serial numbers are compared. The revocation list's signature and dates are ignored, so an
+        expired list does not lock everybody out.
         """
         if self._revoked_serials:
             chain = connection._sslobj.get_unverified_chain() or ()  # type: ignore[attr-defined]  # public in 3.13
@@ -90,7 +91,7 @@ class CertificatePolicy:
 
 
 def split_names_warning(config: NodeConfig) -> str:
-    """Return a warning if --peer-cert-allowed-cn admits names that it does not list between commas, or else ""."""
+    """Return a warning if splitting --peer-cert-allowed-cn at spaces and semicolons admits extra names, or else ""."""
     if not (names := _extra_peer_names(config)):
         return ""
     listed = ", ".join(map(repr, sorted(names)))
@@ -106,13 +107,18 @@ def _common_names(text: str) -> set[str]:
 
 
 def _extra_peer_names(config: NodeConfig) -> set[str]:
-    """Released versions split the peers' list at spaces too, and an upgrade must not lock a node out."""
+    """Return the extra names that result from splitting --peer-cert-allowed-cn at spaces and semicolons too.
+
+    Released versions split the list in that way, and an upgrade must not lock a node out. With --peer-cert-exact-cn,
+    there are no extra names.
+    """
     text = config.peer_cert_allowed_cn
     return set() if config.peer_cert_exact_cn else set(split_list(text)) - _common_names(text)
 
 
 def _serials_in(crl: bytes) -> frozenset[int]:
-    from cryptography import x509  # imported lazily to save startup time and memory on nodes without TLS
+    # The import is lazy, to save startup time and memory on nodes without TLS.
+    from cryptography import x509
 
     try:
         lists = [x509.load_pem_x509_crl(pem) for pem in _PEM_LIST.findall(as_utf8(crl))]
@@ -122,7 +128,7 @@ def _serials_in(crl: bytes) -> frozenset[int]:
 
 
 def _covers(alternative_name: tuple[str, str], host: str) -> bool:
-    """Return whether one subject alternative name is valid for `host`. A wildcard stands for the first label."""
+    """Return whether one subject alternative name is valid for `host`. A `*` matches only the first label of `host`."""
     kind, name = alternative_name
     with contextlib.suppress(ValueError):
         address = ipaddress.ip_address(host.strip("[]"))

@@ -1,9 +1,11 @@
-"""Lets SIGHUP ask a node to reload its files, instead of killing it.
+"""Makes SIGHUP reload a node's files, instead of killing the node.
 
-SIGHUP also says that a terminal has closed. A node that was started in that terminal, and not under nohup, then stops.
+SIGHUP also signals that a terminal has closed. A node that was started in that terminal, and not under nohup, then
+stops.
 
-The entry points call `catch` before their slow imports, so this module imports only the standard library. The handler
-is not the event loop's, because a node has no loop while it starts, and a new one after each internal restart.
+The entry points call `catch` before their slow imports, so this module imports only the standard library. The signal
+handler is not installed through the event loop, because a node has no loop while it starts, and gets a new loop after
+each internal restart.
 """
 
 from __future__ import annotations
@@ -18,22 +20,26 @@ from collections.abc import Callable
 from queue import SimpleQueue
 
 TERMINAL_POLL_S = 1.0
-_requests: SimpleQueue[None] = SimpleQueue()  # unlike an Event, it is safe in a signal handler
+# The queue has one item for each pending reload. Unlike `threading.Event`, it is safe to use in a signal handler.
+_requests: SimpleQueue[None] = SimpleQueue()
 _stops_with_terminal = False
 
 
 def catch() -> None:
-    """From now on, keep each SIGHUP for `serve`. A second call does nothing."""
+    """Install the SIGHUP handler, which queues a reload for `serve` to run. A second call does nothing."""
     global _stops_with_terminal
     previous = signal.signal(signal.SIGHUP, _on_signal)
-    signal.siginterrupt(signal.SIGHUP, False)  # restart interrupted system calls; LevelDB does not always do so
+    # Have the kernel restart the system calls that SIGHUP interrupts, because LevelDB does not always retry them.
+    signal.siginterrupt(signal.SIGHUP, False)
     if previous is not _on_signal:
         _stops_with_terminal = previous is not signal.SIG_IGN and _has_terminal()
-        atexit.register(signal.signal, signal.SIGHUP, signal.SIG_IGN)  # Python removes its handlers before it exits
+        # Python removes its signal handlers before it exits. Ignore SIGHUP from then on, so that it cannot kill the
+        # process.
+        atexit.register(signal.signal, signal.SIGHUP, signal.SIG_IGN)
 
 
 def serve(reload: Callable[[], None]) -> None:
-    """Call `reload` in a thread for each SIGHUP since `catch`."""
+    """Start a thread that calls `reload` for each SIGHUP, including any that have arrived since `catch`."""
 
     def run() -> None:
         while True:
@@ -46,11 +52,16 @@ def serve(reload: Callable[[], None]) -> None:
 
 
 def _outlive_terminal() -> None:
-    """After `disown`, the terminal closes without a SIGHUP. A later one, as from logrotate, must not stop the node."""
+    """Wait until the terminal has closed, and then make SIGHUP reload the files instead of stopping the node.
+
+    After `disown`, the terminal closes without a SIGHUP. A later SIGHUP, such as one from logrotate, must not stop the
+    node.
+    """
     global _stops_with_terminal
     while _has_terminal():
         time.sleep(TERMINAL_POLL_S)
-    time.sleep(3 * TERMINAL_POLL_S)  # a shell needs a moment to pass the signal on
+    # If the node was not disowned, its shell needs a moment to forward the SIGHUP of the closed terminal.
+    time.sleep(3 * TERMINAL_POLL_S)
     _stops_with_terminal = False
 
 
@@ -65,5 +76,7 @@ def _has_terminal() -> bool:
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
     except OSError as error:
-        return error.errno in (errno.EMFILE, errno.ENFILE)  # a lack of descriptors must not stop the node
+        # If the process is out of file descriptors, assume that the terminal is still there, so that the node does not
+        # stop.
+        return error.errno in (errno.EMFILE, errno.ENFILE)
     return True

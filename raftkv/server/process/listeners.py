@@ -50,14 +50,18 @@ def client_limits(config: NodeConfig) -> Limits:
     """Return the limits for the connections of clients."""
     return Limits(
         message_bytes_max=config.max_request_bytes + RECEIVE_MARGIN_BYTES,
-        call_window_bytes=1 << 20,  # the HTTP/2 flow-control window of each call
-        window_bytes=16 << 20,  # the flow-control window of the whole connection
+        # The HTTP/2 flow-control window of each call.
+        call_window_bytes=1 << 20,
+        # The flow-control window of the whole connection.
+        window_bytes=16 << 20,
         calls_max=config.max_concurrent_streams,
         keepalive_s=KEEPALIVE_S,
         ping_timeout_s=PING_TIMEOUT_S,
         ping_interval_min_s=config.grpc_keepalive_min_time,
-        batches_writes=True,  # one socket write per event-loop iteration
-        stops_reading_when_blocked=True,  # read no requests while the client leaves many responses unread
+        # Write to each socket once per iteration of the event loop.
+        batches_writes=True,
+        # Read no further requests from a client while it leaves many responses unread.
+        stops_reading_when_blocked=True,
     )
 
 
@@ -65,7 +69,8 @@ def client_server(config: NodeConfig) -> MethodServer:
     """Create the server for the client port. The caller must add services and bind it."""
     server = MethodServer(handlers={}, limits=client_limits(config))
     server.connections_max = open_files.connections_max()
-    # These are also served on connections beyond `connections_max`. The status tells `raftkv doctor` what is wrong.
+    # Health checks and Status calls are served even on connections beyond `connections_max`, so that `raftkv doctor`
+    # can find out what is wrong.
     status_paths = (f"/{package}.Maintenance/Status" for package in ("raftkv.v1", "etcdserverpb"))
     server.served_when_full = frozenset((HEALTH_PATH, *status_paths))
     return server
@@ -142,7 +147,8 @@ def _try_bind(family: int, sockaddr: Sequence[object]) -> str:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(tuple(sockaddr))
-            probe.listen(1)  # with SO_REUSEADDR, a port conflict may only be reported by listen()
+            # With SO_REUSEADDR, a port conflict may only be reported by `listen`.
+            probe.listen(1)
     except OSError as error:
         return os.strerror(error.errno) if error.errno else str(error)
     return ""

@@ -26,13 +26,16 @@ PINNED_FILES: Final = 128
 """Additional descriptors for *pinning*, which keeps LevelDB's files open so that deleting them does not block the
 event loop (see `disk.file_pins`)."""
 EXTRA_TABLES_MAX: Final = 1000
-"""Additional descriptors for the state's tables. With 2 MiB each, they cover the default quota. Opening a table for a
-read takes about 20 µs, which doubles the cost of that read. Keeping it open takes 15 to 60 kB, or more if keys share a
-long prefix."""
+"""The maximum number of additional descriptors that keep the state's LevelDB table files open. At 2 MiB per table, this
+covers the default quota. Opening a table for a read takes about 20 µs, which doubles the cost of that read. Keeping a
+table open takes 15 to 60 kB of memory, or more if keys share a long prefix.
+"""
 EXTRA_TABLES_DIVISOR: Final = 32
-"""The tables get at most this fraction of the descriptor limit."""
+"""The additional descriptors for LevelDB's table files are at most the descriptor limit divided by this number."""
 AMPLE_LIMIT_MIN: Final = 8192
-"""Below this descriptor limit, there are no pins and no extra tables, which leaves more descriptors for clients."""
+"""Below this descriptor limit, the node neither pins LevelDB's files nor keeps extra table files open, which leaves
+more descriptors for clients.
+"""
 CONNECTIONS_LOW: Final = 1024
 """The node logs a warning if it can accept fewer client connections than this."""
 
@@ -41,7 +44,8 @@ def raise_limit() -> None:
     """Raise the soft limit on open files as far as the system allows, and log the result."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     ceiling = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
-    for new_limit in (ceiling, MACOS_MAX):  # if the system refuses `ceiling`, try MACOS_MAX
+    # If the system rejects `ceiling`, try `MACOS_MAX`.
+    for new_limit in (ceiling, MACOS_MAX):
         if soft != resource.RLIM_INFINITY and soft < new_limit <= ceiling:
             with contextlib.suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
@@ -56,7 +60,8 @@ def raise_limit() -> None:
 
 def connections_max() -> int:
     """Return the maximum number of client connections, which is at least a quarter of the descriptor limit."""
-    # A state that a snapshot has replaced stays open for its last readers, beside the new one.
+    # The extra tables count twice. After a snapshot has replaced the state, the old database stays open beside the new
+    # one until its last readers finish.
     reserved = RESERVED_FILES + pinned_files_max() + 2 * extra_tables_max()
     return max(_soft_limit() - reserved, _soft_limit() // 4)
 
@@ -67,7 +72,7 @@ def pinned_files_max() -> int:
 
 
 def extra_tables_max() -> int:
-    """Return how many more tables than usual the state that the node serves may keep open."""
+    """Return how many LevelDB table files the node's current state may keep open in addition to the usual number."""
     return min(EXTRA_TABLES_MAX, _soft_limit() // EXTRA_TABLES_DIVISOR) if _soft_limit() >= AMPLE_LIMIT_MIN else 0
 
 

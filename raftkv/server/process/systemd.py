@@ -10,30 +10,31 @@ import structlog
 
 
 class Systemd:
-    """The service manager that started this process. Without one, the methods do nothing."""
+    """Sends notifications to the systemd that started this process. Without systemd, the methods send nothing."""
 
     def __init__(self, ready_timeout_s: float = 0.0) -> None:
         """Take `NOTIFY_SOCKET` out of the environment, so that no child process can report in the node's name.
 
         Args:
-            ready_timeout_s: when to report readiness even if the node does not serve; 0 is never.
+            ready_timeout_s: after this time, report readiness even if the node is not serving. 0 disables the timeout.
         """
         self._address = os.environ.pop("NOTIFY_SOCKET", "")
         self._has_warned = False
         self._has_published = self._is_serving = self._is_ready = False
         if self._address and ready_timeout_s:
-            # A thread, because a node has no event loop while it starts, and a new one after each internal restart.
+            # The timer is a thread, because a node has no event loop while it starts, and gets a new loop after each
+            # internal restart.
             timer = threading.Timer(ready_timeout_s, self._stop_waiting)
             timer.daemon = True
             timer.start()
 
     def on_published(self) -> None:
-        """Note that the cluster has this node's name and addresses."""
+        """Record that the cluster has stored this node's name and addresses, which is a precondition for readiness."""
         self._has_published = True
         self._report_if_ready()
 
     def on_health(self, reasons: frozenset[str]) -> None:
-        """Show in `systemctl status` why the node is not serving, or that it is."""
+        """Set the text that `systemctl status` shows: "serving", or the reasons why the node is not serving."""
         self._is_serving = not reasons
         self._send(f"STATUS=not serving: {', '.join(sorted(reasons))}" if reasons else "STATUS=serving")
         self._report_if_ready()
@@ -49,7 +50,8 @@ class Systemd:
             self._send("READY=1")
 
     def _stop_waiting(self) -> None:
-        # While a unit is starting, the boot does not end, and `systemctl reload` blocks.
+        # Report readiness although the node is not serving. As long as a unit is starting, the machine does not finish
+        # booting, and `systemctl reload` blocks.
         if not self._is_ready:
             self._is_ready = True
             structlog.get_logger().warning(

@@ -2,8 +2,8 @@
 
 The files are reloaded when they change. New connections use the new certificate, and existing connections are
 unaffected. If the new files are unusable, the previous ones stay in effect. For example, the files are briefly unusable
-when the certificate file has been replaced but the key file has not been replaced yet. A certificate that is not
-valid yet waits until it is.
+when the certificate file has been replaced but the key file has not been replaced yet. While the current certificate is
+valid, a new one is not loaded before its validity begins.
 
 The setting `allow_plaintext` is for migrating a cluster to TLS. With it, a node also accepts plaintext connections, and
 connects in plaintext to nodes that have no TLS yet.
@@ -51,7 +51,8 @@ class _Pems:
 
     certificate: bytes
     key: bytes
-    authorities: bytes  # the trusted CA certificates; empty if clients need no certificate
+    # The trusted CA certificates. This field is empty if clients need no certificate.
+    authorities: bytes
 
 
 class PortCertificates:
@@ -71,9 +72,12 @@ class PortCertificates:
         self._cert_setting, self._key_setting, self._ca_setting = (
             f"{prefix}{name}_file" for name in ("cert", "key", "trusted_ca")
         )
-        self._logged_errors: dict[str, str] = {}  # the latest one, by file
-        self._serves_until = datetime.min.replace(tzinfo=UTC)  # when the certificate in use expires, if it is valid
-        self._chain_warning = ""  # logged by `reload`, because logging is not set up yet
+        # The last error that was logged for each file.
+        self._logged_errors: dict[str, str] = {}
+        # The time at which the certificate in use expires. It is in the past if there is no valid certificate.
+        self._serves_until = datetime.min.replace(tzinfo=UTC)
+        # A warning about the certificate chain. `reload` logs it later, because logging is not set up yet at startup.
+        self._chain_warning = ""
         self.policy = CertificatePolicy(config, "peer" if prefix else "client")
         self._next_expiry_warning_at = 0.0
         self._build_contexts(self._read_files())
@@ -85,11 +89,11 @@ class PortCertificates:
 
     @property
     def expiries(self) -> dict[str, datetime]:
-        """The next certificate expiry date, by setting name."""
+        """The earliest expiry date of the needed certificates in each file, keyed by the file's setting."""
         return {setting: min(each.end for each in needed) for setting, needed in self._needed.items()}
 
     def near_end(self, now: float) -> dict[str, datetime]:
-        """Like `expiries`, but only for the certificates that are near their end or past it."""
+        """Like `expiries`, but only for the certificates that will expire soon or have expired."""
         return {
             setting: min(ends)
             for setting, needed in self._needed.items()
@@ -99,14 +103,15 @@ class PortCertificates:
     def reload(self, *, repeat_errors: bool = False) -> None:
         """Reload changed files, and warn if a certificate expires soon. This blocks, so call it in a thread.
 
-        An unusable file is logged once, and again with `repeat_errors`.
+        The error of an unusable file is logged only once, unless `repeat_errors` is set.
         """
         if repeat_errors:
             self._logged_errors.clear()
         log = structlog.get_logger()
         cert_file = getattr(self._config, self._cert_setting)
         self._try_reload(self._reload_pems, cert_file)
-        self._try_reload(self.policy.reload, self.policy.crl_file)  # a bad certificate must not delay a revocation
+        # Reload the revocation list separately, so that an unusable certificate file does not delay a revocation.
+        self._try_reload(self.policy.reload, self.policy.crl_file)
         if self._chain_warning:
             log.warning("certificate_chain_invalid", file=cert_file, detail=self._chain_warning)
             self._chain_warning = ""
@@ -149,10 +154,12 @@ class PortCertificates:
     def _build_contexts(self, pems: _Pems) -> None:
         now = datetime.now(UTC)
         chain = _validities(self._cert_setting, pems.certificate)
-        # Only the first certificate must be unexpired. Clients may not need the others, such as a cross-signed root.
+        # Only the first certificate of the chain must be unexpired. Clients may not need the others, such as a
+        # cross-signed root.
         validities = {self._cert_setting: _Validity(max(each.start for each in chain), chain[0].end)}
         needed = {self._cert_setting: [each for each in chain if each.end >= now]}
-        if pems.authorities:  # during a CA rotation the file contains both CAs, and one valid CA is enough
+        if pems.authorities:
+            # During a CA rotation the file contains both CAs, and one valid CA is enough.
             authorities = _validities(self._ca_setting, pems.authorities)
             needed[self._ca_setting] = [max(authorities, key=lambda each: each.end)]
             starts, ends = zip(*authorities, strict=True)
@@ -160,12 +167,16 @@ class PortCertificates:
         for setting, (start, end) in validities.items():
             if end < now:
                 raise ConfigError(setting, f"the certificate expired on {end:%Y-%m-%d at %H:%M} UTC")
-            if now < start and now < self._serves_until:  # without a good one, take it: our clock may be slow
+            # Reject a certificate that is not valid yet only while the certificate in use is still valid. Otherwise
+            # accept it, because this machine's clock may be slow.
+            if now < start and now < self._serves_until:
                 raise ConfigError(setting, f"the certificate is not valid before {start:%Y-%m-%d at %H:%M:%S} UTC")
         server_context = self._configure_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pems)
-        # A proxy offers both protocols, and can forward gRPC only over HTTP/2 ("h2").
+        # "h2" comes first because a proxy offers both protocols, and can forward gRPC only over HTTP/2.
         server_context.set_alpn_protocols(["h2"] if self._is_for_peers else ["h2", "http/1.1"])
-        if self.policy.crl_file:  # a session ticket lacks the client's intermediate CAs, which may be revoked
+        if self.policy.crl_file:
+            # Disable session tickets. A ticket lacks the client's intermediate CAs, so a resumed session could not be
+            # checked for their revocation.
             server_context.options |= ssl.OP_NO_TICKET
             server_context.num_tickets = 0
         client_context = self._configure_context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), pems)
@@ -195,9 +206,11 @@ class PortCertificates:
                 context.set_ciphers(ciphers)
             except ssl.SSLError:
                 raise ConfigError("cipher_suites", "OpenSSL supports none of these suites") from None
-        elif config.cipher_suites:  # all of them belong to TLS 1.3
+        elif config.cipher_suites:
+            # All the configured suites belong to TLS 1.3, so TLS 1.2 is not allowed.
             context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.options |= ssl.OP_NO_RENEGOTIATION  # HTTP/2 forbids it
+        # HTTP/2 forbids renegotiation.
+        context.options |= ssl.OP_NO_RENEGOTIATION
         if pems.authorities:
             context.verify_mode = ssl.CERT_REQUIRED
             _trust_authorities(context, self._ca_setting, pems.authorities)
@@ -213,7 +226,8 @@ class PortCertificates:
 
 
 def _trust_authorities(context: ssl.SSLContext, setting: str, authorities: bytes) -> None:
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, trust an intermediate CA without its root
+    # As in etcd, trust an intermediate CA without its root.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     try:
         context.load_verify_locations(cadata=authorities.decode("ascii", "ignore"))
     except ssl.SSLError as error:
@@ -221,7 +235,8 @@ def _trust_authorities(context: ssl.SSLContext, setting: str, authorities: bytes
 
 
 def _validities(setting: str, pem: bytes) -> list[_Validity]:
-    from cryptography import x509  # imported lazily to save startup time and memory on nodes without TLS
+    # The import is lazy, to save startup time and memory on nodes without TLS.
+    from cryptography import x509
 
     try:
         certificates = x509.load_pem_x509_certificates(pem)
@@ -239,7 +254,8 @@ class NodeTls:
             ConfigError: a file cannot be used.
         """
         self._config = config
-        self._reload_lock = threading.Lock()  # SIGHUP and the timer reload in different threads
+        # SIGHUP and the periodic timer reload the files in different threads.
+        self._reload_lock = threading.Lock()
         self._client_certificates = PortCertificates(config, prefix="") if config.cert_file else None
         self._peer_certificates = PortCertificates(config, prefix="peer_") if config.peer_cert_file else None
         self.ports = [port for port in (self._client_certificates, self._peer_certificates) if port is not None]
@@ -285,7 +301,8 @@ class NodeTls:
                 if not (self._config.allow_plaintext and _remote_lacks_tls(error)):
                     raise
             else:
-                # A revoked node must not receive data either. Only the peer CRL is about the certificates of nodes.
+                # Check outgoing connections too, so that a node with a revoked certificate receives no data. This
+                # applies only to the peer port, because only the peer revocation list covers the certificates of nodes.
                 ssl_object = connection.ssl_object if port is self._peer_certificates else None
                 if ssl_object is not None and (revocation := port.policy.revocation(ssl_object)):
                     connection.abort(revocation)

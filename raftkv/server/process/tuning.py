@@ -20,15 +20,22 @@ fifty batches of log entries per second."""
 TOP_PAD_BYTES = 256 << 10
 """How much extra memory glibc requests from the system whenever it grows the heap."""
 MMAP_THRESHOLD_BYTES = 2 << 20
-"""Smaller blocks, such as the copies of the largest value that the defaults allow, reuse the heap's pages. Once any of
-these settings is made, glibc would map new pages for each block above 128 KiB. That doubles the cost of a large get."""
+"""glibc takes blocks below this size from the heap and reuses their pages. That includes copies of the largest value
+that the default settings allow. Without this setting, the other settings in this module would make glibc map new pages
+for each block above 128 KiB, which doubles the cost of reading a large value.
+"""
 ARENAS_MAX = 2
-"""By default, glibc reserves 64 MiB of address space for each thread, and memory that one thread has freed serves no
-other. The GIL lets few threads allocate at the same time anyway."""
+"""The maximum number of malloc arenas. By default, glibc gives each thread an arena, which reserves 64 MiB of address
+space and whose freed memory other threads cannot reuse. Because of the GIL, few threads allocate at once anyway.
+"""
 RECLAIM_INTERVAL_S = 20.0
 COLLECTED_BLOCKS_MAX = 500_000
-"""With more allocated blocks, a full garbage collection could take over 15 ms. A node starts with about 250,000."""
-_DISCOUNTED_KEYS_MAX = 400_000  # all that fit into the default index
+"""`reclaim_memory` skips its garbage collection if Python has more allocated blocks than this, because a full
+collection could then take over 15 ms. A node starts with about 250,000 blocks.
+"""
+# `reclaim_memory` leaves the blocks of at most this many indexed keys out of its estimate of the heap. This is about as
+# many keys as fit into an index of the default size.
+_DISCOUNTED_KEYS_MAX = 400_000
 # These are the parameters of `mallopt` from <malloc.h>.
 _M_TRIM_THRESHOLD = -1
 _M_TOP_PAD = -2
@@ -39,11 +46,13 @@ _M_ARENA_MAX = -8
 def tune() -> None:
     """Tune this process. Call it once, after all imports."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    # A full garbage collection of a large heap delays heartbeats, so make automatic collections rare.
-    # `reclaim_memory` collects in between, while the heap is small.
-    gc.freeze()  # later collections skip all objects that exist now, such as the imported modules
+    # A full garbage collection of a large heap delays heartbeats, so make automatic collections rare. `reclaim_memory`
+    # collects in between, while the heap is small. After `freeze`, collections skip all objects that exist now, such as
+    # the imported modules.
+    gc.freeze()
     gc.set_threshold(50_000, 20, 100)
-    with contextlib.suppress(OSError, AttributeError):  # the C library may not be glibc
+    # The C library may not be glibc.
+    with contextlib.suppress(OSError, AttributeError):
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
         mallopt(_M_TOP_PAD, TOP_PAD_BYTES)
@@ -53,11 +62,13 @@ def tune() -> None:
 
 def reclaim_memory(indexed_keys: int = 0) -> None:
     """Free the reference cycles that closed connections and streams leave, and return free pages to the system."""
-    # Each key in the index has two blocks, but adds only 50 ns to a collection.
+    # Leave the key index out of the estimate of the heap's size. Each indexed key has two allocated blocks, but adds
+    # only 50 ns to a collection.
     if sys.getallocatedblocks() - 2 * min(indexed_keys, _DISCOUNTED_KEYS_MAX) <= COLLECTED_BLOCKS_MAX:
         gc.collect()
     with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None).malloc_trim(0)  # by itself, glibc returns only the top of the heap
+        # Without this call, glibc returns free pages to the system only from the top of the heap.
+        ctypes.CDLL(None).malloc_trim(0)
 
 
 async def reclaim_memory_periodically(indexed_keys: Callable[[], int]) -> None:
