@@ -26,7 +26,9 @@ _TLS_1_2_SUITES: Final = {
     },
 }
 _TLS_1_3_SUITES: Final = ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")
-"""These may be listed, but are always enabled. Neither Go nor Python can restrict the suites of TLS 1.3."""
+"""`cipher_suites` may list these suites, but they are enabled whether it does or not. Neither Go nor Python can
+restrict the suites of TLS 1.3.
+"""
 _BROKEN_SUITES: Final = (
     "TLS_RSA_WITH_RC4_128_SHA",
     "TLS_RSA_WITH_3DES_EDE_CBC_SHA",
@@ -34,14 +36,14 @@ _BROKEN_SUITES: Final = (
     "TLS_ECDHE_RSA_WITH_RC4_128_SHA",
     "TLS_ECDHE_RSA_WITH_3DES_EDE_CBC_SHA",
 )
-"""These may be listed, but are never enabled."""
+"""`cipher_suites` may list these insecure suites, but they are never enabled."""
 
 
 def openssl_ciphers(text: str) -> str:
     """Return OpenSSL's cipher list for the TLS 1.2 suites in `text`, or "" if it names none.
 
     Raises:
-        ConfigError: a name is unknown, or all suites are broken.
+        ConfigError: a name is unknown, or `text` lists only the insecure RC4 and 3DES suites.
     """
     names = [name for name in split_list(text) if name not in _BROKEN_SUITES]
     if split_list(text) and not names:

@@ -12,8 +12,9 @@ The fields of `NodeConfig` define the flags, environment variables, configuratio
     etcd            etcd's name for the flag, which is accepted as an alias
     hidden          True if help and docs omit the flag. Such flags are for programs that start nodes
 
-An address setting is normalized to comma-separated `host:port` items. An item keeps its scheme only where that differs
-from its port's rule: `http://` for a plaintext client address of a node with TLS, and `https://` for a metrics address.
+An address setting is normalized to comma-separated `host:port` items. An item keeps its scheme only if the scheme is an
+exception for its port: `http://` for a plaintext client address of a node with TLS, and `https://` for a metrics
+address.
 
 A parameter named `token` is the setting `initial_cluster_token`. A parameter named `field_name` is the setting that an
 error should name.
@@ -44,7 +45,8 @@ T = TypeVar("T")
 
 MIB: Final = 1024 * 1024
 TICK_MS: Final = 10
-ADVERTISED_MAX: Final = 16  # addresses per port
+# The maximum number of addresses that a node may advertise for each of its ports.
+ADVERTISED_MAX: Final = 16
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?(?:\.[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?)*\.?")
 _PORT = re.compile(r"[0-9]{1,5}")
@@ -249,7 +251,8 @@ class NodeConfig:
         least=0.1,
         most=31_536_000.0,
     )
-    # The default exceeds that of `inflight_requests_max`, so an overloaded node returns errors before clients queue.
+    # The default exceeds the default of `inflight_requests_max`, so that an overloaded node rejects requests before
+    # clients start to queue them.
     max_concurrent_streams: int = _option(
         65_536,
         "The maximum number of concurrent calls on one client connection. Clients queue any further calls.",
@@ -411,7 +414,8 @@ class NodeConfig:
             raise ConfigError("data_dir", f"{self.data_dir} is not a directory")
         _check_tls(self)
         set_field(self, "cors", ",".join(map(_parse_origin, split_list(self.cors))))
-        # During a migration to TLS, every client address accepts both kinds of connection.
+        # An http:// prefix marks a plaintext client address on a node with TLS. With `allow_plaintext`, the prefix is
+        # dropped, because every client address then accepts both TLS and plaintext.
         plaintext = "http" if self.cert_file and not self.allow_plaintext else ""
         set_field(self, "listen_client", parse_addresses("listen_client", self.listen_client, plaintext))
         set_field(self, "listen_peer", parse_addresses("listen_peer", self.listen_peer))
@@ -436,7 +440,9 @@ class NodeConfig:
         set_field(self, "initial_cluster", _parse_initial_members(self))
         set_field(self, "advertise_peer", self.advertise_peer or self.initial_cluster[self.name])
         set_field(self, "advertise_client", self.advertise_client or _default_advertise_client(self))
-        if self.tick_ms in (TICK_MS, self.heartbeat_ms):  # any interval is allowed, and is rounded down to whole ticks
+        if self.tick_ms in (TICK_MS, self.heartbeat_ms):
+            # If `tick_ms` is the default or equals the heartbeat interval, `heartbeat_ms` and `election_ms` need not be
+            # multiples of it. They are later rounded down to whole ticks.
             set_field(self, "tick_ms", min(self.tick_ms, self.heartbeat_ms))
         elif self.heartbeat_ms % self.tick_ms or self.election_ms % self.tick_ms:
             raise ConfigError(
@@ -459,7 +465,7 @@ class NodeConfig:
 
     @property
     def peer_address(self) -> str:
-        """The advertised address at which other nodes reach this node until it has published all of them."""
+        """The single peer address that other nodes use until this node has published all of its addresses."""
         addresses = self.advertise_peer.split(",")
         return self.initial_cluster[self.name] if self.initial_cluster[self.name] in addresses else addresses[0]
 
@@ -525,7 +531,7 @@ def cluster_id(initial_cluster: Mapping[str, str], token: str) -> int:
 def parse_addresses(field_name: str, text: str, kept_scheme: str = "") -> str:
     """Apply `parse_address` to each address in a comma-separated list, and drop duplicates.
 
-    A URL whose scheme is `kept_scheme` keeps it.
+    The scheme of a URL is removed, unless it is `kept_scheme`.
 
     Raises:
         ConfigError: an address is invalid.
@@ -604,8 +610,9 @@ def founding_conf(initial_cluster: Mapping[str, str], token: str) -> ConfState:
 def parse_initial_cluster(text: str) -> dict[str, str]:
     """Parse `n1=host:port,n2=host:port` into a dict from name to peer address, preserving the order.
 
-    A name may be repeated with further addresses. One of them stands for the member until it has published them all.
-    Member ids depend on that address, so the choice does not depend on their order.
+    A name may be repeated with further addresses. One of those addresses is chosen, and is used until the member has
+    published its full list. Member ids depend on the chosen address, so the choice must not depend on the order in
+    which the addresses are listed.
 
     Raises:
         ConfigError: a part is malformed, or two members have the same address.
@@ -623,7 +630,7 @@ def parse_initial_cluster(text: str) -> dict[str, str]:
 def did_you_mean_hint(word: str, known: Iterable[str], aliases: Mapping[str, str] | None = None) -> str:
     """Return the hint `; did you mean 'x'?` for the closest match in `known`, or "" if nothing is similar.
 
-    If one of `aliases` is closer, the hint has the name for which that stands.
+    `aliases` maps alternative names to known names. If an alias is the closest match, the hint shows its known name.
     """
     names = {name: name for name in known} | dict(aliases or {})
     matches = difflib.get_close_matches(word, names, n=1, cutoff=0.5)
@@ -661,9 +668,11 @@ def _check_tls(config: NodeConfig) -> None:
         is_plaintext = [part.lower().startswith("http://") for part in split_list(text)]
         if not any(is_plaintext) or not getattr(config, certificate) or config.allow_plaintext:
             continue
-        if name == "listen_client_http_urls":  # these are beside the addresses of `listen_client`
+        if name == "listen_client_http_urls":
+            # These addresses may all be plaintext, because they only supplement the addresses of `listen_client`.
             continue
-        # Clients may have a plaintext address beside one with TLS. Nodes use TLS for all their connections or for none.
+        # The client port may have plaintext addresses, provided that it also has an address with TLS. Connections
+        # between nodes must either all use TLS or all be plaintext.
         if all(is_plaintext) or name not in ("listen_client", "advertise_client"):
             raise ConfigError(name, f"{text!r}: with {_flag(certificate)} this port requires TLS; use https://")
     for name in ("listen_metrics", "listen_metrics_urls"):
@@ -798,5 +807,6 @@ def _hash(*words: str) -> int:
     digest = hashlib.sha256()
     for word in words:
         raw = word.encode()
-        digest.update(len(raw).to_bytes(4, "little") + raw)  # the length prefix separates "ab", "c" from "a", "bc"
+        # The length prefix distinguishes "ab", "c" from "a", "bc".
+        digest.update(len(raw).to_bytes(4, "little") + raw)
     return int.from_bytes(digest.digest()[:8], "little") or 1

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.common.durations import parse_seconds
-from raftkv.common.user_text import as_utf8  # strips a byte-order mark, and converts UTF-16 to UTF-8
+from raftkv.common.user_text import as_utf8
 from raftkv.server.errors import ConfigError
 
 TOKEN_TTL_S_MAX = 31_536_000  # one year
@@ -26,10 +26,12 @@ _SIGN_METHODS = (*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for 
 class JwtSettings:
     """How a node signs and verifies JSON Web Tokens."""
 
-    method: str  # the signature algorithm, such as "RS256"
+    method: str
+    """The signature algorithm, such as "RS256"."""
     signing_key: Any = field(repr=False)
     verifying_key: Any = field(repr=False)
-    ttl_s: float  # 0 means that the `auth_token_ttl` setting applies
+    ttl_s: float
+    """The lifetime of a token. 0 means that the `auth_token_ttl` setting applies."""
 
 
 def load_jwt_settings(text: str) -> JwtSettings | None:
@@ -63,11 +65,13 @@ def _parse_ttl_s(text: str | None) -> float:
 
 def _load_keys(method: str, options: dict[str, str]) -> tuple[Any, Any]:
     """Return (signing key, verifying key). A test signature checks that the keys match."""
-    import jwt  # imported lazily, because the import is slow and most nodes do not need it
+    # The import is lazy, because it is slow and most nodes do not need it.
+    import jwt
 
     algorithm = jwt.get_algorithm_by_name(method)
     private_bytes = _read_key_file(options, "priv-key")
-    is_symmetric = method.startswith("HS")  # one secret signs and verifies
+    # With the HS methods, one secret both signs and verifies.
+    is_symmetric = method.startswith("HS")
     # The secret must be at least as long as the hash: HS256, for example, needs 256 bits.
     if is_symmetric and len(private_bytes) < (bytes_min := int(method[2:]) // 8):
         raise ConfigError(

@@ -14,7 +14,7 @@ M = TypeVar("M", bound=Message)
 
 
 def request_parser(message_type: type[M]) -> Callable[[bytes], M]:
-    """Return a deserializer for which a malformed request is the client's error, not an internal one."""
+    """Return a deserializer that reports a malformed request as INVALID_ARGUMENT, instead of as an internal error."""
 
     def parse(raw: bytes) -> M:
         try:

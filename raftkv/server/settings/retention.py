@@ -10,8 +10,9 @@ Depending on `--auto-compaction-mode`, the value of `--auto-compaction-retention
 Only the leader compacts, but every node samples revisions so that a new leader can continue the schedule. Compaction is
 skipped if the target revision has not changed.
 
-A node saves the ages of its samples, so that a restart does not begin the period again. It cannot know how long it was
-down without trusting the wall clock, so that time does not count: history is kept longer, never shorter.
+A node saves the ages of its samples, so that a restart does not begin the period again. The node cannot know how long
+it was down without trusting the wall clock, so the downtime is not added to the ages. History may therefore be kept
+longer than configured, but never shorter.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ SAMPLES_PER_PERIOD: Final = 10
 REVISION_MODE_INTERVAL_S: Final = 300.0
 """The time between compactions in "revision" mode."""
 NEW_LEADER_WAIT_S: Final = 10.0
-"""How long a new leader waits before it compacts, so that the watches of a stopped node can resume first."""
+"""The time that a new leader waits before it compacts, so that watches that were interrupted when a node stopped can
+resume first.
+"""
 SAVED_SAMPLES_MAX: Final = 200
 SAVE_INTERVAL_MIN_S: Final = 1.0
 _SETTING_NAME = "auto_compaction_retention"
@@ -75,7 +78,7 @@ def parse_retention(mode: Mode, text: str) -> Retention | None:
 
 
 class RevisionAge(NamedTuple):
-    """A revision that was written at least `age_s` seconds ago."""
+    """A saved sample, which records that `revision` was written at least `age_s` seconds ago."""
 
     age_s: float
     revision: int
@@ -96,8 +99,10 @@ class AutoCompaction:
             now: monotonic time in seconds.
             ages: the last result of `ages_to_save` before a restart.
         """
-        self._mode, self._amount = retention  # the amount is in seconds or revisions, depending on the mode
-        self._interval_s = min(self._amount, HOUR_S)  # between two compactions, in "periodic" mode
+        # The amount is in seconds or in revisions, depending on the mode.
+        self._mode, self._amount = retention
+        # The time between two compactions in "periodic" mode.
+        self._interval_s = min(self._amount, HOUR_S)
         self._check_every_s = (
             REVISION_MODE_INTERVAL_S if self._mode == "revision" else self._interval_s / SAMPLES_PER_PERIOD
         )
@@ -105,9 +110,12 @@ class AutoCompaction:
         self._samples: deque[_Sample] = deque(_Sample(now - age_s, revision) for age_s, revision in ages)
         self._started_at = self._next_sample_at = self._next_save_at = now
         self._new_leader_wait_s = min(NEW_LEADER_WAIT_S, self._check_every_s)
-        self._next_check_at = now + self._new_leader_wait_s  # a single node leads from its start
+        # Wait after a start too, because the only node of a cluster is its leader from the start, and its watches need
+        # time to resume.
+        self._next_check_at = now + self._new_leader_wait_s
         self._next_compaction_at = now  # in "periodic" mode
-        self._compacted_revision = 0  # the revision of the last compaction
+        # The revision of the last compaction.
+        self._compacted_revision = 0
 
     def due_revision(self, now: float, revision: int, *, is_leader: bool) -> int | None:
         """Sample the revision and check whether a compaction is due. Call this several times a second.
@@ -135,9 +143,10 @@ class AutoCompaction:
         return target if 0 < target != self._compacted_revision else None
 
     def ages_to_save(self, now: float) -> list[RevisionAge] | None:
-        """Return the samples, oldest first, if it is time to save them.
+        """Return the ages of the revision samples, oldest first, if it is time to save them. Otherwise return None.
 
-        That is the case with each new sample, and more often soon after a start, so that even short runs add up.
+        They are saved once per sampling interval, and more often soon after a start. Thus even a node that restarts
+        frequently accumulates the time that it has run.
         """
         if not self._amount or self._mode != "periodic" or now < self._next_save_at:
             return None
