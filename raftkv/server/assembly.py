@@ -1,8 +1,9 @@
 """`Node`: builds the parts of a node in order of dependency, starts them, and stops them.
 
-A part receives the earlier parts that it uses. Events flow the other way, into `Runtime`, which comes after the parts
-that it drives. They reach it through lambdas, none of which is called before `start`. Where a later part listens to an
-earlier one that it also calls, it is assigned to a hook of that part, such as `Peers.handler` or `NodeApi.on_applied`.
+Each part's constructor receives the earlier parts that it uses. `Runtime` is built after the parts that it drives, so
+those parts send their events to `Runtime` through lambdas. None of these lambdas is called before `start`. If a later
+part calls an earlier part and also needs its events, the later part is assigned to a hook of the earlier one, such as
+`Peers.handler` or `NodeApi.on_applied`.
 """
 
 from __future__ import annotations
@@ -76,17 +77,21 @@ SHUTDOWN_GRACE_S = 5.0
 SHUTDOWN_DELAY_S = 0.3
 """How long a stopping node keeps serving after it reports NOT_SERVING, so that clients can switch to another node."""
 SHUTDOWN_DELAY_PER_CLIENT_S = 0.015
-"""Many clients get longer, because each may need a TLS handshake with a node that has just been restarted."""
+"""The time per client for which a stopping node keeps serving. Many clients need longer to switch nodes, because each
+may need a TLS handshake with a node that has just been restarted.
+"""
 SHUTDOWN_DELAY_MAX_S = 4.0
 OUTDATED = "the cluster no longer has this member id"
 OUTDATED_CHECK_S = 0.5
-"""How often a founder with an empty log asks the other initial members whether it still is a member."""
+"""The interval at which a node that waits with an empty log for its cluster to form asks the other initial members
+whether it is still a member.
+"""
 PUBLISH_RETRY_S = 1.0
 """The pause after the cluster has refused to store this node's addresses."""
 
 
 def raft_config(config: NodeConfig) -> RaftConfig:
-    """Return Raft's settings on a node with these settings."""
+    """Return the `RaftConfig` for a node, with its heartbeat interval and election timeout in ticks."""
     return RaftConfig.for_node(
         heartbeat_ticks=max(1, config.heartbeat_ms // config.tick_ms),
         election_ticks=max(2, config.election_ms // config.tick_ms),
@@ -94,15 +99,20 @@ def raft_config(config: NodeConfig) -> RaftConfig:
 
 
 class Node:
-    """One run of a node. Its owner binds the two servers, and calls `start` and `stop` inside `tasks.group`."""
+    """A node from its start to its stop.
+
+    The owner of this object binds `peer_server` and `client_server`, and calls `start` and `stop` inside `tasks.group`.
+    """
 
     def __init__(self, config: NodeConfig, environment: Environment, storage: NodeStorage, tls: NodeTls) -> None:
         self.on_health: Callable[[frozenset[str]], None] = lambda reasons: None
-        """Called with the reasons for not serving, when they change."""
+        """Called with the new set of reasons why the node is not serving, whenever that set changes."""
         self.on_published: Callable[[], None] = lambda: None
         """Called once the cluster's state has this node's name and addresses."""
         self.on_must_restart: Callable[[str], None] = lambda reason: None
-        """Called with `OUTDATED`, or when the data is marked to be set aside."""
+        """Called with a reason when the node must restart: either the cluster no longer has its member id (`OUTDATED`),
+        or its data is marked to be set aside.
+        """
         self.storage = storage
         self._log = structlog.get_logger().bind(node=config.name)
         self._build_core(config, environment, storage)
@@ -116,15 +126,17 @@ class Node:
         node_id = storage.identity.node_id
         machine = storage.machine
 
-        # Raft, which does no I/O. The incarnation is a nonzero id that distinguishes this run from earlier ones.
+        # Build the Raft logic, which does no I/O. The incarnation is a nonzero id that distinguishes this run of the
+        # node from earlier runs.
         incarnation = environment.random.getrandbits(63) | 1
         self.raft = raft = Raft(
             node_id, raft_config(config), storage.log, machine.applied_index, Random(incarnation), storage.store
         )
-        storage.check_membership(raft.conf)  # the log and the state machine must agree about the members
+        # The log and the state machine must agree about the members.
+        storage.check_membership(raft.conf)
         self.replica = replica = Replica(raft, incarnation)
 
-        # The disk, the peers, and the record of what happens.
+        # Build the parts that write the log, talk to the peers, and record metrics and traces.
         self.tasks = tasks = Tasks()
         self.turn_scheduler = turn_scheduler = TurnScheduler(lambda: self.runtime.scheduled_turn())
         measures = Measures()
@@ -167,7 +179,7 @@ class Node:
         local_readers = LocalReaders(loop, self._set_wants_commit_notices)
         freshness = Freshness(consensus.read_without_timeout, environment.boot_clock)
 
-        # Upkeep of the disk.
+        # Build the parts that send snapshots, compact the log, manage disk space and make backups.
         snapshot_sender = environment.snapshot_sender(storage, raft, peers, tasks.spawn, self._on_snapshot_sent, clock)
         compaction = LogCompaction(config, storage, raft, snapshot_sender.compactable_to, log_writer.run, tasks.spawn)
         space = SpaceManager(
@@ -182,7 +194,9 @@ class Node:
             clock=clock,
             executor=environment.executor,
         )
-        # Pins delay the return of space, which a defragmentation on a low disk counts on.
+        # `FilePins` keeps LevelDB's files open, which delays freeing their space after they are deleted. A
+        # defragmentation on a nearly full disk needs that space, so the state's files are not pinned while the disk is
+        # low.
         file_pins = FilePins(
             lambda: (storage.log.path,) if space.disk.is_low else (storage.log.path, storage.state.path),
             storage.pins_max(),
@@ -191,7 +205,7 @@ class Node:
         )
         backups = Backups(storage, raft, tasks.spawn, environment.executor)
 
-        # Who is a member, and whose data can be trusted.
+        # Build the parts that track the members, admit peers, and check the data for corruption.
         self._scrubber = Scrubber(storage, tasks.spawn, environment.executor, environment.thread_clock)
         corruption_host = NodeCorruptionHost(
             storage=storage,
@@ -228,10 +242,12 @@ class Node:
             schedule_turn=turn_scheduler.schedule,
         )
 
-        # Health, and what the services see.
+        # Build the health checks, and the `NodeApi` that the gRPC services use.
         def probe_read(probe: Waiter) -> None:
             consensus.read_without_timeout(probe)
-            freshness.refresh()  # one heartbeat round confirms both reads, so this costs no extra messages
+            # One heartbeat round confirms both the probe's read and the read of this refresh, so the refresh costs no
+            # extra messages.
+            freshness.refresh()
 
         self.serving_status = serving_status = ServingStatus(config.election_ms / 1000, clock)
         read_probe = ReadProbe(config, node_id, probe_read, PERIODIC_WORK_TICKS * tick_s, clock)
@@ -337,7 +353,8 @@ class Node:
         api = self.api
         is_open = self.incoming.is_open
         self.client_server = server = listeners.client_server(config)
-        server.before_read = self.runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
+        # Send an overdue heartbeat before reading from a client, so that busy clients cannot delay heartbeats.
+        server.before_read = self.runtime.send_overdue_heartbeat
         server.tls = tls.client_port
         self._conditions: NodeConditions = NodeConditions(
             api, self.raft, self.admission_check, self._corruption_check, server, tls, self.storage
@@ -345,7 +362,7 @@ class Node:
         self.services = Services(
             server,
             api,
-            # These two feed the dashboard.
+            # The Activity and Samples services provide the dashboard's data.
             lambda access: ActivityService(api, access, self._activity, api.measures, is_open, tls).service(),
             lambda access: SampleService(api, access, self.leases.lessor.expiry_times).service(),
         )
@@ -388,7 +405,7 @@ class Node:
             self.on_must_restart("the replica differs")
 
     def start(self) -> None:
-        """Start the log thread, the connections to the peers, and the clock."""
+        """Start the thread that writes the Raft log, the connections to the peers, and Raft's tick timer."""
         self.log_writer.start()
         self.peer_events.update_links(self.raft.conf)
         self.runtime.start()
@@ -396,7 +413,10 @@ class Node:
         self.tasks.spawn(self._restart_if_outdated(), "outdated")
 
     async def _restart_if_outdated(self) -> None:
-        """Ask for a restart if this node is a founder with an empty log that must join under another id."""
+        """Request a restart if this node waits for its cluster to form, but the cluster no longer has its member id.
+
+        The node must then join under a new id. The check repeats only while the node's log is empty.
+        """
         while self.raft.conf.founders and self.raft.log.last == 0 and not self.tasks.stopping:
             await asyncio.sleep(OUTDATED_CHECK_S)
             if await is_outdated(self.api, self.peers.dial):
@@ -406,7 +426,7 @@ class Node:
     async def stop(self) -> None:
         """Report NOT_SERVING, transfer leadership, end the open calls, and cancel all tasks."""
         await self.services.watch_service.before_stop()
-        # The watchers are counted now, because the report below ends their streams.
+        # Count the clients that watch the health service now, because reporting NOT_SERVING below ends their streams.
         client_count = self.health_service.watcher_count
         term = self.raft.term
         self.tasks.stopping = True
@@ -426,11 +446,14 @@ class Node:
         delay_s = count * SHUTDOWN_DELAY_PER_CLIENT_S
         ends_at = clock() + min(delay_s, SHUTDOWN_DELAY_MAX_S)
         await asyncio.sleep(SHUTDOWN_DELAY_S)
-        # Without another voter or a leader, they have nowhere to go.
+        # Stop waiting if there is no other voter or no leader, because the clients then have no node to switch to.
         while clock() < ends_at and len(self.raft.conf.voters) > 1 and self.api.leaderless_s < 1:
             if self.raft.role is Role.LEADER and self.raft.term > term:
-                return  # other nodes are stopping too, and would pass the leadership back
-            await self._hand_over_leadership()  # again, if the successor was too busy
+                # This node has become the leader in a later term. So other nodes are stopping too, and they would pass
+                # the leadership back after another transfer.
+                return
+            # If this node still leads, retry the transfer. The successor may have been too busy to take over.
+            await self._hand_over_leadership()
             await asyncio.sleep(SHUTDOWN_DELAY_S)
 
     async def _hand_over_leadership(self) -> None:
@@ -477,11 +500,14 @@ async def publish_member_attributes(node: NodeApi, on_published: Callable[[], No
     while node.machine.members.get(node.node_id) != attributes:
         try:
             if isinstance(await node.propose(CommandKind.MEMBER_ATTR, payload, deadline=None), Refusal):
-                await asyncio.sleep(PUBLISH_RETRY_S)  # an active alarm is blocking all writes
+                # An active alarm is blocking all writes.
+                await asyncio.sleep(PUBLISH_RETRY_S)
         except OutOfService:
-            pass  # the next proposal waits until the node is in service again
+            # Retry without a pause, because the next proposal waits until the node is in service again.
+            pass
         except Stopping:
             return
         except RequestError:
-            pass  # the proposal has already waited for its timeout, so retry immediately
+            # The proposal has already waited for its timeout, so retry immediately.
+            pass
     on_published()

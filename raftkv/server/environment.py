@@ -1,7 +1,8 @@
-"""`Environment`: what a node takes from the world outside, apart from its event loop, its ports and its storage.
+"""`Environment`: a node's access to the outside world, apart from its event loop, its ports and its storage.
 
 No other module of `raftkv.server` reads a clock, draws a random number or creates a thread pool, except for TLS and the
-timestamps of logs; a lint rule checks that. So a test can run the whole node in virtual time, determined by a seed.
+timestamps of logs. A lint rule checks this. A test can therefore run the whole node in virtual time, determined by a
+seed.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ from raftkv.server.tasks import Clock, NewExecutor
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Environment:
-    """The environment of one node."""
+    """The clocks, randomness, threads and connections that a node uses, and that a test can replace."""
 
     clock: Clock
-    """Monotonic. Unlike `loop.time()`, it is precise, advances during a callback, and may be read in any thread."""
+    """A monotonic clock. Unlike `loop.time()`, it is precise, advances during a callback, and works in any thread."""
     boot_clock: Clock
-    """Monotonic, and includes the time during which the machine was suspended."""
+    """A monotonic clock that includes the time during which the machine was suspended."""
     machine_clock: Clock
-    """Monotonic, and the same in all processes of the machine, even if a clock fault is injected."""
+    """A monotonic clock that is the same in all processes of the machine, even if a test injects a clock fault."""
     wall_clock: Clock
     thread_clock: Clock
     """The processor time of the calling thread."""
@@ -46,10 +47,10 @@ class Environment:
     dial_peer: Dial
     dial_client_port: Dial
     hash_password: Callable[[bytes, int], bytes]
-    """Takes the password and bcrypt's cost factor."""
+    """Returns a password's hash, given the password and bcrypt's cost factor."""
     check_password: Callable[[bytes, bytes], bool]
-    """Takes the password and its hash."""
-    # These parts use threads, files or processes of their own.
+    """Returns whether a password is correct, given the password and the stored hash."""
+    # The following classes use threads, files or processes of their own, so a test must be able to replace them.
     log_writer: type[RaftLogWriter]
     snapshot_sender: type[SnapshotSender]
     snapshot_receiver: type[SnapshotReceiver]
@@ -76,7 +77,10 @@ class Environment:
 
 
 def _guarded(dial: Dial) -> Dial:
-    """Log unexpected errors, and raise them as OSError. A failed attempt changes no state, so the node can go on."""
+    """Wrap `dial` so that it logs unexpected errors and raises them as `OSError`.
+
+    A failed connection attempt changes no state, so the node can safely continue.
+    """
     log = RateLimitedLog(structlog.get_logger(), "internal_error", distinct_by=("error",), level=logging.ERROR)
 
     async def guarded_dial(address: str, timeout_s: float) -> Connection:

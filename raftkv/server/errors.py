@@ -66,9 +66,12 @@ class TimeoutKind(enum.Enum):
     """The likely cause of a `RequestTimeout`."""
 
     GENERAL = enum.auto()
-    LEADER_FAILURE = enum.auto()  # the leader that was handling the request has failed
-    CONNECTION_LOST = enum.auto()  # this node has lost its connection to the leader or the quorum
-    APPLY = enum.auto()  # this node has not yet applied the log up to the request's entry or read index
+    # The leader that was handling the request has failed.
+    LEADER_FAILURE = enum.auto()
+    # This node has lost its connection to the leader or the quorum.
+    CONNECTION_LOST = enum.auto()
+    # This node has not yet applied the log up to the request's entry or read index.
+    APPLY = enum.auto()
 
 
 class RequestTimeout(Unavailable):
@@ -95,7 +98,10 @@ class Stopping(Unavailable):
 
 
 class OutOfService(Stopping):
-    """This node serves no data, for example because it was removed. Clients move on as if it were stopping."""
+    """This node serves no data, for example because it was removed from the cluster.
+
+    Clients switch to another node, as they do when a node is stopping.
+    """
 
     def __init__(self, reason: str, *, executed: Executed = "no") -> None:
         super().__init__(f"this node is out of service: {reason}", executed=executed)
@@ -133,7 +139,7 @@ class DeadlineExceeded(RequestError):
 
 
 class RequestRefused(RequestError):
-    """This node would refuse the same request again."""
+    """The request was rejected, and retrying it at this node will not help."""
 
 
 class InvalidField(RequestRefused):
@@ -159,7 +165,7 @@ class ResponseTooLarge(RequestRefused):
 
 
 class ResultWithheld(RequestError):
-    """A write was applied, but its response is too large, or has keys that the caller may not read."""
+    """A write was applied, but its response is withheld: it is too large, or has keys that the caller may not read."""
 
 
 class NoSpace(RequestRefused):
@@ -167,7 +173,7 @@ class NoSpace(RequestRefused):
 
 
 class NoRoom(RequestRefused):
-    """This node's disk has no room for a piece of maintenance. The message says how much is needed."""
+    """This node's disk has too little free space for a maintenance operation. The message says how much is needed."""
 
 
 class Corrupt(RequestRefused):
@@ -251,7 +257,10 @@ class NoMajority(RequestRefused):
 
 
 class Unhealthy(NoMajority):
-    """A `NoMajority` in which every unreachable voter has run before. None of them is a new, unstarted member."""
+    """A membership change would lose the majority, and all the unreachable voters have been started before.
+
+    If one of them is a new member that has never started, the error is a plain `NoMajority`.
+    """
 
 
 class NotReplaceable(RequestRefused):

@@ -19,16 +19,16 @@ from raftkv.server.pending_requests import Waiter
 from raftkv.server.tasks import Clock
 
 AGE_UNKNOWN_US: Final = 2**64 - 1
-"""The age bound before the first linearizable read has completed. It acts as infinity."""
+"""The bound on the state's staleness until the first linearizable read has completed. It acts as infinity."""
 CLOCK_DRIFT_MAX: Final = 0.01
 """The fraction by which this node's clock may run slow."""
 
 
 class Freshness:
-    """Decides whether a read can be served without contacting the leader.
+    """Decides whether this node's state is fresh enough to serve a read without contacting the leader.
 
-    To refresh the age bound, this object starts its own linearizable reads. It receives their results by implementing
-    `Waiter`, a protocol with the methods of a future.
+    To renew its bound on the state's age, this object starts its own linearizable reads. It receives their results by
+    implementing `Waiter`, a protocol with the methods of a future.
     """
 
     def __init__(self, read: Callable[[Waiter], None], clock: Clock) -> None:
@@ -39,8 +39,10 @@ class Freshness:
         """
         self._start_read = read
         self._clock = clock
-        self._last_refresh_started_at: float | None = None  # None until a refresh has completed
-        self._pending_refresh_started_at: float | None = None  # None unless a refresh is in flight
+        # The start time of the last completed refresh, or None until a refresh has completed.
+        self._last_refresh_started_at: float | None = None
+        # The start time of the refresh in flight, or None if there is none.
+        self._pending_refresh_started_at: float | None = None
 
     def refresh(self) -> None:
         """Start a linearizable read to renew the age bound, unless one is already in flight."""
@@ -57,8 +59,10 @@ class Freshness:
         age_us = AGE_UNKNOWN_US
         if self._last_refresh_started_at is not None:
             age_us = math.ceil((self._clock() - self._last_refresh_started_at) * (1 + CLOCK_DRIFT_MAX) * 1e6)
-        allowed_us = request.max_staleness_us or AGE_UNKNOWN_US  # 0 means that any age is allowed
-        if age_us > allowed_us // 2:  # refresh early, so that a frequent reader never waits for the leader
+        # A `max_staleness_us` of 0 means that any age is allowed.
+        allowed_us = request.max_staleness_us or AGE_UNKNOWN_US
+        # Refresh early, so that a frequent reader never waits for the leader.
+        if age_us > allowed_us // 2:
             self.refresh()
         request.serializable = age_us <= allowed_us and revision >= max(request.min_revision, request.revision)
         request.max_staleness_us = age_us if request.serializable else 0

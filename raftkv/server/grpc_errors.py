@@ -134,8 +134,10 @@ REFUSALS: Final[dict[RefusalCode, StatusTemplate]] = {
         StatusCode.FAILED_PRECONDITION, "TOO_MANY_QUOTAS", f"raftkv: a cluster can have at most {QUOTAS_MAX} quotas"
     ),
 }
-"""The status for each refusal by the state machine. Every node refuses the same commands, and a refused command changes
-nothing. RESULT_NOT_KEPT also changes nothing, but it refuses a retry whose earlier attempt has already taken effect."""
+"""The gRPC status for each reason why the state machine refuses a command. Every node refuses the same commands, and a
+refused command changes nothing. RESULT_NOT_KEPT is special: it refuses a retry whose earlier attempt has already taken
+effect.
+"""
 
 INVALID_REQUEST_NAMES: Final[dict[InvalidCode, str]] = {
     InvalidCode.EMPTY_KEY: "EMPTY_KEY",
@@ -151,10 +153,13 @@ INVALID_REQUEST_NAMES: Final[dict[InvalidCode, str]] = {
     InvalidCode.KEY_TOO_LARGE: "KEY_TOO_LARGE",
     InvalidCode.LEASE_TTL_TOO_LARGE: "LEASE_TTL_TOO_LARGE",
     InvalidCode.TOO_MANY_GUARDS: "TOO_MANY_GUARDS",
-    InvalidCode.GUARD_TOKEN: "GUARD_TOKEN",  # a guard's fencing token is not positive
-    InvalidCode.GUARD_NESTED: "GUARD_NESTED",  # a guard is on a nested request
+    # GUARD_TOKEN means that a guard's fencing token is not positive.
+    InvalidCode.GUARD_TOKEN: "GUARD_TOKEN",
+    # GUARD_NESTED means that a guard is on a nested request.
+    InvalidCode.GUARD_NESTED: "GUARD_NESTED",
     InvalidCode.SESSION_TTL_NEGATIVE: "SESSION_TTL_NEGATIVE",
-    InvalidCode.SESSION_CALL: "SESSION_CALL",  # a write in a session has an invalid field
+    # SESSION_CALL means that a write in a session has an invalid field.
+    InvalidCode.SESSION_CALL: "SESSION_CALL",
 }
 """The error name for each validation failure. The default gRPC code is INVALID_ARGUMENT. The status message starts
 with the value of the `InvalidCode` member."""
@@ -198,7 +203,8 @@ EXCEPTIONS: Final[dict[type[Exception], StatusTemplate]] = {
     errors.ResponseTooLarge: StatusTemplate(StatusCode.INVALID_ARGUMENT, "RESPONSE_TOO_LARGE"),
     errors.ResultWithheld: StatusTemplate(StatusCode.FAILED_PRECONDITION, "RESULT_NOT_KEPT"),
     errors.NoSpace: _etcd_status(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", "mvcc: database space exceeded"),
-    errors.NoRoom: StatusTemplate(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE"),  # etcdctl would retry UNAVAILABLE
+    # `NoRoom` does not use the code UNAVAILABLE, because etcdctl would then retry the call.
+    errors.NoRoom: StatusTemplate(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE"),
     errors.Corrupt: _etcd_status(StatusCode.DATA_LOSS, "CORRUPT", "corrupt cluster"),
     errors.NotLeader: _etcd_status(StatusCode.FAILED_PRECONDITION, "NOT_LEADER", "not leader"),
     errors.BadTransferee: _etcd_status(StatusCode.FAILED_PRECONDITION, "BAD_TRANSFEREE", "bad leader transferee"),
@@ -223,20 +229,20 @@ EXCEPTIONS: Final[dict[type[Exception], StatusTemplate]] = {
         "NO_MAJORITY",
         "re-configuration failed due to not enough started members",
     ),
-    # Unhealthy: a membership change would leave no majority, because voters are down. etcd sends UNAVAILABLE here,
-    # which makes clients retry immediately and pointlessly. Changing the code is safe, because clients recognize the
-    # error by its message.
+    # `Unhealthy` means that a membership change would leave no majority, because voters are down. etcd sends
+    # UNAVAILABLE here, which makes clients retry immediately and pointlessly. Changing the code is safe, because
+    # clients recognize the error by its message.
     errors.Unhealthy: _etcd_status(StatusCode.FAILED_PRECONDITION, "UNHEALTHY", "unhealthy cluster"),
-    # NotReplaceable: `raftkv member replace` was refused.
+    # `NotReplaceable` means that `raftkv member replace` was refused.
     errors.NotReplaceable: StatusTemplate(StatusCode.FAILED_PRECONDITION, "NOT_REPLACEABLE"),
-    # WrongVersion: a member's raftkv version is too old.
+    # `WrongVersion` means that a member's raftkv version is too old.
     errors.WrongVersion: StatusTemplate(StatusCode.FAILED_PRECONDITION, "WRONG_VERSION"),
     errors.LearnerRefused: _etcd_status(
         StatusCode.FAILED_PRECONDITION, "LEARNER_REFUSED", "rpc not supported for learner"
     ),
     # etcd sends lock and election errors with the code Unknown, so clients recognize them by their messages alone.
-    # raftkv can therefore send more specific codes.
-    # WaiterExpired: a client lost its lease or its place in the queue while it was waiting for a lock.
+    # raftkv can therefore send more specific codes. `WaiterExpired` means that a client lost its lease or its place in
+    # the queue while it was waiting for a lock.
     errors.WaiterExpired: StatusTemplate(StatusCode.FAILED_PRECONDITION, "LEASE_EXPIRED", "mutex: session is expired"),
     errors.NotElected: StatusTemplate(StatusCode.FAILED_PRECONDITION, "NOT_ELECTED", "election: not leader"),
     errors.NobodyElected: StatusTemplate(StatusCode.NOT_FOUND, "NOBODY_ELECTED", "election: no leader"),
@@ -278,7 +284,8 @@ class ErrorStatus:
     code: StatusCode
     name: str
     text: str
-    executed: Executed = "no"  # "unknown" if the failed request may have taken effect
+    executed: Executed = "no"
+    """This is "unknown" if the failed request may have taken effect, and "no" if it cannot have."""
     details: tuple[tuple[str, str], ...] = ()
     """Further trailers, which depend on the kind of error."""
 
@@ -332,7 +339,7 @@ def status_for_error(error: Exception, *, method: str, mutates: bool, request_by
 
 
 def result_name(error: BaseException, method: str) -> str:
-    """Return how a call has failed, for the log."""
+    """Return a failed call's error name for the log, plus "outcome unknown" if the call may have taken effect."""
     if not isinstance(error, Exception):
         return "CANCELLED, outcome unknown"
     status = _status_for_known_error(error, method) or ErrorStatus(INTERNAL.code, INTERNAL.name, "", "unknown")
@@ -343,7 +350,8 @@ def _status_for_known_error(error: Exception, method: str) -> ErrorStatus | None
     """Return the status for `error`, or None if the tables do not cover it."""
     if isinstance(error, RelayedError):
         return error.status
-    if isinstance(error, Refused):  # rejected by the state machine
+    if isinstance(error, Refused):
+        # The state machine has rejected the command.
         return _status_for_refusal(error.refusal)
     if isinstance(error, InvalidRequest):
         details = [(FIELD_TRAILER, error.field)]
@@ -351,7 +359,9 @@ def _status_for_known_error(error: Exception, method: str) -> ErrorStatus | None
             details.append((LIMIT_TRAILER, str(error.limit)))
         code = StatusCode.OUT_OF_RANGE if error.code in OUT_OF_RANGE_CODES else StatusCode.INVALID_ARGUMENT
         return ErrorStatus(code, INVALID_REQUEST_NAMES[error.code], error.text, details=tuple(details))
-    if isinstance(error, Unreadable):  # another node may have the data; a write may have failed only in its response
+    if isinstance(error, Unreadable):
+        # The code is UNAVAILABLE because another node may have an intact copy of the data. The outcome is unknown
+        # because a write may have been applied, and have failed only while its response was built.
         text = "raftkv: the requested data is damaged on this node; run `raftkv doctor`"
         return ErrorStatus(_UNAVAILABLE, "OUT_OF_SERVICE", text, executed="unknown")
     if isinstance(error, DecodeError):
@@ -368,7 +378,8 @@ def _status_for_known_error(error: Exception, method: str) -> ErrorStatus | None
 
 
 def _detail_trailers(error: Exception) -> tuple[tuple[str, str], ...]:
-    if isinstance(error, errors.Overloaded):  # the base class of `TooManyRequests`
+    # `errors.Overloaded` includes its subclass `TooManyRequests`.
+    if isinstance(error, errors.Overloaded):
         return ((LIMIT_TRAILER, error.limit), (RETRY_AFTER_TRAILER, str(max(1, math.ceil(error.retry_after_s * 1000)))))
     if isinstance(error, raft_errors.Overloaded):
         return ((LIMIT_TRAILER, "uncommitted_bytes_max"), (RETRY_AFTER_TRAILER, "100"))

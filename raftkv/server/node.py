@@ -5,8 +5,8 @@ Shutdown (SIGTERM or SIGINT): report NOT_SERVING, transfer leadership, close ope
 Reload (SIGHUP): reopen the log file, reload the certificates.
 
 If the node's *state* (the state machine's data) turns out to be corrupt, the node moves it aside and joins its cluster
-again. With --rejoin, so does a node that damage keeps from running.
-`JoinInfo` holds what a joining node needs: the cluster id, its own id and the member list.
+again. With --rejoin, a node does the same if damaged files prevent it from running. `JoinInfo` holds what a joining
+node needs: the cluster id, its own id and the member list.
 
 In log messages, "replica" means this node's copy of the state.
 """
@@ -23,7 +23,8 @@ from dataclasses import replace
 import structlog
 import uvloop
 
-# First, because Homebrew's LevelDB brings tcmalloc, which is known to abort if it is loaded after other C++ libraries.
+# Import LevelDB first. Homebrew's LevelDB loads tcmalloc, which is known to abort the process if it is loaded after
+# other C++ libraries.
 import raftkv.storage.leveldb.binding  # noqa: F401
 from raftkv.common import journal
 from raftkv.common.safe_messages import SafeToLog, has_safe_message
@@ -62,11 +63,13 @@ from raftkv.storage.set_aside import DAMAGE, read_facts, set_aside
 RESTART = -1
 """Returned by `_serve` when this node's state is corrupt. `run` then moves the state aside and restarts the node."""
 JOIN_ANEW = -2
-"""Returned by `_serve` when this node has no data, and the cluster no longer has its id. `run` then lets it join."""
+"""Returned by `_serve` when this node has no data and the cluster no longer has its member id. `run` then restarts the
+node so that it joins the existing cluster.
+"""
 
 
 class _StaysDamaged(SafeToLog):
-    """The node cannot start, and --rejoin does not help."""
+    """The node cannot start because its data is damaged, and even with --rejoin it may not give up that data."""
 
 
 def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] = ()) -> int:
@@ -76,7 +79,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
         config: its settings.
         warnings: texts about environment variables that look like settings but have no effect. They are logged once
             logging is set up.
-        notes: texts about those of etcd's settings that change nothing here.
+        notes: texts about etcd settings that were given but have no effect in raftkv.
     Returns:
         0 after an orderly stop; 1 if the node could not start, with the reason on stderr.
     Raises:
@@ -86,7 +89,8 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
     log_path = log_file.path_of_stderr()
     systemd = Systemd(config.ready_timeout)
     tls = NodeTls(config)
-    log_writer.setup(config)  # the diagnostic log, not the Raft log
+    # This sets up the diagnostic log, not the Raft log.
+    log_writer.setup(config)
     process_tuning.tune()
     open_files.raise_limit()
     os.umask(umask_for(config.data_dir))
@@ -119,13 +123,16 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
         return exit_code
     except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused, _StaysDamaged) as error:
         text = f"raftkv: {config.name}: {last_words(error, str(error), config)}"
-        log_writer.flush()  # or its thread could write a record into the middle of this line, or not at all
+        # Flush the log first. Otherwise the logging thread could write a record into the middle of the error message,
+        # or not write the record at all.
+        log_writer.flush()
         print(journal.as_error(text), file=sys.stderr)
         return 1
     except Exception as error:
         if not isinstance(error, ExceptionGroup) and has_safe_message(error):
             log_writer.flush()
-            raise  # the CLI prints the message, which is safe because it cannot contain client data
+            # The CLI prints the exception's message, which is safe because it cannot contain client data.
+            raise
         # The failure is unexpected, so it is not safe to continue.
         structlog.get_logger().error("node_failed", node=config.name, exc_info=error)
         log_writer.flush()
@@ -134,7 +141,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
 
 
 def _reload(log_path: str | None, tls: NodeTls) -> None:
-    """Act on SIGHUP. This blocks, so call it in a thread."""
+    """Reopen the log file and reload the certificates after a SIGHUP. This blocks, so call it in a thread."""
     log = structlog.get_logger()
     try:
         if log_path is not None:
@@ -148,7 +155,8 @@ def _reload(log_path: str | None, tls: NodeTls) -> None:
 def _set_aside_corrupt_state(config: NodeConfig) -> JoinInfo | None:
     """If the state is marked as corrupt, move it aside for later investigation.
 
-    Return what the node needs to rejoin its cluster, or None if it has nothing to do with that.
+    Return what the node needs to rejoin its cluster, also if an earlier attempt to rejoin was interrupted. Return None
+    if the node need not rejoin.
     """
     set_aside_result = set_aside(config.data_dir)
     if set_aside_result is None:
@@ -172,10 +180,12 @@ def _first_leaf_exception(error: BaseException) -> BaseException:
 
 async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd) -> int:
     """Run the node until it stops. Return 0, `RESTART` or `JOIN_ANEW`."""
-    log_writer.log_loop_errors(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
+    # Log the unhandled errors of tasks and callbacks.
+    log_writer.log_loop_errors(asyncio.get_running_loop())
     log = structlog.get_logger().bind(node=config.name)
     environment = Environment.real(tls)
-    # External reasons to stop, such as signals. A node that stops without such a reason has corrupt state and restarts.
+    # This list collects the external reasons to stop, such as signals. If the node stops while the list is empty, it
+    # has asked for a restart, for example because its state is corrupt.
     stop_requests: list[str] = []
     stop = _stop_on_signals(config, systemd, stop_requests)
     opening = asyncio.ensure_future(_open_or_replace_storage(config, environment))
@@ -199,7 +209,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd) -> int:
     node = Node(config, environment, storage, tls)
     node.on_health = systemd.on_health
     node.on_published = systemd.on_published
-    # A node that must restart stops without adding to `stop_requests`.
+    # This callback leaves `stop_requests` empty, so that the node restarts instead of exiting.
     node.on_must_restart = lambda reason: None if stop.done() else stop.set_result(reason)
     await listeners.bind(node.peer_server, config.listen_peer, "listen_peer")
     await listeners.bind(node.client_server, config.listen_client, "listen_client")
@@ -237,19 +247,22 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd) -> int:
 
 
 async def _open_or_replace_storage(config: NodeConfig, environment: Environment) -> NodeStorage:
-    """Open the data directory. With --rejoin, give up damaged data first if the cluster can do without it."""
+    """Open the data directory. With --rejoin, first set damaged data aside if the cluster does not need it."""
     log_path = config.data_dir / "log"
     damage = take_damage_note(config.data_dir)
     if damage and config.rejoin and not is_locked(log_path) and read_facts(config.data_dir) is None:
         try:
             await give_up_data(config, environment, damage)
-        except DataKept as kept:  # the node may still run for a while, and the others may need it
+        except DataKept as kept:
+            # The damaged data could not be set aside. Try to start with it anyway, because the node may still run for a
+            # while, and the other members may need it.
             detail = fill_in_node_name(str(kept), config.name)
             structlog.get_logger().error("damaged_data_kept", node=config.name, reason=damage, detail=detail)
     try:
         return await _open_storage(config, environment)
     except (StoreUnusable, StateDamaged, NodeFatal) as error:
-        # A database that has failed to write stays open. The next process then asks.
+        # After a failed write, the log's database stays open and locked, so this process cannot set the data aside. The
+        # process then exits, and the next one asks the cluster whether the data may be given up.
         if not (damage := damage_in(error)) or not config.rejoin or is_locked(log_path):
             raise
     try:
@@ -262,9 +275,11 @@ async def _open_or_replace_storage(config: NodeConfig, environment: Environment)
 async def _open_storage(config: NodeConfig, environment: Environment) -> NodeStorage:
     """Open the data directory. If the node must join its cluster, do that first, however long it takes."""
     join_info = _set_aside_corrupt_state(config)
-    if join_info is None and must_join(config):  # configured to join a running cluster, and not a member yet
+    if join_info is None and must_join(config):
+        # The node is configured to join a running cluster, and is not a member yet. Check the ports first, so that an
+        # unusable port fails before the cluster adds this node as a member.
         listeners.check(config.listen_peer, "listen_peer")
-        listeners.check(config.listen_client, "listen_client")  # fail before the cluster adds this node as a member
+        listeners.check(config.listen_client, "listen_client")
         if config.listen_client_http_urls:
             listeners.check(config.listen_client_http_urls, "listen_client_http_urls")
         join_info = await join(config, environment)

@@ -43,9 +43,11 @@ class MemberInfo:
     """One member of the cluster, as of the last entry that this node has applied."""
 
     member_id: int
-    name: str  # empty until the member has started once
+    name: str
+    """The member's name. It is empty until the member has started once."""
     peer_urls: tuple[str, ...]
-    client_urls: tuple[str, ...]  # empty until the member has started once
+    client_urls: tuple[str, ...]
+    """The URLs at which clients reach the member. They are empty until the member has started once."""
     is_learner: bool = False
     standing: str = ""
     """The reason why Raft ignores this member's votes and acknowledgements, or "" in the normal case."""
@@ -56,27 +58,35 @@ class NodeStatus:
     """The state of a node at one moment."""
 
     term: int
-    leader: int  # 0 if none is known
+    # The leader's id, or 0 if no leader is known.
+    leader: int
     commit: int
     applied: int  # applied <= commit
-    last_index: int  # of the log; commit <= last_index
+    # The index of the last log entry, which is at least `commit`.
+    last_index: int
     is_learner: bool
     state_bytes: int  # on disk
-    state_bytes_in_use: int  # the estimated size after a defragmentation
+    # The estimated size of the state after a defragmentation.
+    state_bytes_in_use: int
 
 
 @dataclass(frozen=True, slots=True)
 class ActiveCondition:
-    """A row of `raftkv.common.conditions` that holds now."""
+    """A condition that currently needs an operator's attention. `raftkv.common.conditions` lists all conditions."""
 
     name: str
     detail: str = ""
-    member: int = 0  # the member concerned; 0 for this node or the whole cluster
-    detail_for_root: str = ""  # if it names a user or a client, whom other tenants must not learn of
+    member: int = 0
+    """The id of the member that the condition concerns, or 0 if it concerns this node or the whole cluster."""
+    detail_for_root: str = ""
+    """The text that root sees instead of `detail`, if set. It may name a user or client that others must not see."""
 
 
 class MembersApi(Protocol):
-    """The cluster's members. `members.Members` implements this, and itself uses `NodeApi`."""
+    """The interface for listing and changing the cluster's members.
+
+    `members.Members` implements it. `NodeApi` cannot import that class, because its module imports this one.
+    """
 
     peer_urls_lock: asyncio.Lock
     """Keeps peer URLs unique. Hold this lock while checking and storing a new URL."""
@@ -86,7 +96,7 @@ class MembersApi(Protocol):
         ...
 
     def invite(self, member: int) -> None:
-        """If `member` runs in another history, tell it to preserve its data and join this one."""
+        """If `member` runs in another lineage of the cluster, invite it to set its data aside and join this lineage."""
         ...
 
     def peer_progress(self) -> Mapping[int, ProgressStatus]:
@@ -107,7 +117,10 @@ class MembersApi(Protocol):
 
 
 class NodeApi:
-    """What the services may do with their node. `Consensus` describes the methods that take a `deadline`."""
+    """The interface through which the gRPC services use their node.
+
+    The methods that are assigned from `Consensus`, such as `propose`, are documented in that class.
+    """
 
     def __init__(
         self,
@@ -167,13 +180,15 @@ class NodeApi:
         )
         self.scrub = scrub
         self.local_readers = local_readers
-        """Services report here that clients read or watch. The leader then announces each commit without delay."""
+        """The services report here when clients read or watch on this node. The node then asks the leader to announce
+        each commit without delay.
+        """
         self.on_applied: Callable[[], None] = lambda: None
         """Called after entries were applied or a snapshot has replaced the state, before any other task runs."""
         self.on_verdict: Callable[[Verdict], None] = lambda verdict: None
-        """Called when the verdict has changed, to end the open calls that it rules out."""
+        """Called when the node's health verdict changes, to end the open calls that it may no longer serve."""
         self.conditions = conditions
-        """Works out the states that need an operator."""
+        """Returns the conditions that currently need an operator's attention."""
         self.propose = consensus.propose
         self.submit_with_waiter = consensus.submit_with_waiter
         self.read_barrier = consensus.read_barrier
@@ -210,12 +225,15 @@ class NodeApi:
 
     @property
     def verdict(self) -> Verdict:
-        """Whether this node serves, and what it refuses."""
+        """The node's current health status: whether it is ready, and which calls it must reject."""
         return self._serving_status.verdict
 
     @property
     def out_of_service(self) -> str:
-        """Why this node must serve no data, such as "not a member". Normally "", and it may become "" again."""
+        """The reason why this node must not serve data, such as "not a member", or "" if it is in service.
+
+        A node that is out of service may return to service later.
+        """
         return self._serving_status.verdict.out_of_service
 
     @property
@@ -225,7 +243,10 @@ class NodeApi:
 
     @property
     def is_applying_long(self) -> bool:
-        """Whether one batch of entries is taking long to apply. Every node does that work, so this one is healthy."""
+        """Whether this node is taking long to apply one batch of entries.
+
+        Every node must apply the same batch, so the delay does not mean that this node is unhealthy.
+        """
         return self._read_probe.is_excused
 
     @property
@@ -240,7 +261,7 @@ class NodeApi:
 
     @property
     def last_scrub_time(self) -> float:
-        """When the last pass over the current state was finished, by the wall clock; 0 if there was none."""
+        """The wall-clock time at which the last scrub of the current state finished, or 0 if there has been none."""
         if self.scrub.last is None:
             return 0.0
         return self.environment.wall_clock() - (self.clock() - self.scrub.finished_at)
@@ -262,7 +283,7 @@ class NodeApi:
 
     @property
     def history_id(self) -> int:
-        """Identifies the bootstrap, restore or recovery from which the node's data stems; 0 if that is unknown."""
+        """The id of the bootstrap, restore or recovery from which the node's data descends, or 0 if that is unknown."""
         return 0 if self._admission_check.history.id == LEGACY_ID else self._admission_check.history.id
 
     def ask_lease(self, lease: int, *, renew: bool, deadline: float | None) -> asyncio.Future[LeaseTimeLeft]:

@@ -170,10 +170,11 @@ class PendingRequests:
     def _fail(self, waiters: list[Waiter], create_error: Callable[[Executed], Exception]) -> None:
         for waiter in waiters:
             if (request := self._waiting.pop(waiter, None)) is None:
-                continue  # failing an earlier waiter in this loop ran a callback that abandoned this request
+                # An earlier waiter in this loop has run a callback that abandoned this request.
+                continue
             _, handle, _ = request
             self._measures.writes_failed += isinstance(handle, PendingCommand)
-            # Only a command that was sent to the leader can take effect. `handle.term` is 0 until then.
+            # A command can take effect only if it was sent to the leader. `handle.term` is 0 until the command is sent.
             has_no_effect = not isinstance(handle, PendingCommand) or handle.term == 0
             if handle is not None:
                 self._replica.abandon(handle)

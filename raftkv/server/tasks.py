@@ -22,16 +22,16 @@ T = TypeVar("T")
 Spawn = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 """A function that starts a background task from a coroutine and a task name. Stopping the node cancels the task."""
 Clock = Callable[[], float]
-"""Returns seconds. Unless its user says otherwise, it is `Environment.clock`."""
+"""A function that returns a time in seconds. Unless documented otherwise, a `Clock` is `Environment.clock`."""
 NewExecutor = Callable[[int, str], Executor]
-"""Creates a pool from the number of its threads and their name."""
+"""A function that creates a thread pool, given the number of threads and a name for them."""
 
 
 class TurnScheduler:
-    """Schedules the turns of one node; see `Runtime`."""
+    """Schedules a node's turns. A turn is one pass in which `Runtime` executes the node's pending I/O effects."""
 
     def __init__(self, run: Callable[[], None]) -> None:
-        """`run` runs a scheduled turn, and must first clear `is_scheduled`."""
+        """Create a scheduler that calls `run` for each scheduled turn. `run` must first clear `is_scheduled`."""
         self._run = run
         self._loop = asyncio.get_running_loop()
         self.is_scheduled = False
@@ -39,24 +39,30 @@ class TurnScheduler:
         self.context = contextvars.copy_context()
 
     def schedule(self) -> None:
-        """Run a turn soon, together with whatever else arrives in this iteration of the event loop."""
+        """Schedule a call of `run`, unless one is scheduled already.
+
+        That one call handles all the work that arrives in this iteration of the event loop.
+        """
         if not self.is_scheduled:
             self.is_scheduled = True
             self._loop.call_soon(self._run, context=self.context)
 
 
 class Tasks:
-    """The background tasks of one node. If one of them fails, `group` fails."""
+    """The background tasks of one node. If a task raises an exception, the task group `group` fails."""
 
     def __init__(self) -> None:
         self.group = asyncio.TaskGroup()
-        self.stopping = False  # whether the node has begun to stop
+        # This flag is set once the node has begun to stop.
+        self.stopping = False
         self._is_cancelled = False
         self._tasks: set[asyncio.Task[None]] = set()
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Start a background task. `group` must have been entered."""
-        if self._is_cancelled:  # turns go on until the node is closed, but the group may have ended already
+        """Start a background task. The node's owner must already have entered `async with tasks.group`."""
+        if self._is_cancelled:
+            # The node may still spawn tasks until it is closed, but the task group may have ended already. So create
+            # the task outside the group, and cancel it at once.
             task = asyncio.create_task(coroutine, name=name)
             task.cancel()
             return task
@@ -66,7 +72,7 @@ class Tasks:
         return task
 
     def cancel(self) -> None:
-        """Cancel all tasks, and those that are started later."""
+        """Cancel all tasks, including any that `spawn` starts later."""
         self._is_cancelled = True
         for task in self._tasks:
             task.cancel()
@@ -89,7 +95,9 @@ async def in_stoppable_thread(stop: Callable[[], None], call: Callable[P, T], *a
     except asyncio.CancelledError:
         stop()
         while not thread_task.done():
-            with contextlib.suppress(asyncio.CancelledError):  # the caller would close what the thread is using
+            # Ignore further cancellations until the thread ends. Otherwise the caller would close resources that the
+            # thread is still using.
+            with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.wait((thread_task,))
         error = None if thread_task.cancelled() else thread_task.exception()
         if error is not None and not isinstance(error, SnapshotFailed):
