@@ -1,7 +1,7 @@
 """Conf changes that a leader proposes automatically: founding the cluster, recording stores, and promoting learners.
 
-The conf state keeps a record of each voter's store (see `stores`), so that a voter whose disk was wiped or replaced can
-be detected.
+The conf state registers each voter's data directory, or *store*, in a *store record* (see `stores`), so that a voter
+whose disk was wiped or replaced can be detected.
 
 *Founding.* The initial conf state of a new cluster lists all members as voters, and marks a minimal majority of them as
 *founders*. The cluster's first conf change is the *founding change*. Until then, every election and every commit needs
@@ -64,7 +64,8 @@ def tick(raft: Raft) -> None:
     else:
         needs_store_records = not conf.stores or raft.cloned_election
         if needs_store_records and _record_stores(raft):
-            return  # only one conf change may be pending, so the other changes must wait
+            # Only one conf change may be pending, so the other changes must wait.
+            return
         _promote_learners(raft, previous_commit)
         _refresh_store_records(raft)
 
@@ -77,7 +78,8 @@ def leave_joint_conf(raft: Raft) -> None:
         and raft.log.commit >= raft.term_start_index
         and not raft.lead_transferee
     ):
-        membership.append(raft, ConfChange())  # an empty change means "leave"
+        # An empty conf change ends the joint conf state.
+        membership.append(raft, ConfChange())
 
 
 def _is_active(raft: Raft, peer: NodeId) -> bool:
@@ -88,8 +90,8 @@ def _is_active(raft: Raft, peer: NodeId) -> bool:
 def _propose_founding(raft: Raft) -> None:
     """Propose the founding change once all founders are present. Wait up to `founding_ticks` for other members."""
     members = raft.conf.voters
-    # `current_record` builds a record from what the leader knows about the member's store. It returns None if the
-    # store is unknown.
+    # Collect a record of the data directory of each responsive member. `current_record` returns None if the leader does
+    # not know the member's data directory.
     present_records = {
         voter: record for voter in members if _is_active(raft, voter) and (record := stores.current_record(raft, voter))
     }
@@ -98,7 +100,8 @@ def _propose_founding(raft: Raft) -> None:
     if len(present_records) < len(members) and raft.now - raft.leader_since < raft.config.founding_ticks:
         return
     voters = set(present_records)
-    if len(present_records) == 2 < len(members):  # with two voters, the loss of either disk would leave no majority
+    if len(present_records) == 2 < len(members):
+        # With two voters, the loss of either disk would leave no majority.
         voters = {raft.conf.founders[0]}
     add = ConfChangeKind.ADD_VOTER
     # JOIN adds a learner to be promoted later.
@@ -108,10 +111,10 @@ def _propose_founding(raft: Raft) -> None:
 
 
 def _record_stores(raft: Raft) -> bool:
-    """Propose store records for all voters, if the required stores are known. Return whether they were proposed.
+    """Propose registering the data directories of all voters, if they are known. Return whether that was proposed.
 
-    Normally every member, including each learner, must be responsive and have reported its store. After a
-    cloned-cluster election, only the voters must.
+    Normally every member, including each learner, must be responsive and have reported its data directory. After the
+    cluster was copied to new disks (`raft.cloned_election`), this is required only of the voters.
     """
     active_records = [stores.current_record(raft, member) for member in raft.conf.members() if _is_active(raft, member)]
     records_by_node: dict[NodeId, StoreRecord] = {
@@ -131,7 +134,7 @@ def _record_stores(raft: Raft) -> bool:
 def _refresh_store_records(raft: Raft) -> None:
     """Propose updating the last log index in each store record, if the records are stale. Store ids do not change."""
     # All records are updated together, so only the age of the leader's own record is checked.
-    leader_record = raft.store_records.get(raft.node_id)  # `store_records` is `conf.stores`, keyed by node
+    leader_record = raft.store_records.get(raft.node_id)
     is_stale = (
         leader_record is not None and raft.log.commit - leader_record.last >= raft.config.store_record_interval_entries
     )
@@ -171,5 +174,6 @@ def _promote_learners(raft: Raft, previous_commit: int) -> None:
         # The cluster has a single voter. Wait for a second learner, so that the cluster goes directly from one voter to
         # three. Two voters could not survive the loss of a disk.
         return
-    with contextlib.suppress(ProposalRefused):  # the next heartbeat retries
+    # If the proposal is refused, the next heartbeat retries it.
+    with contextlib.suppress(ProposalRefused):
         membership.propose(raft, ConfChange(tuple([(ConfChangeKind.ADD_VOTER, peer) for peer in caught_up_learners])))

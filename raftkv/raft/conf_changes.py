@@ -47,9 +47,11 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
     Raises:
         InvalidConfChange: `conf` does not allow this change.
     """
-    if conf.founders:  # the cluster is forming; `founders` are the members that must agree to form it
+    if conf.founders:
+        # The cluster is still being formed, so this is its first conf change.
         return _conf_after_founding(conf, change)
-    if not change.changes:  # an empty change either replaces the store records or ends the joint conf state
+    if not change.changes:
+        # An empty change either replaces the store records or ends the joint conf state.
         if change.stores:
             return _with_new_records(conf, change)
         if not conf.joint:
@@ -71,7 +73,8 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
     voters = set(conf.voters)
     learners = set(conf.learners)
     joining = set(conf.joining)
-    learners_next: set[NodeId] = set()  # the voters that become learners when the joint conf state ends
+    # The voters that become learners when the joint conf state ends.
+    learners_next: set[NodeId] = set()
     for kind, node in change.changes:
         if not 0 < node <= NODE_ID_MAX:
             raise InvalidConfChange(f"{node} is not a valid node id")
@@ -108,20 +111,22 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
 
 
 def _stores_after(conf: ConfState, change: ConfChange, voters: set[NodeId]) -> tuple[StoreRecord, ...]:
-    """Return the store records of `voters` after `change`.
+    """Return the records of the data directories of `voters` after `change`.
 
-    The change cannot replace the recorded store of a voter. To vote with a different store, the node must become a
-    learner first.
+    The change cannot replace the registered data directory of a voter. To vote with a different data directory, the
+    node must become a learner first.
     """
-    if not conf.stores:  # an older raftkv version formed the cluster, without store records
+    if not conf.stores:
+        # An older raftkv version formed the cluster, and registered no data directories.
         return ()
     records = {record.node: record for record in conf.stores}
     for record in change.stores:
         old_record = records.get(record.node)
         if old_record is None:
             records[record.node] = record
-        elif old_record.store == record.store:  # the same store id
-            records[record.node] = max(old_record, record)  # keep the higher last index
+        elif old_record.store == record.store:
+            # Both records describe the same data directory. Keep the record with the higher last index.
+            records[record.node] = max(old_record, record)
     unrecorded_voters = sorted(voters - records.keys())
     if unrecorded_voters:
         raise InvalidConfChange(
@@ -207,7 +212,8 @@ def history_from(storage: LogReader, conf: ConfState, applied: Index) -> ConfHis
     next_index = storage.first_index()
     history = ConfHistory(next_index - 1, conf)
     while next_index <= applied:
-        entries = storage.entries(next_index, applied + 1, 1 << 20)  # 1 MiB at a time
+        # Read 1 MiB at a time.
+        entries = storage.entries(next_index, applied + 1, 1 << 20)
         for entry in entries:
             if entry.kind is EntryKind.CONF_CHANGE:
                 new_conf = conf_after_entry(history.latest_conf, entry)

@@ -39,13 +39,16 @@ class RaftConfig:
     they have a live leader (Ongaro 6.2, 4.2.3)."""
 
     campaign_stagger_ticks: int = 1
-    """The delay between two voters' campaigns after a proven crash of the leader. A crash is proven if the leader's
-    port refuses connections. The voters then skip the election timeout and campaign one after another, in a fixed
-    order. The default is about the duration of one election on a local network."""
+    """The delay between the campaigns of two voters when the leader is known to be dead.
+
+    The leader is known to be dead if its port refuses connections. The voters then skip the election timeout and
+    campaign one after another, in a fixed order. The default is about the duration of one election on a local network.
+    """
 
     campaign_jitter_ticks: int = 1
     """The maximum random jitter added to the delay from `campaign_stagger_ticks`, so that two voters rarely campaign
-    simultaneously. After a proven crash, the first voter in the order gets no jitter."""
+    simultaneously. If the leader is known to be dead, the voter that campaigns first gets no jitter.
+    """
 
     pre_vote_resend_ticks: int = 3
     """The interval at which a pre-candidate resends its pre-vote request. A voter may have withheld its pre-vote
@@ -102,9 +105,11 @@ class RaftConfig:
     members become learners, to be promoted later."""
 
     store_record_interval_entries: int = 10_000
-    """The cluster's membership has a *store record* for each voter, which holds the voter's last log index. With it, a
-    later leader can detect that entries have disappeared from the voter's disk. The leader updates the records each
-    time this many entries have been committed."""
+    """The number of committed entries after which the leader updates the store records.
+
+    The membership has a *store record* for each voter's data directory, which holds the voter's last log index. From
+    that index, a later leader can detect that entries have disappeared from the voter's disk.
+    """
 
     strict_conf_change: bool = True
     """Reject a conf change if the currently responsive voters would not form a majority after the change. A new node
@@ -112,7 +117,10 @@ class RaftConfig:
 
     @classmethod
     def for_node(cls, heartbeat_ticks: int = heartbeat_ticks, election_ticks: int = election_ticks) -> RaftConfig:
-        """Return the settings of `raftkv node`, whose flags choose only these two. The simulator starts from them."""
+        """Return the settings that `raftkv node` uses. The simulator's settings are based on them too.
+
+        The flags of `raftkv node` determine only `heartbeat_ticks` and `election_ticks`.
+        """
         return cls(
             heartbeat_ticks=heartbeat_ticks,
             quiet_heartbeats=True,

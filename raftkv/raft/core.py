@@ -8,8 +8,8 @@ depends only on the inputs and the injected random generator, so a run can be re
 This file holds the state, the handling of messages from older and newer terms, and all role changes. The message
 handlers are in `election`, `replication`, `reads`, `snapshot` and `membership`.
 
-Votes and acknowledgements count only if they come from the voter's store on record, and not from a wiped disk or a copy
-(see `stores`).
+Votes and acknowledgements count only if they come from the voter's registered data directory (its *store on record*),
+and not from a wiped disk or a copy (see `stores`).
 
 Labels such as R1 and C2 refer to the invariants in docs/internals/invariants.md.
 
@@ -84,8 +84,11 @@ from raftkv.raft.types import (
 )
 
 TERM_INCREMENT_FOR_COPY = 1000
-"""A candidate that needs the vote of a copied data directory raises its term by this much instead of by 1. After the
-copy was made, the original may have voted in further terms. A second vote in any of them must not elect anyone."""
+"""A candidate that needs the vote of a copied data directory raises its term by this much instead of by 1.
+
+After the copy was made, the original directory may have voted in later terms. The candidate skips those terms, so that
+a second vote by the copy in one of them cannot elect a leader.
+"""
 
 
 class Raft:
@@ -115,69 +118,111 @@ class Raft:
         self.node_id = node_id
         self.config = config
         self.random = random
-        self.now = 0  # ticks since this process started
+        # The number of ticks since this process started.
+        self.now = 0
 
         self.term: Term = hard_state.term
-        self.vote: NodeId = hard_state.vote  # the candidate voted for in this term; 0 if none
+        # The candidate that this node has voted for in this term, or 0 if none.
+        self.vote: NodeId = hard_state.vote
         self.role = Role.FOLLOWER
-        self.leader: NodeId = 0  # the leader of this term; 0: unknown
+        # The leader of this term, or 0 if it is unknown.
+        self.leader: NodeId = 0
         self.log = Log(storage, hard_state, applied, config.cache_bytes_max)
-        self.conf_history = conf_changes.history_from(storage, conf, applied)  # conf states by log index
-        self.conf = self.conf_history.latest_conf  # the conf state in effect
+        # The past and present conf states, by log index.
+        self.conf_history = conf_changes.history_from(storage, conf, applied)
+        # The conf state that is in effect.
+        self.conf = self.conf_history.latest_conf
 
-        # Store tracking; see the `stores` module.
+        # The identity of this node's data directory. The `stores` module explains this group of fields.
         self.store = store
-        self.sender_store = UNKNOWN_STORE  # the sender's store, while a message is being handled
-        self.store_records: dict[NodeId, StoreRecord] = {}  # the records in the conf state, by node
-        self.on_record = True  # whether this node's votes and acknowledgements count
-        self.promises: dict[StoreId, Promise] = {}  # what this node has seen other stores hold
-        self.stores_needing_snapshot: set[StoreId] = set()  # these stores lack the cluster's initial conf state
-        self.is_barred = False  # whether this node must not lead; see `bar`
+        # The sender's data directory, while a message is being handled.
+        self.sender_store = UNKNOWN_STORE
+        # The records of the registered data directories in `conf.stores`, by node.
+        self.store_records: dict[NodeId, StoreRecord] = {}
+        # True if this node's votes and acknowledgements count.
+        self.on_record = True
+        # For each data directory of a peer, the term and the log index that this node has seen it reach.
+        self.promises: dict[StoreId, Promise] = {}
+        # The data directories that lack the cluster's initial conf state.
+        self.stores_needing_snapshot: set[StoreId] = set()
+        # True while this node must neither lead nor campaign; see `bar`.
+        self.is_barred = False
         # The term and index of the newest entry that a connected peer has reported as committed. A majority has that
         # entry unless a disk was rolled back, so a candidate that lacks it must not win.
         self.commit_floor: tuple[Term, Index] = (0, 0)
-        # Whether this leader won a *cloned-cluster election*: one in which too few stores were on record for a
-        # majority, because the cluster was copied to new disks. Copies may then vote, but the vote must be unanimous.
-        # The flag is cleared once the new stores are on record.
+        # True if this leader won a *cloned-cluster election*: the cluster was copied to new disks, so too few data
+        # directories were registered to form a majority. Copies may then vote, but the vote must be unanimous. The flag
+        # is cleared once the new data directories are registered.
         self.cloned_election = False
-        # Returns the `context` of the conf change that clears `cloned_election`, or None to be asked again at the next
-        # heartbeat.
+        # This callback supplies the `context` of the conf change that registers the copied data directories and so
+        # clears `cloned_election`. If it returns None, the leader calls it again at the next heartbeat.
         self.cloned_election_context: Callable[[], bytes | None] = lambda: b""
 
-        # Used in every role but leader.
-        self.election_elapsed = 0  # ticks since the leader's last message or the start of the last campaign
+        # The fields in this group are used in every role but leader.
+        #
+        # The number of ticks since the leader's last message or the start of the last campaign.
+        self.election_elapsed = 0
         self.election_timeout = 0  # ticks; drawn at random
-        self.candidacy = Candidacy()  # votes received and campaign scheduling
-        self.learned_timeout = ElectionTimeout(self)  # adaptive timeout for detecting a failed leader
-        self.verified_index: Index = 0  # the last index known to match the current leader's log
-        self.wants_commit_notice = False  # whether to ask the leader to announce each commit immediately
+        # The votes received, and the schedule of the next campaign.
+        self.candidacy = Candidacy()
+        # The adaptive timeout for detecting a failed leader.
+        self.learned_timeout = ElectionTimeout(self)
+        # The last index known to match the current leader's log.
+        self.verified_index: Index = 0
+        # True if this node asks the leader to announce each commit immediately.
+        self.wants_commit_notice = False
 
-        # Used only by a leader.
-        self.progress: dict[NodeId, Progress] = {}  # replication state of each peer; empty in other roles
-        self.term_start_index: Index = 0  # the index of the first entry of this term
-        self.term_start_data = b""  # the data of that entry, which must have no effect
-        self.heartbeat_token = 0  # the sequence number of the latest heartbeat round; the replies echo it
-        self.leader_since = 0  # the tick at which this node became leader
-        self.commit_at_last_heartbeat: Index = 0  # used to judge whether a learner has caught up
-        self.pending_conf_index: Index = 0  # no conf change may be appended until this entry is applied (C2)
-        self.uncommitted: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each proposal
-        self.uncommitted_bytes = 0  # their total size
-        self.lead_transferee: NodeId = 0  # the target of the current leadership transfer; 0 if none
-        self.append_due = False  # some follower may lack entries: send appends with the next Ready
-        self.transfer_elapsed = 0  # ticks since the transfer began, or since its first `TimeoutNow`
-        self.transfer_token = 0  # the heartbeat round that the target must answer; 0 once `TimeoutNow` is sent
+        # The fields in this group are used only by a leader.
+        #
+        # The replication state of each peer. It is empty in other roles.
+        self.progress: dict[NodeId, Progress] = {}
+        # The index of the first entry of this term.
+        self.term_start_index: Index = 0
+        # The data of the first entry of this leader's term. Applying this data must have no effect.
+        self.term_start_data = b""
+        # The sequence number of the latest heartbeat round. The followers' replies echo this number.
+        self.heartbeat_token = 0
+        # The tick at which this node became leader.
+        self.leader_since = 0
+        # The commit index at the previous heartbeat. A learner must have reached this index to count as caught up.
+        self.commit_at_last_heartbeat: Index = 0
+        # No conf change may be appended until the entry at this index is applied (C2).
+        self.pending_conf_index: Index = 0
+        # The last index and the size in bytes of each uncommitted proposal.
+        self.uncommitted: deque[tuple[Index, int]] = deque()
+        # The total size of the proposals in `uncommitted`.
+        self.uncommitted_bytes = 0
+        # The target of the current leadership transfer, or 0 if none.
+        self.lead_transferee: NodeId = 0
+        # True if some follower may lack entries, so that the next Ready must send appends.
+        self.append_due = False
+        # The number of ticks since the leadership transfer began, or since its first `TimeoutNow` was sent.
+        self.transfer_elapsed = 0
+        # The number of the heartbeat round to which the target of a leadership transfer must reply before it gets
+        # `TimeoutNow`. The value is 0 once `TimeoutNow` has been sent.
+        self.transfer_token = 0
         # *Thrifty* replication saves work: a new entry goes to a bare majority first, and to the other followers later.
         self.thrifty = ThriftyReplication(self)
-        self.slow_leader = SlowLeader(self)  # hands over if this node's disk holds the cluster back
-        self.heartbeat_elapsed = 0  # ticks since the last heartbeat was due
-        self.heartbeat_due = False  # send heartbeats with the next Ready
-        self.last_full_round = (0, 0)  # the token and tick of the latest round to all followers; see `quiet`
+        # `SlowLeader` transfers the leadership if this node's disk slows the cluster down.
+        self.slow_leader = SlowLeader(self)
+        # The number of ticks since the last heartbeat was due.
+        self.heartbeat_elapsed = 0
+        # True if the next Ready must send heartbeats.
+        self.heartbeat_due = False
+        # The sequence number and the tick of the latest heartbeat round that asked all followers for a reply. See
+        # `quiet`.
+        self.last_full_round = (0, 0)
 
-        # Used in every role.
-        self.disk_latencies = DiskLatencies(self)  # disk write latencies of this node and its peers
-        self.room = Room(self)  # the free space of this node's disk and of its peers' disks
-        self.reads = ReadIndexQueue(self)  # linearizable reads that are not confirmed yet
-        self.ready_builder = ReadyBuilder(self)  # the content of the next Ready
+        # The fields in this group are used in every role.
+        #
+        # The disk write latencies of this node and its peers.
+        self.disk_latencies = DiskLatencies(self)
+        # The free space on the disks of this node and its peers.
+        self.room = Room(self)
+        # The linearizable reads that are not confirmed yet.
+        self.reads = ReadIndexQueue(self)
+        # The content of the next Ready.
+        self.ready_builder = ReadyBuilder(self)
 
         stores.conf_changed(self)  # computes `store_records` and `on_record`
         self._draw_election_timeout()
@@ -197,15 +242,18 @@ class Raft:
     def accepts_proposals(self) -> bool:
         """Return whether a proposal is currently allowed.
 
-        A new cluster is *being formed* until its first conf change, and must take no proposals until then. Neither
-        must a cloned cluster until its new stores are on record. `propose` checks neither, so call this method before
-        each `propose`.
+        A new cluster must accept no proposals until its first conf change. A cluster that was copied to new disks must
+        accept none until its new data directories are registered. `propose` checks neither condition, so call this
+        method before each `propose`.
         """
         return (
             self.role is Role.LEADER
             and not self.lead_transferee
-            and not self.conf.founders  # the members that are forming the cluster; empty once it is formed
-            and not self.cloned_election  # `cloned_election_context` must come before any new write
+            # `founders` is empty once the cluster has been formed.
+            and not self.conf.founders
+            # After the cluster was copied to new disks, the conf change that carries `cloned_election_context` must
+            # precede every new write.
+            and not self.cloned_election
             and self.uncommitted_bytes < self.config.uncommitted_bytes_max
         )
 
@@ -256,7 +304,8 @@ class Raft:
         if isinstance(message, InstallSnapshot) and self.role is not Role.LEADER:
             snapshot.on_install_snapshot(self, sender, message)
         elif isinstance(message, (Append, Heartbeat, InstallSnapshot)):
-            self.send(sender, AppendReply(self.term, index=0, rejected=True))  # a rejection that only conveys the term
+            # This rejection only conveys the current term.
+            self.send(sender, AppendReply(self.term, index=0, rejected=True))
         elif isinstance(message, (PreVoteReply, VoteReply)):
             election.learn_commit(self, message)
         elif isinstance(message, Vote):
@@ -269,23 +318,31 @@ class Raft:
         if isinstance(message, (PreVote, Vote)) and sender == self.leader:
             election.leader_campaigns(self)
             if message.term <= self.term:
-                return False  # a sole voter has begun its own election at once
+                # `leader_campaigns` has raised this node's term, because a sole voter starts its election at once. The
+                # message is therefore no longer from a newer term.
+                return False
         if isinstance(message, PreVote):
-            return True  # the sender has not entered that term yet, so do not adopt it
+            # The sender has not entered the term of its pre-vote yet, so do not adopt that term.
+            return True
         if isinstance(message, PreVoteReply) and message.granted:
-            return True  # the reply only echoes the future term from this node's request
+            # The reply only echoes the future term from this node's request.
+            return True
         # `message.transfer` marks a campaign that is part of a leadership transfer.
         if isinstance(message, Vote) and not message.transfer and election.has_live_leader(self):
-            return False  # a partitioned or removed node must not depose a live leader (Ongaro 4.2.3)
-        sender_is_leader = isinstance(message, (Append, Heartbeat))  # only the leader of a term sends these
+            # A partitioned or removed node must not depose a live leader (Ongaro 4.2.3).
+            return False
+        # Only the leader of a term sends these messages.
+        sender_is_leader = isinstance(message, (Append, Heartbeat))
         if isinstance(message, InstallSnapshot) and message.meta.index > INDEX_MAX:
-            return False  # no log grows this long, so the message is invalid
+            # No log grows beyond `INDEX_MAX`, so the message is invalid.
+            return False
         was_waiting = self.role is Role.FOLLOWER and not self.leader
         waited_ticks = self.election_elapsed
         self.become_follower(message.term, sender if sender_is_leader else 0, f"{sender:x} is in term {message.term}")
         if was_waiting and isinstance(message, Vote):
-            # Only granting the vote restarts the wait (Ongaro, figure 3.1). Otherwise a candidate that cannot win, and
-            # retries within the election timeout, would keep this node from ever campaigning.
+            # A vote request restarts the election timer only if the vote is granted (Ongaro, figure 3.1). Otherwise a
+            # candidate that cannot win, and retries within the election timeout, would keep this node from ever
+            # campaigning.
             self.election_elapsed = waited_ticks
         return True
 
@@ -295,7 +352,8 @@ class Raft:
         Return False if this term already has a different leader.
         """
         if sender == self.leader and self.role is Role.FOLLOWER:
-            # A *silence* is the number of ticks between two messages from the leader.
+            # Record the number of ticks since the leader's previous message, if it is the longest recent gap. The
+            # adaptive election timeout is computed from these gaps.
             if self.election_elapsed > self.learned_timeout.longest_silence:
                 self.learned_timeout.record_silence(self.election_elapsed)
             self.election_elapsed = 0
@@ -408,13 +466,13 @@ class Raft:
     def transfer_leadership(self, target: NodeId) -> None:
         """Transfer leadership to the voter `target` once `target` has the whole log and has answered a new heartbeat.
 
-        The target has `config.election_ticks` for that, and as long again to be elected, or somewhat longer if disks
-        are slow. Otherwise the transfer is aborted.
+        The target has `config.election_ticks` to meet these conditions, and the same time again to be elected. Both
+        limits are somewhat longer if disks are slow. If the target exceeds a limit, the transfer is aborted.
 
         Raises:
             NotLeader: this node is not the leader.
-            InvalidTransferee: the target is not a voter, its store is not on record, its disk is full, or the cluster
-                is still being formed.
+            InvalidTransferee: the target is not a voter, its data directory is not registered, its disk is full, or the
+                cluster is still being formed.
         """
         transfer.start(self, target)
 
@@ -443,7 +501,8 @@ class Raft:
         stores.conf_changed(self)
         reason = "its store has lost acknowledged data"
         if self.role is Role.LEADER:
-            transfer.hand_over(self, reason)  # step down, and ask another voter to campaign
+            # Step down, and ask another voter to campaign.
+            transfer.hand_over(self, reason)
         elif self.role is not Role.FOLLOWER:
             self.become_follower(self.term, leader=0, why=reason)
 
@@ -456,11 +515,13 @@ class Raft:
         return membership.may_be_member(self, node)
 
     def promise_of(self, peer: NodeId) -> Promise:
-        """Return the store on record for `peer`, and the least that it must hold."""
+        """Return the registered data directory of `peer`, with the term and log index that it is known
+        to have reached.
+        """
         return stores.promise_of(self, peer)
 
     def bar(self, reason: str) -> None:
-        """Stop leading or campaigning, until this method is called with an empty `reason`."""
+        """Step down, and neither lead nor campaign until this method is called again with an empty `reason`."""
         self.is_barred = bool(reason)
         if reason and self.role is not Role.FOLLOWER:
             self.become_follower(self.term, leader=0, why=reason)
@@ -504,7 +565,8 @@ class Raft:
         """
         was_wanted, self.wants_commit_notice = self.wants_commit_notice, wanted
         if wanted and not was_wanted and self.role is Role.FOLLOWER and self.leader:
-            # No heartbeat round has the token 0, so the leader can tell that this reply is unsolicited.
+            # No heartbeat round has the sequence number (`token`) 0, so the leader can tell that this reply is
+            # unsolicited.
             self.send(self.leader, self.room.heartbeat_reply(token=0))
 
     def request_heartbeat(self) -> None:
@@ -525,9 +587,10 @@ class Raft:
     def applied_to(self, index: int) -> None:
         """Record that the state machine has applied all entries up to `index`."""
         self.log.applied_to(index)
-        if self.conf.auto_leave and self.role is Role.LEADER:  # `auto_leave`: joint consensus ends automatically
+        if self.conf.auto_leave and self.role is Role.LEADER:
             automatic_changes.leave_joint_conf(self)
-        if self.candidacy.postponed_reason:  # set while a campaign waits for entries to be applied
+        # `postponed_reason` is set while a campaign waits for entries to be applied.
+        if self.candidacy.postponed_reason:
             election.resume_campaign(self)
 
     def compacted(self, index: int) -> None:
@@ -542,10 +605,13 @@ class Raft:
         return bool(
             self.append_due
             or self.heartbeat_due
-            or self.reads.needs_round  # reads are waiting for a new heartbeat round
-            or self.reads.needs_forward  # reads must be forwarded to the leader
+            # Reads are waiting for a new heartbeat round.
+            or self.reads.needs_round
+            # Reads must be forwarded to the leader.
+            or self.reads.needs_forward
             or self.reads.confirmed
-            or self.reads.dropped  # reads were abandoned, and the driver must be told
+            # Unconfirmed reads were dropped, and the next Ready must report them.
+            or self.reads.dropped
             or self.ready_builder.pending
         )
 
@@ -565,7 +631,8 @@ class Raft:
         """Record that the writes of the Ready numbered `number`, and of all earlier Readys, are durable."""
         log_grew = self.ready_builder.persisted(number)
         if self.role is Role.LEADER:
-            if log_grew and self.log.stable > self.log.commit:  # `stable` is the last durable index
+            # `log.stable` is the last durable index.
+            if log_grew and self.log.stable > self.log.commit:
                 replication.maybe_commit(self)
         elif self.role is Role.CANDIDATE and self.ready_builder.durable_vote == (self.term, self.node_id):
             election.own_vote_durable(self)
@@ -597,7 +664,9 @@ class Raft:
         if leader != self.leader:
             self.leader = leader
             if leader not in (0, self.node_id):
-                stores.remember_promise(self, self.sender_store.id, self.term, 0)  # a leader's term is durable (R14)
+                # A leader sends messages only once its term is durable (R14), so record that the leader's data
+                # directory has reached this term.
+                stores.remember_promise(self, self.sender_store.id, self.term, 0)
             self.reads.drop()
             self.room.leader_changed()
             self.event("leader_changed")
@@ -619,7 +688,8 @@ class Raft:
         campaign_again = self.candidacy.leader_is_dead and not leader and was_campaigning
         if term > self.term:
             self.term = term
-            self.vote = 0  # only a new term clears the vote (R12)
+            # Only a new term clears the vote (R12).
+            self.vote = 0
             self.verified_index = 0
         self.role = Role.FOLLOWER
         self.set_leader(leader)
@@ -655,7 +725,7 @@ class Raft:
         """Start an election in a later term, and vote for this node.
 
         Args:
-            cloned_election: whether the election depends on the votes of copied stores.
+            cloned_election: whether the election depends on the votes of copied data directories.
         """
         assert self.role is not Role.LEADER
         self.candidacy.skipped_terms = cloned_election or not self.on_record
@@ -685,7 +755,8 @@ class Raft:
         self.progress = {}
         self.leader_since = self.now
         self.commit_at_last_heartbeat = log.commit
-        membership.sync_progress(self)  # creates a `Progress` for each peer
+        # Create a `Progress` for each peer.
+        membership.sync_progress(self)
         # Only one conf change may be pending (C2), and the inherited log may already contain one. Instead of searching
         # the log, allow no new conf change until all inherited entries are applied.
         self.pending_conf_index = log.last

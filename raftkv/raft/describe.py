@@ -66,7 +66,7 @@ def conf_change(value: ConfChange) -> str:
 
     A change that lists no nodes is formatted as one of:
 
-    - `record stores`, if the change records the voters' stores;
+    - `record stores`, if the change registers the voters' data directories;
     - `leave`, if the change ends joint consensus.
     """
     changes = " ".join(f"{_KIND_SIGN[kind]}{node}" for kind, node in value.changes)
@@ -88,11 +88,14 @@ def conf(value: ConfState) -> str:
         text += f"&({nodes(value.outgoing)})"
     if value.learners:
         text += f" learners=({nodes(value.learners)})"
-    if value.learners_next:  # old voters that become learners when joint consensus ends
+    # `learners_next` lists the old voters that become learners when joint consensus ends.
+    if value.learners_next:
         text += f" learners_next=({nodes(value.learners_next)})"
-    if value.joining:  # learners that are promoted once they have caught up
+    # `joining` lists the learners that are promoted once they have caught up.
+    if value.joining:
         text += f" joining=({nodes(value.joining)})"
-    if value.founders:  # set only while the cluster bootstraps; elections and commits then need all of them
+    # `founders` is set only while the cluster bootstraps. Elections and commits then need all of these members.
+    if value.founders:
         text += f" founders=({nodes(value.founders)})"
     return text
 
@@ -113,13 +116,15 @@ def message(value: Message) -> str:
             details = f"rejected {value.index} hint={value.hint_term}/{value.hint_index}"
         case AppendReply():
             details = f"accepted {value.index}"
-        case Heartbeat():  # `token` is the sequence number of the heartbeat round; 0 if no reply is expected
+        case Heartbeat():
+            # `token` is the sequence number of the heartbeat round, or 0 if no reply is expected.
             details = f"commit={value.commit}" + (f" token={value.token}" if value.token else "")
         case HeartbeatReply():
             details = f"token={value.token}"
         case PreVote() | Vote():
             details = f"last={value.last_term}/{value.last_index}"
-            if isinstance(value, Vote) and value.transfer:  # the election is part of a leadership transfer
+            if isinstance(value, Vote) and value.transfer:
+                # The election is part of a leadership transfer.
                 details += " transfer"
         case PreVoteReply() | VoteReply():
             details = "granted" if value.granted else "refused"
@@ -137,7 +142,8 @@ def message(value: Message) -> str:
 def event(value: RaftEvent) -> str:
     """Format an event, for example `vote_granted by=2`. The number after `by=` is the other node involved."""
     parts = [value.kind]
-    # "leader_doubted" means that a peer suspects a failure of the leader, which this node still hears from.
+    # The event "leader_doubted" means that a peer suspects a failure of the leader, although this node still hears from
+    # the leader.
     if value.kind in ("leader_changed", "leader_doubted"):
         parts.append(f"leader={value.leader or 'none'}")
     if value.peer:

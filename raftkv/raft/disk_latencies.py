@@ -27,16 +27,19 @@ STALL_FACTOR = 3
 """A disk has stalled when a write has lasted this many times the average latency, and at least as long as the setting
 `disk_stall_ticks`."""
 FIRST_WRITE_FACTOR = 10
-"""The first write has no average to compare with. It has stalled after `FIRST_WRITE_FACTOR * disk_stall_ticks`."""
+"""The first write has no average latency to be compared with, so it counts as stalled after
+`FIRST_WRITE_FACTOR * disk_stall_ticks`.
+"""
 FASTER_DISK_FACTOR = 3
 """A voter's disk is clearly faster if the leader's current write has lasted this many times the voter's latency."""
 SLOW_WRITE_TICKS = 4
-"""A disk whose writes take less is good enough for a leader, however fast the others are."""
+"""A disk whose writes take fewer ticks than this is fast enough for a leader, however fast the other disks are."""
 RISE_SMOOTHING = 2
-"""A sample above the moving average has the weight 1/RISE_SMOOTHING. The average must rise quickly. Otherwise a node
-with a newly slow disk would still look fast, and might become leader."""
+"""A write latency above the moving average enters the average with the weight 1/RISE_SMOOTHING. The average must rise
+quickly. Otherwise a node with a newly slow disk would still look fast, and might become leader.
+"""
 FALL_SMOOTHING = 8
-"""Any other sample has the weight 1/FALL_SMOOTHING."""
+"""A write latency at or below the moving average enters the average with the weight 1/FALL_SMOOTHING."""
 VOTE_LATENCY_FACTOR = 3
 """The time allowed for a vote, as a multiple of the write latency. One write latency is not enough: the vote may be
 queued behind another write, and the reply also takes time."""
@@ -51,11 +54,15 @@ class DiskLatencies:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._average_ticks: float | None = None  # moving average of this node's write latencies
-        self._peer_ticks: dict[NodeId, int] = {}  # the write latencies that the other nodes have reported
-        # Of the unfinished writes, the oldest is called the *current write*.
-        self._current_write_number = 0  # sequence number of the current write at the last tick; 0 if none
-        self._busy_ticks = 0  # duration of the current write so far
+        # The moving average of this node's write latencies.
+        self._average_ticks: float | None = None
+        # The write latencies that the other nodes have reported.
+        self._peer_ticks: dict[NodeId, int] = {}
+        # The *current write* is the oldest unfinished write. This is its sequence number at the last tick, or 0 if no
+        # write was in progress.
+        self._current_write_number = 0
+        # The duration of the current write so far.
+        self._busy_ticks = 0
 
     # This node's disk.
 
@@ -114,15 +121,19 @@ class DiskLatencies:
         return self.voters_faster_than(self._busy_ticks) if is_stuck else []
 
     def voters_faster_than(self, write_ticks: int) -> list[NodeId]:
-        """Return the voters that are ahead of this leader's disk, and need clearly less than `write_ticks`."""
+        """Return the voters that have persisted more entries than this leader, with a latency
+        far below `write_ticks`.
+        """
         raft = self._raft
         return [
             peer
             for peer, progress in raft.progress.items()
             if peer in raft.conf.voters
-            and progress.on_record  # the voter still uses the data directory with which it is registered
+            # The voter must still use the data directory with which it is registered.
+            and progress.on_record
             and progress.state is ProgressState.REPLICATE
-            and progress.match > raft.log.stable  # the voter has persisted more entries than the leader
+            # The voter must have persisted more entries than the leader.
+            and progress.match > raft.log.stable
             and FASTER_DISK_FACTOR * self._peer_ticks.get(peer, 0) <= write_ticks
         ]
 

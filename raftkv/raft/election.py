@@ -13,9 +13,10 @@ the election timeout. They campaign one after another, and a voter's position in
 
 A vote counts only once it is durable. This also applies to a candidate's vote for itself.
 
-Normally, only votes from stores on record count. A copy of a store gets a new id, so the copy is not on record. A vote
-from a copy counts only in a *cloned-cluster election*: an election in which all voters vote for the same candidate (see
-the `stores` module). While a message is being handled, `raft.sender_store` is the store of its sender.
+Normally, a vote counts only if it comes from the voter's registered data directory (its *store on record*). A copy of a
+data directory gets a new id, so the copy is not registered. A vote from a copy counts only in a *cloned-cluster
+election*: an election in which all voters vote for the same candidate (see the `stores` module). While a message is
+being handled, `raft.sender_store` is the data directory of its sender.
 
 A follower's *learned timeout* is an election timeout that adapts to the gaps between the leader's messages.
 
@@ -35,11 +36,16 @@ from raftkv.raft.types import ConfState, Index, NodeId, Role, Store, Term
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
-# Why a node campaigns. `raft.event` reports the reason to the server.
-TIMEOUT = "timeout"  # the election timeout expired
-LEADER_DEAD = "evidence"  # the leader's process is known to be dead
-TRANSFER = "transfer"  # the leader sent `TimeoutNow`
-REQUESTED = "requested"  # `Raft.campaign` was called
+# These are the reasons for a campaign, which `raft.event` reports to the server.
+#
+# The election timeout expired.
+TIMEOUT = "timeout"
+# The leader's process is known to be dead.
+LEADER_DEAD = "evidence"
+# The leader sent `TimeoutNow`.
+TRANSFER = "transfer"
+# `Raft.campaign` was called.
+REQUESTED = "requested"
 
 
 class IgnoredPreVote(NamedTuple):
@@ -71,21 +77,33 @@ class Candidacy:
     )
 
     def __init__(self) -> None:
-        self.votes: dict[NodeId, bool] = {}  # replies in the current campaign; empty unless (pre-)candidate
-        self.stores: dict[NodeId, Store] = {}  # the store of each voter that replied
-        self.reason = ""  # why the current campaign started: TIMEOUT, LEADER_DEAD, TRANSFER or REQUESTED
-        # If our log has an uncommitted conf change that records a new store, this is the resulting conf state. Other
-        # nodes may already know that the change is committed, so we must win a majority under this conf state too.
+        # The replies in the current campaign. This is empty unless the node is a candidate or pre-candidate.
+        self.votes: dict[NodeId, bool] = {}
+        # The data directory of each voter that replied.
+        self.stores: dict[NodeId, Store] = {}
+        # The reason for the current campaign: TIMEOUT, LEADER_DEAD, TRANSFER or REQUESTED.
+        self.reason = ""
+        # If our log has an uncommitted conf change that registers a new data directory, this is the resulting conf
+        # state. Other nodes may already know that the change is committed, so we must win a majority under this conf
+        # state too.
         self.uncommitted_conf: ConfState | None = None
-        self.attempts = 0  # elections started since a leader was last known
-        self.skipped_terms = False  # whether this election raised the term by `TERM_INCREMENT_FOR_COPY`
-        self.leader_is_dead = False  # whether the last leader is proven dead; if so, failed campaigns retry quickly
-        self.campaign_delay = -1  # ticks until a scheduled campaign; -1: none is scheduled
-        self.pre_vote_retry_ticks = 0  # ticks until pre-votes are requested again
-        # A campaign is postponed while a committed conf change is not applied yet.
-        self.postponed_reason = ""  # the `reason` of the postponed campaign; "" if there is no such campaign
-        self.postponed_last_index: Index = 0  # the last log index when that campaign was postponed
-        self.ignored_pre_votes: dict[NodeId, IgnoredPreVote] = {}  # the latest request from each sender
+        # The number of elections started since a leader was last known.
+        self.attempts = 0
+        # True if this election raised the term by `TERM_INCREMENT_FOR_COPY`.
+        self.skipped_terms = False
+        # True if the last leader is known to be dead. A failed campaign is then retried quickly.
+        self.leader_is_dead = False
+        # The number of ticks until a scheduled campaign, or -1 if none is scheduled.
+        self.campaign_delay = -1
+        # The number of ticks until pre-votes are requested again.
+        self.pre_vote_retry_ticks = 0
+        # A campaign is postponed while a committed conf change is not applied yet. This is the `reason` of the
+        # postponed campaign, or "" if no campaign is postponed.
+        self.postponed_reason = ""
+        # The last log index when the campaign was postponed.
+        self.postponed_last_index: Index = 0
+        # The latest ignored pre-vote request from each sender.
+        self.ignored_pre_votes: dict[NodeId, IgnoredPreVote] = {}
 
     def record_vote(self, voter: NodeId, store: Store, granted: bool) -> None:
         """Record a voter's reply and its store."""
@@ -132,7 +150,8 @@ def campaign(raft: Raft, reason: str) -> None:
     raft.candidacy.postponed_reason = ""
     raft.candidacy.reason = reason
     raft.candidacy.uncommitted_conf = stores.uncommitted_conf(raft)
-    # A node with a copied store needs every vote to win. So it asks for pre-votes first, even if they are disabled.
+    # A node with a copied data directory needs every vote to win. So it asks for pre-votes first, even if they are
+    # disabled.
     if reason == TRANSFER or (raft.on_record and not raft.config.pre_vote):
         _start_election(raft)
         return
@@ -183,7 +202,8 @@ def _start_election(raft: Raft, *, cloned_election: bool = False) -> None:
     raft.become_candidate(cloned_election=cloned_election)
     # A split vote elects nobody, so retry sooner than after a full election timeout. The wait doubles with each
     # attempt, so that voters with slow disks have time to answer.
-    doublings = min(raft.candidacy.attempts, 16)  # more would exceed any election timeout
+    # More than 16 doublings would exceed any election timeout.
+    doublings = min(raft.candidacy.attempts, 16)
     base_ticks = min(raft.config.split_vote_ticks << doublings, raft.config.election_ticks)
     raft.election_timeout = raft.random.randrange(base_ticks, 2 * base_ticks)
     raft.candidacy.attempts += 1
@@ -201,10 +221,12 @@ def own_vote_durable(raft: Raft) -> None:
 
 def _decide_vote(raft: Raft) -> None:
     """Become leader if the election is won, or step down if it is lost."""
-    # `cloned_election` is True if the win depends on copied stores.
+    # `cloned_election` is True if the win depends on the votes of copied data directories.
     result, cloned_election = stores.vote_result(raft)
-    if result is VoteResult.WON and raft.node_id in raft.candidacy.votes:  # our own vote is durable
-        # The originals may have elected another leader in this term.
+    # Our own vote is in `votes` only once it is durable.
+    if result is VoteResult.WON and raft.node_id in raft.candidacy.votes:
+        # If the win depends on copied data directories, their originals may have elected another leader in this term.
+        # So repeat the election in a much later term, unless this election has already skipped terms.
         if cloned_election and not raft.candidacy.skipped_terms:
             _start_election(raft, cloned_election=True)
             return
@@ -226,7 +248,8 @@ def has_live_leader(raft: Raft) -> bool:
         and raft.leader != 0
         and (
             raft.role is Role.LEADER
-            # The learned timeout is 0 until the gaps between the leader's messages have been measured.
+            # The adaptive timeout (`learned_timeout.ticks`) is 0 until the gaps between the leader's messages have been
+            # measured.
             or raft.election_elapsed < (raft.learned_timeout.ticks or raft.config.election_ticks)
         )
     )
@@ -243,7 +266,10 @@ def _report_suspected_leader(raft: Raft, sender: NodeId) -> None:
 
 
 def _is_up_to_date(raft: Raft, request: PreVote | Vote) -> bool:
-    """Return whether the candidate's log covers this node's log, and all that peers have reported as committed."""
+    """Return whether the candidate's log is at least as up to date as this node's log and as `raft.commit_floor`.
+
+    `raft.commit_floor` is the newest entry that a peer has reported as committed.
+    """
     return (
         raft.log.up_to_date(request.last_index, request.last_term)
         and (request.last_term, request.last_index) >= raft.commit_floor
@@ -254,7 +280,8 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     """Reply whether we would vote for `sender`. Pre-votes are not binding, so we may grant several."""
     raft.learned_timeout.peer_doubts(sender)
     if raft.disk_stalled:
-        return  # a vote could not become durable
+        # A vote could not become durable.
+        return
     if message.term > raft.term and has_live_leader(raft):
         _report_suspected_leader(raft, sender)
         raft.candidacy.ignored_pre_votes[sender] = IgnoredPreVote(raft.now, message, raft.sender_store)
@@ -263,7 +290,9 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     if can_vote and _is_up_to_date(raft, message):
         candidacy = raft.candidacy
         if not stores.is_on_record(raft, sender, raft.sender_store):
-            pass  # a sender that is not on record needs every vote to win, so do not delay our campaign for it
+            # A sender whose data directory is not registered needs every vote to win, so do not delay our campaign for
+            # that sender.
+            pass
         elif candidacy.campaign_delay >= 0:
             # The sender's log is at least as up to date as ours. Let its election finish first, because our campaign
             # would split the vote.
@@ -308,11 +337,14 @@ def on_pre_vote_reply(raft: Raft, sender: NodeId, message: PreVoteReply) -> None
     learn_commit(raft, message)
     if message.granted:
         raft.learned_timeout.peer_doubts(sender)
-        raft.disk_latencies.record_peer(sender, message.disk_ticks)  # the sender's disk write latency
+        # `disk_ticks` is the sender's disk write latency.
+        raft.disk_latencies.record_peer(sender, message.disk_ticks)
     if raft.role is not Role.PRE_CANDIDATE:
-        return  # the campaign is over, perhaps because this reply carried a newer term
+        # The campaign is over, perhaps because this reply carried a newer term.
+        return
     if message.granted and message.term != raft.term + 1:
-        return  # a stale reply from an earlier campaign
+        # This is a stale reply from an earlier campaign.
+        return
     raft.candidacy.record_vote(sender, raft.sender_store, message.granted)
     _decide_pre_vote(raft)
 
@@ -325,7 +357,8 @@ def on_vote(raft: Raft, sender: NodeId, message: Vote) -> None:
     if can_vote and _is_up_to_date(raft, message):
         if raft.role is not Role.FOLLOWER:
             raft.become_follower(raft.term, leader=0, why=f"votes for {sender:x}")
-        assert raft.vote in (0, sender)  # R12 in docs/internals/invariants.md: one vote per term
+        # A node votes at most once per term (R12 in docs/internals/invariants.md).
+        assert raft.vote in (0, sender)
         raft.vote = sender
         raft.election_elapsed = 0
         raft.candidacy.clear()
@@ -345,7 +378,7 @@ def on_vote_reply(raft: Raft, sender: NodeId, message: VoteReply) -> None:
     learn_commit(raft, message)
     if raft.role is Role.CANDIDATE:
         candidacy = raft.candidacy
-        # Count only a voter's first reply, unless a later reply comes from a different store.
+        # Count only a voter's first reply, unless a later reply comes from a different data directory.
         if sender not in candidacy.votes or candidacy.stores[sender] != raft.sender_store:
             candidacy.record_vote(sender, raft.sender_store, message.granted)
         _decide_vote(raft)
@@ -371,9 +404,13 @@ def leader_unreachable(raft: Raft, leader: NodeId) -> None:
 
 
 def leader_campaigns(raft: Raft) -> None:
-    """Give up on this node's leader, whose request for a later term shows that it has stepped down."""
+    """Forget this node's leader and schedule a campaign, because the leader has asked for a vote or a pre-vote.
+
+    Such a request for a later term shows that the leader has stepped down.
+    """
     store = raft.sender_store
-    if stores.is_on_record(raft, raft.leader, store):  # a copy of the leader's store does not speak for the leader
+    # A request from a copy of the leader's data directory does not prove that the real leader has stepped down.
+    if stores.is_on_record(raft, raft.leader, store):
         _abandon_leader(raft, raft.leader)
         raft.sender_store = store
 
@@ -398,10 +435,14 @@ def _schedule_by_rank(raft: Raft, lost_leader: NodeId) -> None:
     config = raft.config
     rank = _rank(raft, raft.node_id, lost_leader)
     if raft.disk_latencies.write_ticks >= SLOW_WRITE_TICKS:
-        rank += len(raft.conf.voters)  # a voter with a quicker disk would be elected sooner, and would lead better
+        # Campaign after the other voters, because a voter with a faster disk would be elected sooner and would be a
+        # better leader.
+        rank += len(raft.conf.voters)
     delay = rank * config.campaign_stagger_ticks + raft.random.randint(0, config.campaign_jitter_ticks)
     if rank == 0 and raft.candidacy.leader_is_dead:
-        delay = 0  # jitter would only move the first voter's campaign closer to the second voter's
+        # The first voter in the order gets no jitter, which would only move its campaign closer to the second voter's
+        # campaign.
+        delay = 0
     if delay:
         raft.candidacy.campaign_delay = delay
     else:
@@ -430,22 +471,24 @@ def tick(raft: Raft) -> None:
     if raft.leader:
         raft.election_elapsed += 1
         raft.learned_timeout.tick()
-        # Use the learned timeout once it is known.
+        # Use the adaptive timeout once it has been measured, and the configured random timeout until then.
         if raft.election_elapsed < (raft.learned_timeout.ticks or timeout):
             return
         raft.learned_timeout.leader_suspected(raft.leader, raft.election_elapsed)
         if raft.learned_timeout.ticks:
             raft.election_elapsed = 0
-            # The learned timeout is not randomized, so all followers time out at about the same time. Stagger their
-            # campaigns by rank.
+            # The adaptive timeout is not randomized, so all followers time out at about the same time.
+            # `_abandon_leader` therefore makes the voters campaign one after another.
             _abandon_leader(raft, raft.leader)
             return
         raft.set_leader(0)
     elif raft.ready_builder.durable_vote == (raft.term, raft.vote):
-        # Our term and vote are on disk. Vote requests cannot be sent before that, so the timer runs only from then on.
+        # Our term and vote are on disk. The election timer runs only in that case, because vote requests cannot be sent
+        # any earlier.
         raft.election_elapsed += 1
         if raft.role is not Role.PRE_CANDIDATE:
-            timeout += raft.disk_latencies.ticks_to_persist_votes  # voters must write their votes before they answer
+            # Voters must write their votes to disk before they reply.
+            timeout += raft.disk_latencies.ticks_to_persist_votes
     if candidacy.campaign_delay > 0:
         candidacy.campaign_delay -= 1
         if candidacy.campaign_delay == 0:

@@ -16,13 +16,14 @@ The follower measures in consecutive periods, each twice as long as the last: 1 
 periods are needed to catch rare delays. During the first period, the follower uses the configured election timeout. The
 longest silence is taken only from the current and the previous period, so a one-off pause is eventually forgotten.
 
-A silence that outlasts this *usual timeout* is an *interruption*, and counts only as far as it predicts an election:
+A silence that outlasts the timeout computed in this way (the *usual timeout*) is an *interruption*. An interruption
+lengthens the timeout only if it suggests that a needless election is likely:
 
-- If the leader returned just as a majority gave up on it, the silence counts like any other.
+- If the leader was heard again just as a majority suspected it, the silence counts like any other.
 - Other interruptions lengthen the timeout only while they recur, as on a link that loses packets. Most do no harm,
-  because voters that hear the leader ignore pre-votes. One that has deposed the leader counts twice.
-- An interruption that reaches the configured timeout, and `MARGIN` times the learned one, is *long*. It counts only if
-  a majority has given up on the leader.
+  because voters that hear the leader ignore pre-votes. An interruption that has deposed the leader counts twice.
+- An interruption is *long* if it reaches both the configured timeout and `MARGIN` times the learned timeout. It counts
+  only if a majority has suspected the leader.
 - An interruption of `MARGIN` times both the configured and the learned timeout is an *outage*, and never counts.
 """
 
@@ -37,16 +38,20 @@ from raftkv.raft.types import NodeId, Term
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
-MARGIN = 2  # the timeout as a multiple of the longest silence
+# The timeout is this multiple of the longest gap between the leader's messages.
+MARGIN = 2
 HEARTBEATS_MISSED_MIN = 3
-TIMEOUTS_MAX = 4  # the maximum timeout as a multiple of `election_ticks`
+# The timeout never exceeds this multiple of `election_ticks`.
+TIMEOUTS_MAX = 4
 FIRST_PERIOD_HEARTBEATS = 20
 """The length of the first period of learning, in heartbeat intervals: 1 s with a heartbeat every 50 ms."""
 PERIOD_GROWTH_MAX = 256
 """The longest period is this many times the first one: about 4 minutes with a heartbeat every 50 ms."""
 RECURRING_COUNT = 3
 RECURRING_HEARTBEATS = 1200
-"""Interruptions recur if there are `RECURRING_COUNT` within this time: a minute with a heartbeat every 50 ms."""
+"""Interruptions of the leader's messages count as recurring if `RECURRING_COUNT` of them occur within this many
+heartbeat intervals. That is a minute with a heartbeat every 50 ms.
+"""
 
 
 class ElectionTimeout:
@@ -68,13 +73,18 @@ class ElectionTimeout:
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self._period_length = FIRST_PERIOD_HEARTBEATS * raft.config.heartbeat_ticks
-        self._period_elapsed = 0  # ticks of the period so far; only time with a known leader counts
-        self._previous_longest = 0  # the longest silence of the previous period
-        self._usual_ticks = 0  # the timeout without regard to interruptions; 0 during the first period
-        self._interruptions: deque[tuple[int, int]] = deque()  # (tick at which it is forgotten, silence)
+        # The ticks of the current period so far. Only time with a known leader counts.
+        self._period_elapsed = 0
+        # The longest silence of the previous period.
+        self._previous_longest = 0
+        # The timeout without any extension for recurring interruptions. It is 0 during the first period of measurement.
+        self._usual_ticks = 0
+        # The recent interruptions of the leader's messages, as (tick at which to forget it, length in ticks).
+        self._interruptions: deque[tuple[int, int]] = deque()
         # The latest suspicion, as (term, suspected leader, tick of that leader's last message).
         self._last_suspicion: tuple[Term, NodeId, int] = (0, 0, 0)
-        self._peer_doubted_at: dict[NodeId, int] = {}  # the last tick at which a voter was known to have no leader
+        # For each voter, the last tick at which a pre-vote request or a granted pre-vote showed that it had no leader.
+        self._peer_doubted_at: dict[NodeId, int] = {}
         self.longest_silence = 0
         """The longest silence in the current period. Callers may skip `record_silence` for shorter silences."""
         self.ticks = 0
@@ -104,7 +114,9 @@ class ElectionTimeout:
         if silence >= MARGIN * max(config.election_ticks, self.ticks):
             return
         is_long = silence >= max(config.election_ticks, MARGIN * self.ticks)
-        # It takes a moment to learn that the others have given up too.
+        # A silence has nearly caused an election if a majority suspected the leader meanwhile. This node learns of its
+        # peers' suspicions only after a delay, so a silence that exceeds the usual timeout by less than one heartbeat
+        # interval is treated in the same way.
         was_close = silence < usual_ticks + config.heartbeat_ticks or self._majority_doubted_since(now - silence)
         if (was_close and not has_deposed) or not (usual_ticks or is_long):
             self.longest_silence = silence
@@ -115,12 +127,13 @@ class ElectionTimeout:
             self._update_timeout()
 
     def _majority_doubted_since(self, tick: int) -> bool:
-        # Doubts that arrive together with the leader's message were held up by the network, too.
+        # Ignore suspicions that were reported in the current tick. They arrived together with the leader's message, so
+        # the network has delayed them too.
         peers = sum(tick < doubted_at < self._raft.now for doubted_at in self._peer_doubted_at.values())
         return peers + 1 >= quorum_size(len(self._raft.conf.voters))
 
     def peer_doubts(self, peer: NodeId) -> None:
-        """Record that `peer` has asked for a pre-vote, or has granted one."""
+        """Record that `peer` suspects the leader, as shown by its requesting or granting a pre-vote."""
         if self._raft.conf.is_voter(peer):
             self._peer_doubted_at[peer] = self._raft.now
 
@@ -129,7 +142,11 @@ class ElectionTimeout:
         self._last_suspicion = (self._raft.term, leader, self._raft.now - silence)
 
     def node_heard(self, node: NodeId) -> None:
-        """Record a message from `node`. If that is the suspected leader, deposed or not, record its silence."""
+        """Record that a message has arrived from `node`.
+
+        If `node` is the leader that this node last suspected of having failed, record how long it was silent, even if
+        it has been deposed meanwhile.
+        """
         term, suspected_leader, last_message_tick = self._last_suspicion
         if node == suspected_leader:
             self._last_suspicion = (0, 0, 0)

@@ -56,8 +56,10 @@ class _Write:
 
     def __init__(self, number: int, last: Index) -> None:
         self.number = number  # the Ready's sequence number
-        self.last = last  # the last index that this write makes durable; lowered by truncation
-        self.old_log_last: Index = 0  # what `last` was when a snapshot replaced the log
+        # The last index that this write makes durable. A truncation lowers it.
+        self.last = last
+        # If a snapshot has replaced the log during this write, this is the value that `last` had until then.
+        self.old_log_last: Index = 0
 
 
 class Log:
@@ -73,7 +75,8 @@ class Log:
         assert self.last >= self.first - 1, f"log ends at {self.last}, before its beginning at {self.first}"
         self.last_term: Term = storage.term(self.last) if self.last >= self.first else self._compacted_term
         self.stable = self.last
-        self._old_log_last: Index = 0  # the end of the old log on disk, while a received snapshot is replacing it
+        # The end of the old log on disk, while a received snapshot is replacing it.
+        self._old_log_last: Index = 0
         self.last_submitted = self.last
         assert self.first - 1 <= applied <= self.last, (
             f"the state machine has applied {applied}, which is outside the log range {self.first}..{self.last}"
@@ -82,7 +85,8 @@ class Log:
         self.commit = max(min(hard_state.commit, self.last), applied)
         self.applied = applied
         self.applying = applied
-        self.snapshot_to_install: SnapshotMeta | None = None  # a received snapshot, to be handed out in the next Ready
+        # A received snapshot, to be handed out in the next Ready.
+        self.snapshot_to_install: SnapshotMeta | None = None
         # The log index of `_entries[0]`. Earlier entries are read from disk, so `_offset - 1 <= stable`.
         self._offset = self.last + 1
         self._entries: list[Entry] = []  # the entries in memory
@@ -162,7 +166,8 @@ class Log:
             middle_term = self.term(middle)
             if middle_term is not None and middle_term > term:
                 high = middle - 1
-            else:  # the term is low enough, or it is None because `middle` has just been compacted
+            else:
+                # The term is low enough, or it is None because `middle` has just been compacted.
                 low = middle
         return low, self.term(low) or 0
 
@@ -182,7 +187,7 @@ class Log:
 
     @property
     def durable(self) -> Index:
-        """The same as `stable`, except during a snapshot install. Then it is the end of the old log on disk."""
+        """The last index on disk. It equals `stable`, but during a snapshot install it is the end of the old log."""
         return self.stable or self._old_log_last
 
     # Changes.
@@ -230,7 +235,8 @@ class Log:
     def commit_to(self, index: Index) -> bool:
         """Advance the commit index to `index`. Return whether it changed."""
         if index <= self.commit:
-            return False  # R7: the commit index never decreases
+            # The commit index never decreases (R7).
+            return False
         assert index <= self.last, f"cannot commit index {index}: the log ends at {self.last}"  # R7
         self.commit = index
         return True
@@ -248,10 +254,12 @@ class Log:
         self.commit = self.applying = meta.index
         self.last_submitted = meta.index
         self._old_log_last = self.durable
-        self.stable = 0  # no part of the new log is durable until the snapshot is persisted
+        # No part of the new log is durable until the snapshot is persisted.
+        self.stable = 0
         self.snapshot_to_install = meta
         for write in self._writes:
-            # This write belongs to the old log, so it must not advance `stable`. It is still acknowledged.
+            # This write belongs to the old log, so it must not advance `stable`. Its entries are still acknowledged to
+            # the leader, so `old_log_last` makes them count toward `durable`.
             write.old_log_last, write.last = write.last or write.old_log_last, 0
 
     def compacted(self, index: Index) -> None:
@@ -260,7 +268,8 @@ class Log:
             return
         assert index <= self.applied, f"the log was compacted up to {index}, but applied only up to {self.applied}"
         term = self.term(index)
-        if term is None:  # the log on disk has been compacted further meanwhile
+        if term is None:
+            # The log on disk has been compacted further meanwhile.
             meta = self._storage.snapshot()
             index = meta.index
             term = meta.term
@@ -309,7 +318,8 @@ class Log:
             f"the new stable index {stable} must be above {self.stable} and at most {self.last_submitted}"
         )
         self.stable = stable
-        self.applied = max(self.applied, min(self.first - 1, stable))  # an installed snapshot counts as applied
+        # An installed snapshot counts as applied.
+        self.applied = max(self.applied, min(self.first - 1, stable))
         if self._bytes > self._cache_bytes_max:
             self._trim_cache()
         return True

@@ -9,9 +9,9 @@ A leader has at most one unapplied change at a time. It must commit an entry in 
 `conf_changes` has the rules for *conf states* (the sets of voters and learners). `automatic_changes` has the changes
 that a leader proposes by itself.
 
-The conf state also records each voter's store, in `conf.stores`. A voter is `on_record` while it uses the recorded
-store, and not a wiped or copied one. If a voter is not on record, its votes and acknowledgements do not count (see the
-module `stores`).
+The conf state also registers each voter's data directory (its *store*), in `conf.stores`. A voter is `on_record` while
+it uses the registered data directory, and not a wiped or copied one. Otherwise its votes and acknowledgements do not
+count (see the module `stores`).
 
 See: Ongaro 4.2, 4.3; C2 in docs/internals/invariants.md.
 """
@@ -39,15 +39,18 @@ def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
     """
     if raft.pending_conf_index > raft.log.applied:
         raise ConfChangePending(f"the change at index {raft.pending_conf_index} is not applied yet")
-    if raft.log.commit < raft.term_start_index:  # the index of this term's first entry
+    # `term_start_index` is the index of this term's first entry.
+    if raft.log.commit < raft.term_start_index:
         raise ConfChangePending("no entry has been committed in this term yet")
-    if raft.conf.founders:  # the members that must agree to form a new cluster; empty once it is formed
+    # `founders` lists the members that must agree to form a new cluster, and is empty once the cluster is formed.
+    if raft.conf.founders:
         raise ConfChangePending("the cluster is still being formed")
-    # After a cloned-cluster election, the change that carries `cloned_election_context` must come first.
+    # After the cluster was copied to new disks, the change that registers the copies must come before any other change,
+    # because it carries `cloned_election_context`.
     if raft.cloned_election:
         raise ConfChangePending("the copied data directories are not registered yet")
     if raft.conf.stores and change.changes:
-        # The change adds or removes members. Attach up-to-date records of the voters' stores to it.
+        # The change adds or removes members. Attach up-to-date records of the voters' data directories to it.
         change = replace(change, stores=stores.records_for_change(raft, change))
     new_conf = conf_changes.conf_after(raft.conf, change)
     if raft.config.strict_conf_change and change.changes:
@@ -111,7 +114,8 @@ def may_be_member(raft: Raft, node: NodeId) -> bool:
     while next_index <= log.last:
         entries = log.slice(next_index, log.last + 1, bytes_max=1 << 20)
         if not entries:
-            return True  # the entries were compacted in the meantime, and one of them may have added the node
+            # The entries were compacted in the meantime, and one of them may have added the node.
+            return True
         for entry in entries:
             if entry.kind is EntryKind.CONF_CHANGE:
                 with contextlib.suppress(ValueError):
@@ -133,8 +137,9 @@ def context_of(raft: Raft, entry: Entry) -> bytes:
 
 def apply(raft: Raft, entry: Entry) -> ConfState:
     """Apply a CONF_CHANGE entry; return the conf state after it."""
-    if entry.index <= raft.conf_history.latest_index:  # the index of the newest conf state
-        return raft.conf  # a snapshot received meanwhile already includes the change
+    if entry.index <= raft.conf_history.latest_index:
+        # A snapshot that was received meanwhile already includes the change.
+        return raft.conf
     new_conf = conf_changes.conf_after_entry(raft.conf, entry)
     if new_conf is None:
         raft.event("conf_changed", detail="unchanged, because the entry is invalid")
@@ -158,13 +163,16 @@ def switch_to_conf(raft: Raft, conf: ConfState) -> None:
     if raft.lead_transferee and not conf.is_voter(raft.lead_transferee):
         transfer.abort(raft)
     if not conf.is_voter(raft.node_id) or not (raft.on_record or raft.cloned_election):
-        # A leader must be a voter (Ongaro 4.2.2). It must also be on record, unless it won a *cloned-cluster election*:
-        # a unanimous election after the whole cluster was copied to new disks.
+        # A leader must be a voter (Ongaro 4.2.2). Its data directory must also be registered, unless it won a
+        # *cloned-cluster election*: a unanimous election after the whole cluster was copied to new disks.
         transfer.hand_over(raft, "removed from the voters")
         return
-    replication.maybe_commit(raft)  # the new majority may be smaller
-    raft.reads.confirm_rounds()  # pending reads may now have a majority too
-    raft.append_due = True  # send appends with the next Ready
+    # The new majority may be smaller, so more entries may now be committed.
+    replication.maybe_commit(raft)
+    # Pending reads may now have a majority too.
+    raft.reads.confirm_rounds()
+    # Send appends with the next Ready.
+    raft.append_due = True
 
 
 def sync_progress(raft: Raft) -> None:
@@ -178,7 +186,8 @@ def sync_progress(raft: Raft) -> None:
         if member_progress is None:
             inflights = Inflights(config.inflight_appends_max, config.inflight_bytes_max)
             member_progress = Progress(raft.log.last + 1, raft.now, inflights)
-            # If the conf state records stores, the member is not on record before it has reported its store.
+            # If the cluster registers data directories, the member's acknowledgements do not count until the member has
+            # reported its data directory.
             member_progress.on_record = not raft.conf.stores
         progress[member] = member_progress
     raft.progress = progress

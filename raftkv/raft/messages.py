@@ -132,9 +132,10 @@ class Heartbeat:
 
     The follower echoes `token`, the sequence number of the heartbeat round. A heartbeat with token 0 is a *commit
     notice*: the leader sends it as soon as the commit index has advanced, and expects no reply. Most heartbeats of an
-    idle leader have that token too (see `raftkv.raft.quiet`).
+    idle leader have token 0 too (see `raftkv.raft.quiet`).
 
-    `verdict` is a `raftkv.raft.room.Verdict`. It counts only together with a token.
+    `verdict` is a `raftkv.raft.room.Verdict`, which tells the follower whether enough disks have free space for writes.
+    The follower ignores `verdict` if `token` is 0.
     """
 
     term: Term
@@ -148,7 +149,8 @@ class HeartbeatReply:
     """The response to a `Heartbeat`. It proves that the follower still accepted this leader during round `token`.
 
     `wants_commit_notice` is set while a client of the follower is waiting for commits. `disk_ticks` is the follower's
-    disk write latency, and `space` is a `raftkv.raft.room.Space`. The sizes are a `raftkv.raft.room.Capacity`.
+    disk write latency. `space` is a `raftkv.raft.room.Space`, which says how full the follower's disk is. The fields
+    that end in `_mib` are those of `raftkv.raft.room.Capacity`.
 
     A follower may also send this message without having received a heartbeat. The token is then 0, and the message
     reports a change of `space`, or asks the leader for an immediate commit notice.

@@ -38,7 +38,8 @@ class Inflights:
     def __init__(self, appends_max: int, bytes_max: int) -> None:
         self.appends_max = appends_max
         self.bytes_max = bytes_max
-        self._appends: deque[tuple[Index, int]] = deque()  # (last index, size in bytes) of each append
+        # The last index and the size in bytes of each append.
+        self._appends: deque[tuple[Index, int]] = deque()
         self.bytes = 0  # total size of _appends
 
     def __len__(self) -> int:
@@ -91,20 +92,33 @@ class Progress:
 
     def __init__(self, next_index: Index, tick: int, inflights: Inflights) -> None:
         self.state = ProgressState.PROBE
-        self.match: Index = 0  # the last index known to be replicated on the follower's disk
-        self.next: Index = next_index  # the next entry to send
-        self.paused = False  # send nothing until the follower answers
-        self.pending_snapshot: Index = 0  # the snapshot being sent reaches at least this index; 0 if none
+        # The last index known to be replicated on the follower's disk.
+        self.match: Index = 0
+        # The index of the next entry to send.
+        self.next: Index = next_index
+        # While this is True, the leader sends no appends until the follower replies.
+        self.paused = False
+        # The snapshot that is being sent reaches at least this index. It is 0 if no snapshot is being sent.
+        self.pending_snapshot: Index = 0
         self.inflights = inflights
-        self.last_reply_tick = tick  # the tick of the follower's latest reply in this term
-        self.acked_since_heartbeat = False  # whether the follower acknowledged entries since its last heartbeat reply
-        self.commit_sent: Index = 0  # the greatest commit index sent to the follower
-        self.commit_to_announce: Index = 0  # a commit index to send once the follower has that entry; 0 if none
-        self.wants_commit_notice = False  # whether the follower has asked to be told of each commit immediately
-        self.rejections_of_acked = 0  # consecutive rejections of an index that the follower had already acknowledged
-        self.acked_token = 0  # the sequence number of the latest heartbeat round that the follower has answered
-        self.store = UNKNOWN_STORE  # the identity of the follower's data directory
-        # Whether the membership lists `store` for this follower. If not, the follower's acknowledgements do not count.
+        # The tick of the follower's latest reply in this term.
+        self.last_reply_tick = tick
+        # True if the follower has acknowledged entries since its last heartbeat reply.
+        self.acked_since_heartbeat = False
+        # The greatest commit index sent to the follower.
+        self.commit_sent: Index = 0
+        # A commit index to announce once the entry at that index has been sent to the follower, or 0 if none.
+        self.commit_to_announce: Index = 0
+        # True if the follower has asked to be notified of each commit immediately.
+        self.wants_commit_notice = False
+        # The number of consecutive rejections of an index that the follower had already acknowledged.
+        self.rejections_of_acked = 0
+        # The sequence number of the latest heartbeat round to which the follower has replied.
+        self.acked_token = 0
+        # The identity of the follower's data directory.
+        self.store = UNKNOWN_STORE
+        # True if the membership registers `store` as this follower's data directory. Otherwise the follower's
+        # acknowledgements do not count.
         self.on_record = True
 
     def become_probe(self) -> None:
@@ -174,7 +188,8 @@ class Progress:
             self.become_probe()
             return True
         if self.state is ProgressState.SNAPSHOT or index != self.next - 1:
-            return False  # the rejection does not answer the current probe
+            # The rejection is not a response to the current probe, so ignore it.
+            return False
         if self.next == self.match + 1:
             # The follower rejects an index that it has already acknowledged. Retrying immediately could loop forever.
             # So from the second rejection on, the follower stays `paused`, and each probe waits for a heartbeat reply.

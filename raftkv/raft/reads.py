@@ -28,7 +28,8 @@ from raftkv.raft.types import Index, NodeId, Role
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
-_LOCAL = 0  # the origin of a read that was requested on this node; no node has the id 0
+# This value stands for the node id of a read that was requested on this node. No real node has the id 0.
+_LOCAL = 0
 
 
 class _Round:
@@ -38,7 +39,8 @@ class _Round:
 
     def __init__(self, token: int, index: Index, reads: dict[tuple[NodeId, int], None]) -> None:
         self.token = token
-        self.index = index  # the read index: the commit index when the round began
+        # The read index, which is the commit index when the round began.
+        self.index = index
         self.reads = reads  # as in `ReadIndexQueue._waiting`
 
 
@@ -51,11 +53,15 @@ class ReadIndexQueue:
         # (follower id, batch number) for a forwarded batch.
         self._waiting: dict[tuple[NodeId, int], None] = {}
         self._rounds: deque[_Round] = deque()  # in-flight rounds, oldest first
-        self._queued: list[int] = []  # on a follower: contexts of the reads not forwarded yet
-        self._forwarded: dict[int, tuple[list[int], int]] = {}  # batch -> (contexts, tick when last requested)
+        # On a follower, the contexts of the reads that are not forwarded yet.
+        self._queued: list[int] = []
+        # For each forwarded batch, the contexts of its reads and the tick at which it was last sent.
+        self._forwarded: dict[int, tuple[list[int], int]] = {}
         self._next_batch = raft.random.getrandbits(62)
-        self.confirmed: list[tuple[int, Index]] = []  # (context, read index) pairs for the next `Ready.reads`
-        self.dropped: list[int] = []  # contexts for the next `Ready.dropped_reads`
+        # The (context, read index) pairs for the next `Ready.reads`.
+        self.confirmed: list[tuple[int, Index]] = []
+        # The contexts for the next `Ready.dropped_reads`.
+        self.dropped: list[int] = []
 
     def add(self, context: int) -> None:
         """Queue a local linearizable read, identified by `context`.
@@ -77,9 +83,9 @@ class ReadIndexQueue:
         raft = self._raft
         return (
             bool(self._waiting)
-            and len(self._rounds) < raft.config.read_rounds_max  # the limit on in-flight rounds
+            and len(self._rounds) < raft.config.read_rounds_max
             # A new leader's commit index may be out of date until it commits an entry of its own term (Ongaro 6.4).
-            and raft.log.commit >= raft.term_start_index  # the index of this term's first entry
+            and raft.log.commit >= raft.term_start_index
         )
 
     @property
@@ -98,14 +104,15 @@ class ReadIndexQueue:
         if self._waiting and raft.log.commit >= raft.term_start_index:
             self._rounds.append(_Round(token, raft.log.commit, self._waiting))
             self._waiting = {}
-            self.confirm_rounds()  # a leader that is the only voter needs no replies
+            # A leader that is the only voter needs no replies, so it can confirm the round at once.
+            self.confirm_rounds()
 
     def forward(self) -> None:
         """Forward all queued reads to the leader, as one batch."""
         raft = self._raft
         batch = self._next_batch
         self._next_batch += 1
-        self._forwarded[batch] = (self._queued, raft.now)  # `now` is the current tick
+        self._forwarded[batch] = (self._queued, raft.now)
         self._queued = []
         raft.send(raft.leader, ReadIndex(raft.term, batch))
 
@@ -115,8 +122,9 @@ class ReadIndexQueue:
         if not self._rounds:
             return
         tokens = {peer: progress.acked_token for peer, progress in raft.progress.items()}
-        # Find the greatest token that a quorum has echoed. The leader counts as having echoed its own latest token.
-        # A voter whose store was replaced has forgotten its votes, so it does not count.
+        # Find the latest heartbeat round (`token`) to which a quorum has replied. The leader counts as having replied
+        # to its own latest round. A voter whose data directory was replaced has forgotten its votes, so it does not
+        # count.
         quorum_token = stores.value_reached_by_quorum(raft, raft.heartbeat_token, tokens)
         while self._rounds and self._rounds[0].token <= quorum_token:
             confirmed_round = self._rounds.popleft()

@@ -43,29 +43,45 @@ class RaftEvent:
 
 EVENT_KINDS = frozenset(
     {
-        "pre_campaign",  # this node requests pre-votes; `detail` is the reason
-        "campaign",  # this node requests votes; `detail` is the reason
-        "vote_granted",  # this node voted for node `peer`
+        # This node requests pre-votes. `detail` is the reason.
+        "pre_campaign",
+        # This node requests votes. `detail` is the reason.
+        "campaign",
+        # This node voted for node `peer`.
+        "vote_granted",
         "became_leader",
-        "stepped_down",  # a leader or candidate became a follower; `detail` is the reason
-        "leader_changed",  # `leader` is the new leader, or 0 if the leader was lost
+        # A leader or candidate became a follower. `detail` is the reason.
+        "stepped_down",
+        # `leader` is the new leader, or 0 if the leader was lost.
+        "leader_changed",
         # Node `peer` suspects that `leader` has failed, but this node still hears from the leader.
         # The driver should probe the leader.
         "leader_doubted",
-        "quorum_lost",  # the leader has lost contact with a majority
-        "disk_stalled",  # a local disk write is stuck; `detail` gives the duration
-        "follower_left_out",  # node `peer` gets no more entries, because its disk is full; see `raftkv.raft.room`
-        "follower_included",  # node `peer` gets entries again
-        "transfer_started",  # a leadership transfer to node `peer` started
-        "transfer_aborted",  # a leadership transfer to node `peer` was aborted
-        "conf_changed",  # `detail` is the new membership
-        "snapshot_needed",  # node `peer` needs entries that this node has already compacted
-        "snapshot_accepted",  # a received snapshot replaces log and state
-        "snapshot_ignored",  # the log already covers a received snapshot
+        # The leader has lost contact with a majority.
+        "quorum_lost",
+        # A local disk write is stuck. `detail` gives the duration.
+        "disk_stalled",
+        # The leader stops sending entries to node `peer`, whose disk is full. See `raftkv.raft.room`.
+        "follower_left_out",
+        # The leader sends entries to node `peer` again, after it had stopped because of a full disk.
+        "follower_included",
+        # A leadership transfer to node `peer` started.
+        "transfer_started",
+        # A leadership transfer to node `peer` was aborted.
+        "transfer_aborted",
+        # The membership has changed. `detail` is the new membership.
+        "conf_changed",
+        # Node `peer` needs entries that this node has already compacted.
+        "snapshot_needed",
+        # A received snapshot replaces the log and the state.
+        "snapshot_accepted",
+        # The log already covers a received snapshot.
+        "snapshot_ignored",
         # A committed entry is missing from the leader's log, which only a rolled-back disk can cause. Either this node
         # has that entry and `peer` leads, or this node leads and `peer` has it.
         "commit_conflict",
-        "message_ignored",  # node `peer` sent an invalid message; `detail` describes the problem
+        # Node `peer` sent an invalid message. `detail` describes the problem.
+        "message_ignored",
     }
 )
 

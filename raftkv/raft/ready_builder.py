@@ -18,7 +18,8 @@ from raftkv.raft.types import EntryKind, HardState, Index, NodeId, Term
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
-_CONF_CHANGE: Final = EntryKind.CONF_CHANGE  # Python 3.11 looks up the members of an enum slowly
+# This alias exists for speed, because Python 3.11 looks up the members of an enum slowly.
+_CONF_CHANGE: Final = EntryKind.CONF_CHANGE
 
 
 class ReadyBuilder:
@@ -27,17 +28,26 @@ class ReadyBuilder:
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self.messages: list[tuple[NodeId, Message]] = []
-        self.messages_when_durable: list[tuple[NodeId, Message]] = []  # to send once the pending writes are on disk
-        self.send_snapshots: list[tuple[NodeId, Index]] = []  # (peer, index that the snapshot must reach)
-        self.events: list[RaftEvent] = []  # for the caller to log
-        self._number = 0  # the sequence number of the last Ready
-        self._submitted_vote: tuple[Term, NodeId] = (raft.term, raft.vote)  # the latest (term, vote) put in a Ready
-        self.durable_vote = self._submitted_vote  # the term and the vote on disk
-        self._submitted_commit = raft.log.commit  # the latest commit index put in a Ready
+        # The messages to send once the pending writes are on disk.
+        self.messages_when_durable: list[tuple[NodeId, Message]] = []
+        # The snapshots to send, as (peer, index that the snapshot must reach).
+        self.send_snapshots: list[tuple[NodeId, Index]] = []
+        # The events for the caller to log.
+        self.events: list[RaftEvent] = []
+        # The sequence number of the last Ready.
+        self._number = 0
+        # The latest term and vote that were put in a Ready.
+        self._submitted_vote: tuple[Term, NodeId] = (raft.term, raft.vote)
+        # The term and the vote that are on disk.
+        self.durable_vote = self._submitted_vote
+        # The latest commit index that was put in a Ready to be persisted.
+        self._submitted_commit = raft.log.commit
         # In-flight writes that change the term or the vote, as (Ready number, (term, vote)).
         self._vote_writes: deque[tuple[int, tuple[Term, NodeId]]] = deque()
         self.holds_committed = False
-        """Set while the caller is busy with earlier entries. Committed entries then stay in the log, not in memory."""
+        """The caller sets this while it is still applying earlier entries. A Ready then contains no committed entries,
+        so that they wait in the log instead of piling up in memory.
+        """
 
     @property
     def pending(self) -> bool:
@@ -46,8 +56,10 @@ class ReadyBuilder:
         log = self._raft.log
         return bool(
             self.messages
-            or log.last_submitted < log.last  # some entries have not been handed out for writing
-            or (log.has_committed and self._may_apply)  # some committed entries can be handed out for applying
+            # Some entries have not been handed out for writing.
+            or log.last_submitted < log.last
+            # Some committed entries can be handed out for applying.
+            or (log.has_committed and self._may_apply)
             or self.messages_when_durable
             or self._submitted_vote != (raft.term, raft.vote)
             or log.snapshot_to_install is not None
@@ -57,10 +69,11 @@ class ReadyBuilder:
 
     @property
     def _may_apply(self) -> bool:
-        """Applying waits until the term is durable.
+        """Whether committed entries may be applied: the current term is durable, and `holds_committed` is not set.
 
-        Otherwise a crash could leave a commit that was learned in a later term than the stored one. A deposed leader
-        would take that for proof that it lacks committed entries.
+        If a node applied entries before its term was durable, a crash could leave it with a commit that it had learned
+        in a later term than the term on its disk. A deposed leader would mistake that commit for proof that its own log
+        lacks committed entries.
         """
         return self._raft.term == self.durable_vote[0] and not self.holds_committed
 
@@ -75,7 +88,8 @@ class ReadyBuilder:
         must_sync = bool(entries) or snapshot is not None or term_and_vote != self._submitted_vote
         committed = log.take_committed(raft.config.committed_bytes_max) if self._may_apply else ()
         for entry in committed:
-            # After a removal, nobody may be left to tell a restarted node that the change is committed.
+            # Persist the commit of a conf change at once. If the change removes members, no peer may be left to tell
+            # this node after a restart that the change is committed.
             if entry.kind is _CONF_CHANGE and entry.index > self._submitted_commit:
                 must_sync = True
         hard_state = None
@@ -94,9 +108,11 @@ class ReadyBuilder:
         messages = self.messages
         when_durable = self.messages_when_durable
         if term_and_vote != self.durable_vote:
-            messages, when_durable = [], messages + when_durable  # R14: wait until the term and vote are durable
+            # All messages wait until the term and the vote are durable (invariant R14).
+            messages, when_durable = [], messages + when_durable
         elif when_durable and not log.writing:
-            messages, when_durable = messages + when_durable, []  # no disk write is in flight, so no message waits
+            # No disk write is in flight, so no message has to wait.
+            messages, when_durable = messages + when_durable, []
         ready = Ready(
             self._number,
             hard_state,
@@ -105,8 +121,10 @@ class ReadyBuilder:
             tuple(messages),
             tuple(when_durable),
             committed,
-            tuple(raft.reads.confirmed),  # ReadIndex requests that now have their read index
-            tuple(raft.reads.dropped),  # ReadIndex requests to retry, because the leader has changed
+            # These ReadIndex requests now have their read index.
+            tuple(raft.reads.confirmed),
+            # These ReadIndex requests must be retried, because the leader has changed.
+            tuple(raft.reads.dropped),
             tuple(self.send_snapshots),
             tuple(self.events),
             must_sync,
@@ -130,7 +148,8 @@ class ReadyBuilder:
 
     def persisted(self, number: int) -> bool:
         """Record that all Readys up to `number` are durable. Return whether the durable log has grown."""
-        self._raft.disk_latencies.write_done()  # updates the average duration of this node's writes
+        # Update the average duration of this node's writes.
+        self._raft.disk_latencies.write_done()
         writes = self._vote_writes
         while writes and writes[0][0] <= number:
             _, self.durable_vote = writes.popleft()

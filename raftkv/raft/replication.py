@@ -7,8 +7,8 @@ message, and all followers with the same `next` index share one message object.
 To save work, the leader may send an entry to a minimal majority first and skip the other followers for a tick. This is
 *thrifty replication*, and `raft.thrifty` selects the followers.
 
-A follower whose store was replaced may lack entries that it has acknowledged. The `stores` module therefore ignores the
-acknowledgements of such a follower.
+A follower whose data directory was replaced may lack entries that it has acknowledged. The `stores` module therefore
+ignores the acknowledgements of such a follower.
 
 Each heartbeat round has a sequence number, its *token*. A heartbeat with token 0 is a *commit notice*, which only
 announces the commit index and needs no reply.
@@ -49,9 +49,12 @@ def broadcast_append(raft: Raft) -> None:
     log = raft.log
     target_peers = raft.thrifty.append_targets()
     for peer, progress in raft.progress.items():
-        may_skip = target_peers is not None and peer not in target_peers  # None means all followers
+        # If `target_peers` is None, the append goes to all followers.
+        may_skip = target_peers is not None and peer not in target_peers
         if may_skip and progress.next > raft.thrifty.last_index_sent_to_all:
-            continue  # the follower was sent everything up to the last full broadcast, so it can wait
+            # This follower has been sent all entries up to the last append that went to every follower. It is therefore
+            # not catching up, and can get the newer entries later.
+            continue
         while progress.next <= log.last and not progress.paused:
             is_in_memory = log.in_memory(progress.next)
             if not send_append(raft, peer, progress, shared=append_cache) or not is_in_memory:
@@ -75,14 +78,16 @@ def send_append(
     if progress.paused or progress.state is ProgressState.SNAPSHOT:
         return False
     if progress.next == 1 and progress.store.id in raft.stores_needing_snapshot:
-        # The peer's store lacks the cluster's initial membership. No log entry holds it, so only a snapshot can.
+        # The peer's data directory lacks the cluster's initial membership. No log entry holds that membership, so the
+        # peer needs a snapshot.
         return _send_snapshot(raft, peer, progress)
     log = raft.log
     config = raft.config
     inflights = progress.inflights
     assert progress.match < progress.next <= log.last + 1  # R15
     if inflights.full or peer in raft.room.left_out:
-        bytes_max = 0  # the in-flight window or the follower's disk is full, so only an empty append is allowed
+        # The in-flight window or the follower's disk is full, so only an empty append is allowed.
+        bytes_max = 0
     else:
         bytes_max = min(config.append_bytes_max, config.inflight_bytes_max - inflights.bytes)
     append, size = shared.get((progress.next, bytes_max), (None, 0)) if shared is not None else (None, 0)
@@ -123,7 +128,7 @@ def request_snapshot(raft: Raft, peer: NodeId, progress: Progress, index_min: In
 
 
 def broadcast_heartbeat(raft: Raft, *, to_all: bool) -> None:
-    """Start a heartbeat round with a new token. The replies also confirm the waiting linearizable reads.
+    """Start a heartbeat round with a new sequence number. The replies also confirm the waiting linearizable reads.
 
     Args:
         to_all: send to all followers, to keep them from campaigning. If False, the round only confirms reads, so it
@@ -149,12 +154,13 @@ def notify_commit(raft: Raft, peers: Iterable[NodeId]) -> None:
     for peer in peers:
         progress = raft.progress.get(peer)
         if progress is not None:
-            progress.commit_to_announce = raft.log.commit  # a notice is pending until this is reset to 0
+            # `_send_commit_notice` resets this field to 0 once it has announced this commit index to the follower.
+            progress.commit_to_announce = raft.log.commit
             _send_commit_notice(raft, peer, progress)
 
 
 def _send_commit_notice(raft: Raft, peer: NodeId, progress: Progress) -> None:
-    """Send a commit notice to a follower. The announced index is capped at the last entry sent to that follower."""
+    """Send the commit index to a follower, capped at the last entry that was sent to that follower."""
     # The announced index may cover entries that are still in flight. Those entries normally arrive before this notice,
     # because they were sent earlier. If they were lost, the follower rejects the notice (see `on_heartbeat`).
     last_sent_index = progress.next - 1 if progress.state is ProgressState.REPLICATE else progress.match
@@ -186,7 +192,8 @@ def maybe_commit(raft: Raft) -> bool:
     )  # R8
     log.commit_to(index)
     raft.thrifty.commit_advanced()
-    uncommitted = raft.uncommitted  # (last index, bytes) of each proposal
+    # Each item holds the last index and the size in bytes of one proposal.
+    uncommitted = raft.uncommitted
     while uncommitted and uncommitted[0][0] <= index:
         _, size = uncommitted.popleft()
         raft.uncommitted_bytes -= size
@@ -195,7 +202,8 @@ def maybe_commit(raft: Raft) -> bool:
 
 def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
     """Handle a follower's acknowledgement or rejection of an append."""
-    progress = stores.progress_of_sender(raft, sender)  # None unless we lead and `sender` is a member
+    # The result is None unless this node leads and `sender` is a member.
+    progress = stores.progress_of_sender(raft, sender)
     if progress is None:
         return
     log = raft.log
@@ -223,7 +231,9 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
             progress.state is ProgressState.SNAPSHOT and progress.match + 1 >= log.first
         ):
             progress.become_replicate()
-            raft.learned_timeout.node_heard(sender)  # it may be the previous leader
+            # The sender may be the previous leader. If so, the adaptive election timeout records how long the sender
+            # was silent.
+            raft.learned_timeout.node_heard(sender)
         if message.index > log.commit:
             maybe_commit(raft)
         if progress.commit_to_announce:
@@ -243,12 +253,13 @@ def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> N
     progress.wants_commit_notice = message.wants_commit_notice
     raft.room.record_peer(sender, message)
     if message.wants_commit_notice and not message.token:
-        # Without a token, the message answers no heartbeat. The follower sent it because one of its clients, such as a
-        # watcher, has just started waiting for commits.
+        # The sequence number (`token`) is 0, so this message is not a response to a heartbeat. The follower sent it
+        # because one of its clients, such as a watcher, has just started waiting for commits.
         raft.thrifty.include_in_next_append(sender)
         notify_commit(raft, (sender,))
         return
-    raft.disk_latencies.record_peer(sender, message.disk_ticks)  # how long the follower's disk writes take
+    # `disk_ticks` is the follower's disk write latency.
+    raft.disk_latencies.record_peer(sender, message.disk_ticks)
     if progress.acked_token < message.token <= raft.heartbeat_token:
         progress.acked_token = message.token
         raft.reads.confirm_rounds()
@@ -281,12 +292,14 @@ def snapshot_sent(raft: Raft, peer: NodeId, index: Index, *, ok: bool) -> None:
 
 def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
     """Append the leader's entries if the logs match at `prev_index`, and reply."""
-    if not raft.accept_leader(sender):  # False if this term already has a different leader
+    # `accept_leader` returns False if this term already has a different leader.
+    if not raft.accept_leader(sender):
         return
     log = raft.log
     prev_index = message.prev_index
     if prev_index == 0 and not raft.conf.members():
-        # No entry holds the initial membership. The leader sends a snapshot once a reply has told it this node's store.
+        # This node lacks the initial membership, which no log entry holds, so it ignores the append. The leader sends a
+        # snapshot instead, once a reply has told the leader which data directory this node uses.
         return
     if prev_index <= log.commit and _contradicts_commit(raft, message):
         raft.event("commit_conflict", peer=sender, detail=f"the leader lacks entries up to {log.commit}")
@@ -311,7 +324,8 @@ def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
             start += 1
         entries = entries[start:]
         if entries and entries[0].index <= log.last:
-            assert raft.role is Role.FOLLOWER  # R2: a leader never overwrites its own log
+            # A leader never overwrites its own log (R2).
+            assert raft.role is Role.FOLLOWER
             log.truncate(entries[0].index)
             raft.verified_index = min(raft.verified_index, log.last)
     if entries:
@@ -319,7 +333,8 @@ def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
     last = prev_index + len(message.entries)
     raft.verified_index = max(raft.verified_index, last)
     if message.commit > log.commit:
-        log.commit_to(min(message.commit, last))  # R9: commit only the entries that this append has verified
+        # Commit only the entries that this append has verified (R9).
+        log.commit_to(min(message.commit, last))
     reply_append(raft, sender, last)
 
 
@@ -330,7 +345,8 @@ def _contradicts_commit(raft: Raft, message: Append) -> bool:
     index = message.prev_index + count
     term = message.entries[count - 1].term if count else message.prev_term
     own_term = log.term(index)
-    # Terms never decrease, so a compacted entry has at most the term of the last compacted one.
+    # If the entry is compacted, its term is unknown. But terms never decrease, so that term cannot exceed the term of
+    # the last compacted entry.
     return term > (log.term(log.first - 1) or 0) if own_term is None else term != own_term
 
 

@@ -1,22 +1,24 @@
-"""Keeps a full disk from stopping the cluster while a majority has room.
+"""Keeps a full disk from stopping the cluster while a majority of the disks has free space.
 
-*Room* is free disk space. A node *has room* if its disk has enough of it for writes, and is *short* otherwise.
+*Room* is free disk space. A node *has room* if its disk has enough free space for writes, and is *short* otherwise. A
+follower's *backlog* is the entries that it has not received yet.
 
-Followers report their `Space` in heartbeat replies, and the leader answers with a `Verdict` in its heartbeats. The
-*verdict* tells a follower whether enough disks have room for writes, and whether it still gets entries.
+Followers report their `Space` in heartbeat replies, and the leader responds with a `Verdict` in its heartbeats. The
+*verdict* tells a follower whether enough disks have room for writes, and whether the follower still gets entries.
 
 - While a majority has room, the leader *leaves out* the short followers: it sends them neither entries nor snapshots.
   They still vote, confirm reads, and acknowledge what they have stored.
-- Without such a majority, writes that need space must stop. The short followers then get entries again, because deletes
-  and compactions are what frees their disks. One that has no room for a backlog stays out, unless a commit needs it
-  and the backlog or a snapshot is within the `Capacity` that it reports.
-- If that majority only lacks a voter that is briefly away, those writes wait instead of failing.
+- Without such a majority, writes that need space must stop. The short followers then get entries again, because only
+  deletes and compactions can free their disks. A follower that has no room for its backlog is still left out, unless a
+  commit needs that follower and the backlog or a snapshot fits the `Capacity` that it reports.
+- If a majority would have room but for a voter that is briefly unreachable, those writes wait instead of failing.
 - A follower that is left out misses the deletes that would free its disk. So once the data has shrunk enough, the
-  leader brings it up to date, if that is within its capacity.
+  leader sends the follower a snapshot or its backlog, if that fits the follower's capacity.
 - A short leader transfers its leadership to a voter with room.
 
-This only changes when the leader sends and when it transfers, so no rule of Raft's safety depends on it. A node of an
-older version reports nothing and counts as having room. As a leader it leaves nobody out, and gives no verdict.
+These rules change only when the leader sends entries and when it transfers its leadership, so Raft's safety does not
+depend on them. A node of an older version reports nothing and counts as having room. As a leader, such a node leaves no
+follower out and sends no verdict.
 """
 
 from __future__ import annotations
@@ -37,13 +39,21 @@ if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
 TRANSFER_PAUSE_FACTOR = 5
-"""Transfers begin at least this many election timeouts apart, because no command is proposed during one."""
+"""Leadership transfers for lack of disk space begin at least this many election timeouts apart, because the leader
+proposes no commands during a transfer.
+"""
 ABSENCE_FACTOR = 25
-"""Writes wait this many election timeouts for a voter that has room, which is enough for a restart."""
+"""If a majority with free disk space depends on an unreachable voter, writes wait for this many election timeouts
+before they fail. That is enough for the voter to restart.
+"""
 SNAPSHOT_PAUSE_FACTOR = 25
-"""Snapshots for a full follower are at least this many election timeouts apart, in which it frees its old data."""
+"""Snapshots for a follower with a full disk are at least this many election timeouts apart, so that the follower has
+time to free its old data.
+"""
 SMALL_BACKLOG_BYTES = 8 << 20
-"""What a full follower is taken to have room for, if it reports no capacity."""
+"""The size of the entries that a follower with a full disk is assumed to be able to store, if it
+reports no capacity.
+"""
 
 
 class Space(enum.IntEnum):
@@ -51,40 +61,50 @@ class Space(enum.IntEnum):
 
     AMPLE = 0
     LOW = 1
-    """No room to send a snapshot."""
+    """The disk has too little free space for the node to send a snapshot."""
     SHORT = 2
-    """No room for writes, except those that make room."""
+    """The disk has too little free space for writes, except for writes that free space."""
     EXHAUSTED = 3
-    """No room for a backlog of entries either."""
+    """The disk has too little free space for writes, and also for the entries that the node has missed."""
 
 
 class Capacity(NamedTuple):
-    """What a full disk can still take. More could stop the node, whose vote the cluster would then lose too."""
+    """The amounts of data that a node with a full disk can still store.
+
+    Sending it more could stop the node, and the cluster would then lose the node's vote too.
+    """
 
     backlog_mib: int = 0
     snapshot_mib: int = 0
     data_mib: int = 0
-    """The disk would have room again if the data were smaller than this."""
+    """The disk would have enough free space again if the stored data were smaller than this."""
 
 
 UNREPORTED = Capacity()
 
 
 class Verdict(enum.IntEnum):
-    """What the leader tells a follower. The numbers are sent to peers."""
+    """The leader's decision on whether full disks stop writes, as sent to one follower. The numbers are
+    sent to peers.
+    """
 
     NONE = 0
     ENOUGH = 1
-    """This follower is short and still gets entries, but a majority has room."""
+    """This follower's disk is full and it still gets entries, but a majority has enough free space for writes."""
     LEFT_OUT = 2
     LACKING = 3
-    """No majority has room, or the leader has none and stays."""
+    """No majority has enough free space for writes, or the leader's disk is full and it is not transferring its
+    leadership.
+    """
     WAITING = 4
-    """A majority has room, but cannot commit at the moment."""
+    """A majority has enough free space, but cannot commit at the moment. Writes that need space wait."""
 
 
 class _Backlog:
-    """Measures the entries after an index. It reads each only once, and few at a time, as they may be on disk."""
+    """Measures the total size of the log entries after an index.
+
+    The entries may be on disk, so each entry is read only once, and each call of `fits` reads only a limited amount.
+    """
 
     def __init__(self, raft: Raft, after: Index) -> None:
         self._raft = raft
@@ -92,7 +112,10 @@ class _Backlog:
         self._bytes: float = 0
 
     def fits(self, end: Index, bytes_max: int) -> bool | None:
-        """Return whether the log has the entries up to `end` within `bytes_max`, or None if that takes another call."""
+        """Return whether the entries up to `end` are all still in the log and total at most `bytes_max`.
+
+        Return None if the measurement is not finished, so that another call is needed.
+        """
         if self._bytes <= bytes_max:
             entries = self._raft.log.slice(self._measured_to + 1, end + 1, SMALL_BACKLOG_BYTES)
             self._measured_to += len(entries or ())
@@ -104,17 +127,24 @@ class _Backlog:
 
 @dataclass(slots=True)
 class _CatchUp:
-    """How a leader brings one full follower up to date."""
+    """The leader's state for bringing one follower with a full disk up to date."""
 
     capacity: Capacity = UNREPORTED
     backlog: _Backlog | None = None
-    fits_to: Index = 0  # the end of the backlog that was found to fit
-    relieved_bytes: float = math.inf  # the size of the data when a backlog was last sent to free the disk
-    snapshot_at: float = -math.inf  # the last tick at which one was under way
+    # The entries up to this index were found to fit on the follower's disk.
+    fits_to: Index = 0
+    # The size of the leader's data when the follower was last sent its missing entries in order to free its disk.
+    relieved_bytes: float = math.inf
+    # The last tick at which a snapshot for this follower was under way.
+    snapshot_at: float = -math.inf
     snapshots: int = 0
 
     def has_approved(self, end: Index) -> bool:
-        """Return whether the backlog was found to fit. On a disk that is nearly used up, that must be checked again."""
+        """Return whether the entries up to `end` were already found to fit on the follower's disk.
+
+        Return False if the follower reports a capacity below `SMALL_BACKLOG_BYTES`. Its disk is then nearly used up, so
+        the caller must check again.
+        """
         return self.fits_to >= end and not 0 < self.capacity.backlog_mib << 20 < SMALL_BACKLOG_BYTES
 
 
@@ -125,22 +155,33 @@ class Room:
         self._raft = raft
         self.own = Space.AMPLE
         self.verdict: int = Verdict.NONE
-        """The latest verdict on this node. A leader's own is LACKING, WAITING or NONE."""
+        """The latest `Verdict` that this node has received from the leader. On the leader itself, this is LACKING,
+        WAITING or NONE.
+        """
         self.has_alarm = False
-        """Whether an alarm stops the writes that need space. The driver keeps this current."""
+        """Whether the NOSPACE alarm stops the writes that need space. The server keeps this field up to date."""
         self.snapshot_bytes = 0
-        """The size of a snapshot of this node's data. The driver keeps this current."""
+        """The size of a snapshot of this node's data. The server keeps this field up to date."""
         self._capacity = UNREPORTED
-        self._reported_at = 0  # the tick at which this follower last had news for its leader
+        # The tick since which this follower has waited for the leader's `Verdict`. The wait starts when the disk
+        # becomes full, and again when the leader changes.
+        self._reported_at = 0
 
-        # Used only by a leader.
+        # The fields in this group are used only by a leader.
         self.left_out: frozenset[NodeId] = frozenset()
-        self._peers: dict[NodeId, int] = {}  # the reports other than AMPLE
-        self._stopped_at: Index | None = None  # the end of the log when writes stopped
-        self._catch_ups: dict[NodeId, _CatchUp] = {}  # for each short follower
-        self._relieved: frozenset[NodeId] = frozenset()  # those that get a backlog, but stay out of service
-        self._wait: tuple[int, _Backlog] | None = None  # the tick at which writes stopped, and the entries since
-        # The end of the log one to two election timeouts ago, and the sample that will replace it.
+        # The `Space` that each follower has reported, unless it is AMPLE.
+        self._peers: dict[NodeId, int] = {}
+        # The last log index when writes were stopped for lack of space, or None while they are allowed.
+        self._stopped_at: Index | None = None
+        # The progress of bringing each follower with a full disk up to date.
+        self._catch_ups: dict[NodeId, _CatchUp] = {}
+        # The followers that get their missing entries in order to free their disks. Their `Verdict` stays LEFT_OUT, so
+        # they remain out of service.
+        self._relieved: frozenset[NodeId] = frozenset()
+        # The tick at which writes were stopped for lack of space, and a measurement of the entries appended since then.
+        self._wait: tuple[int, _Backlog] | None = None
+        # `_due_index` is the leader's last log index of one to two election timeouts ago, which a follower must have
+        # reached to count as keeping up. `_next_due_index` is the sample that will replace it.
         self._due_index: Index = 0
         self._next_due_index: Index = 0
         self._next_sample_at = self._next_transfer_at = 0
@@ -150,38 +191,43 @@ class Room:
 
     @property
     def is_left_out(self) -> bool:
-        """Whether this node gets no entries, so that its data is stale and its commands have no result."""
+        """Whether the leader sends this node no entries because this node's disk is full.
+
+        The node's data is then stale, and the node does not learn the results of the commands that it submits.
+        """
         return self.verdict == Verdict.LEFT_OUT and self.own >= Space.SHORT
 
     @property
     def is_lacking(self) -> bool:
-        """Whether the writes that need space must stop."""
+        """Whether the writes that need disk space must stop, because too few disks have free space."""
         raft = self._raft
         if self.verdict == Verdict.NONE and self.own >= Space.SHORT and raft.leader not in (0, raft.node_id):
-            return raft.now - self._reported_at >= raft.config.election_ticks  # an older leader would fill this disk
+            # A leader that sends no `Verdict` within an election timeout runs an older version. It would keep sending
+            # entries to this full disk, so writes must stop.
+            return raft.now - self._reported_at >= raft.config.election_ticks
         return self.verdict == Verdict.LACKING
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the writes that need space must wait for the next verdict."""
+        """Whether the writes that need disk space must wait until the leader sends another `Verdict`."""
         return self.verdict == Verdict.WAITING
 
     @property
     def is_enough(self) -> bool:
-        """Whether writes may go on, as far as this node knows."""
+        """Whether enough disks have free space for writes to continue, as far as this node knows."""
         if not self._raft.leader or self.verdict in (Verdict.LACKING, Verdict.WAITING):
             return False
         return self.own < Space.SHORT or self.verdict != Verdict.NONE
 
     def verdict_for(self, peer: NodeId) -> int:
-        """Return the verdict for the next heartbeat to `peer`."""
+        """Return the `Verdict` on free disk space that the leader's next heartbeat to `peer` carries."""
         if not self._peers:
             return self.verdict
         if peer in self.left_out or peer in self._relieved:
             return Verdict.LEFT_OUT
         return self.verdict or (Verdict.ENOUGH if self._peers.get(peer, 0) >= Space.SHORT else Verdict.NONE)
 
-    # Inputs.
+    # Inputs: calls from the Raft core and the server.
 
     def set_own(self, space: Space, capacity: Capacity = UNREPORTED) -> None:
         """Record the state of this node's disk."""
@@ -193,7 +239,11 @@ class Room:
             self._announce()
 
     def leader_changed(self) -> None:
-        """Start afresh as a leader, or report to a new leader before it sends a backlog."""
+        """Reset the leader's bookkeeping after a change of leader.
+
+        A follower that is low on disk space also reports that to the new leader at once, before the leader sends it the
+        entries that it has missed.
+        """
         raft = self._raft
         self.left_out = frozenset()
         self._peers = {}
@@ -209,7 +259,7 @@ class Room:
             self._announce()
 
     def record_peer(self, peer: NodeId, reply: HeartbeatReply) -> None:
-        """Record a follower's report."""
+        """Record the free disk space that a follower has reported in a heartbeat reply."""
         space = reply.space
         if space >= Space.SHORT:
             capacity = Capacity(reply.backlog_mib, reply.snapshot_mib, reply.data_mib)
@@ -225,7 +275,10 @@ class Room:
             self._review()
 
     def tick(self) -> None:
-        """Review the verdicts. A leader calls this once per heartbeat interval."""
+        """Decide again whether writes may continue and which followers get entries.
+
+        A leader calls this once per heartbeat interval.
+        """
         raft = self._raft
         if raft.now >= self._next_sample_at:
             self._next_sample_at = raft.now + raft.config.election_ticks
@@ -234,7 +287,10 @@ class Room:
             self._review()
 
     def cannot_send_snapshot(self) -> None:
-        """Leave a snapshot for which this leader has no room to a voter that has."""
+        """Transfer the leadership to a voter with ample disk space, if there is one.
+
+        Call this when the leader has too little free space to send a snapshot.
+        """
         if self._raft.role is Role.LEADER:
             self._transfer(Space.AMPLE)
 
@@ -246,13 +302,15 @@ class Room:
             raft.send(raft.leader, self.heartbeat_reply(token=0))
 
     def heartbeat_reply(self, token: int) -> HeartbeatReply:
-        """Return this follower's reply to a heartbeat. With the token 0, it answers none."""
+        """Return this follower's reply to the heartbeat round `token`. Pass 0 for a reply that no heartbeat has asked
+        for.
+        """
         raft = self._raft
         return HeartbeatReply(
             raft.term, token, raft.wants_commit_notice, raft.disk_latencies.write_ticks, self.own, *self._capacity
         )
 
-    # The leader's decisions.
+    # The methods below make the leader's decisions.
 
     def _review(self) -> None:
         raft = self._raft
@@ -281,7 +339,8 @@ class Room:
         relieved = frozenset(peer for peer in sorted(left_out - needed) if self._relieve(peer))
         left_out -= relieved
         if is_lacking:
-            # 0.6.0 takes WAITING for room, and would end its alarm.
+            # raftkv 0.6.0 takes WAITING to mean that there is enough free space, and would clear its NOSPACE alarm. So
+            # the leader does not send WAITING during an alarm.
             verdict = Verdict.WAITING if self._expects_majority(short) and not self.has_alarm else Verdict.LACKING
         else:
             verdict = Verdict.NONE
@@ -296,7 +355,7 @@ class Room:
         self.verdict = verdict
 
     def _expects_majority(self, short: Collection[NodeId]) -> bool:
-        """Return whether a majority has room, counting the voters that have not been away for long."""
+        """Return whether writes should wait, because a majority has free space if recently seen voters are counted."""
         raft = self._raft
         began_at, written = self._wait = self._wait or (raft.now, _Backlog(raft, raft.log.last))
         long_ago = raft.now - ABSENCE_FACTOR * raft.config.election_ticks
@@ -304,26 +363,35 @@ class Room:
         return (
             began_at > long_ago
             and quorum.has_quorum(raft.conf, {**has_room, raft.node_id: self.own < Space.SHORT})
-            and written.fits(raft.log.last, SMALL_BACKLOG_BYTES) is True  # an older node holds no writes back
+            # A node of an older version does not make its writes wait, so the log may keep growing. Stop waiting once
+            # it has grown by more than `SMALL_BACKLOG_BYTES`.
+            and written.fits(raft.log.last, SMALL_BACKLOG_BYTES) is True
         )
 
     def _tell_followers(self) -> None:
         self._raft.heartbeat_due = True
-        self._raft.last_full_round = (0, 0)  # a quiet heartbeat carries no verdict
+        # Force a normal heartbeat round, because the heartbeats of an idle leader (see `quiet`) carry no `Verdict`.
+        self._raft.last_full_round = (0, 0)
 
     def _short_peers(self) -> frozenset[NodeId]:
         progress = self._raft.progress
         return frozenset(peer for peer, space in self._peers.items() if space >= Space.SHORT and peer in progress)
 
     def _stand_in(self, peer: NodeId, end: Index) -> bool:
-        """Return whether a follower that the quorum needs gets the entries up to `end`. If not, try a snapshot."""
+        """Return whether to send the entries up to `end` to a follower whose disk is full but which the quorum needs.
+
+        If the entries do not fit on the follower's disk, try to send a snapshot instead.
+        """
         fits = self._catch_ups[peer].has_approved(end) or self._backlog_fits(peer, end)
         if fits is False:
             self._offer_snapshot(peer, SNAPSHOT_PAUSE_FACTOR)
         return bool(fits)
 
     def _relieve(self, peer: NodeId) -> bool:
-        """Bring a follower up to date if that would free its disk. Return whether it gets entries for that."""
+        """Send a follower a snapshot or its missing entries if that would free space on its full disk.
+
+        Return whether the follower should get entries for this purpose.
+        """
         raft = self._raft
         catch_up = self._catch_ups[peer]
         progress = raft.progress[peer]
@@ -335,9 +403,11 @@ class Room:
             return catch_up.has_approved(end) or bool(self._backlog_fits(peer, end))
         if self.snapshot_bytes >= catch_up.capacity.data_mib << 20:
             return False
-        if self._offer_snapshot(peer, SNAPSHOT_PAUSE_FACTOR << catch_up.snapshots):  # in case they do not help
+        # The pause between snapshots doubles with each snapshot, in case the snapshots do not free the follower's disk.
+        if self._offer_snapshot(peer, SNAPSHOT_PAUSE_FACTOR << catch_up.snapshots):
             return False
-        # Unlike a snapshot, a backlog keeps its space if it does not help, so another needs data that has shrunk again.
+        # Unlike a snapshot, entries keep occupying the follower's disk if they fail to free it. So send entries again
+        # only if the data has shrunk since the last attempt.
         is_due = self._peers[peer] == Space.SHORT and self.snapshot_bytes < catch_up.relieved_bytes
         if is_due and progress.match < raft.log.last and self._backlog_fits(peer, raft.log.last):
             catch_up.relieved_bytes = self.snapshot_bytes
@@ -345,14 +415,15 @@ class Room:
         return False
 
     def _backlog_fits(self, peer: NodeId, end: Index) -> bool | None:
-        """Return whether a follower has room for the entries up to `end`, or None if that is not known yet."""
+        """Return whether the entries up to `end` fit on a follower's disk, or None if that is not known yet."""
         raft = self._raft
         catch_up = self._catch_ups[peer]
         progress = raft.progress[peer]
         if raft.log.term(progress.next - 1) is None:
             return False
         if raft.now - progress.last_reply_tick >= raft.config.election_ticks:
-            return None  # its report may be outdated
+            # The follower has not replied recently, so the capacity that it has reported may be outdated.
+            return None
         if catch_up.backlog is None or catch_up.backlog.after != progress.match:
             catch_up.backlog = _Backlog(raft, progress.match)
         if fits := catch_up.backlog.fits(end, catch_up.capacity.backlog_mib << 20 or SMALL_BACKLOG_BYTES):
@@ -360,7 +431,9 @@ class Room:
         return fits
 
     def _offer_snapshot(self, peer: NodeId, pause_factor: int) -> bool:
-        """Return whether a follower has room for a snapshot, and send one if that is due."""
+        """Return whether a snapshot fits on a follower's disk. If it fits and a snapshot is due,
+        request the transfer.
+        """
         raft = self._raft
         catch_up = self._catch_ups[peer]
         progress = raft.progress[peer]
@@ -378,7 +451,10 @@ class Room:
         return True
 
     def _keeps_up(self, peer: NodeId) -> bool:
-        """Return whether a follower replies, and stores entries. A stalled disk does not keep it from replying."""
+        """Return whether a follower has replied recently and has stored the entries up to `_due_index`.
+
+        Replies alone are not enough, because a follower with a stalled disk still replies.
+        """
         raft = self._raft
         progress = raft.progress[peer]
         return raft.now - progress.last_reply_tick < raft.config.election_ticks and progress.match >= self._due_index
@@ -390,7 +466,8 @@ class Room:
         flags = {peer: peer not in peers and self._keeps_up(peer) for peer in raft.progress}
         if stores.value_reached_by_quorum(raft, counts_itself, flags):
             return True
-        # A voter is not on record before its first reply, for which a new leader waits one election timeout.
+        # The leader does not know a voter's data directory before the voter's first reply, so `on_record` may still be
+        # False. A new leader counts such a voter for one election timeout.
         expected = {
             peer: flags[peer] and (progress.on_record or progress.store == UNKNOWN_STORE)
             for peer, progress in raft.progress.items()
@@ -398,7 +475,10 @@ class Room:
         return quorum.has_quorum(raft.conf, {**expected, raft.node_id: counts_itself and raft.on_record})
 
     def _awaits_reports(self) -> bool:
-        """Return whether this leader is too new to know its possible successors."""
+        """Return whether this leader was just elected, and some followers have yet to report their disk space and log.
+
+        Until then, the leader cannot tell which voters could take over from it.
+        """
         raft = self._raft
         is_new = raft.now - raft.leader_since < raft.config.election_ticks
         return is_new and not all(progress.acked_token and progress.match for progress in raft.progress.values())
@@ -412,7 +492,8 @@ class Room:
             for peer, progress in raft.progress.items()
             if peer in raft.conf.voters
             and progress.on_record
-            and progress.acked_token  # it has reported
+            # The voter must have replied to a heartbeat, because the reply reports its free disk space.
+            and progress.acked_token
             and self._peers.get(peer, 0) <= space_max
             and peer not in self.left_out
             and progress.state is ProgressState.REPLICATE

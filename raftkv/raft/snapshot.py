@@ -38,7 +38,8 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
         return
     if meta.index <= log.commit:
         raft.event("snapshot_ignored", peer=sender, detail=f"{meta.index} is behind commit {log.commit}")
-        replication.reply_append(raft, sender, log.commit)  # acknowledges all entries up to `log.commit`
+        # Acknowledge all entries up to `log.commit`.
+        replication.reply_append(raft, sender, log.commit)
         return
     if log.matches(meta.index, meta.term):
         # The log already contains the snapshot's entries. Keep the log, because it may also contain later entries (R10
@@ -48,7 +49,8 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
     else:
         if raft.role is not Role.FOLLOWER:
             raft.become_follower(raft.term, leader=0, why="a snapshot replaces the log")
-        log.restore(meta)  # discards all entries; the snapshot itself is installed later
+        # This call discards all entries. The snapshot itself is installed later.
+        log.restore(meta)
         # Add the snapshot's membership (`meta.conf`), but keep the earlier memberships too. They are still needed,
         # because the state machine stays at an older index until it has loaded the snapshot.
         raft.conf_history.add(meta.index, meta.conf)

@@ -19,10 +19,13 @@ class ProgressStatus:
     next: Index  # Raft's nextIndex
     state: str
     """One of "probe", "replicate" or "snapshot"."""
-    paused: bool  # True while the leader waits for an answer before sending more entries
-    inflight_appends: int  # the number of append messages that are not acknowledged yet
+    paused: bool
+    """True while the leader waits for a reply before sending more entries."""
+    inflight_appends: int
+    """The number of append messages that are not acknowledged yet."""
     inflight_bytes: int
-    pending_snapshot: Index  # the snapshot being sent covers at least this index; 0 if none is being sent
+    pending_snapshot: Index
+    """The snapshot that is being sent covers at least this index. It is 0 if no snapshot is being sent."""
     active: bool
     """Whether the follower has responded within the last election timeout."""
     learner: bool
@@ -41,7 +44,8 @@ class RaftStatus:
     id: NodeId
     role: Role
     term: Term
-    vote: NodeId  # Raft's votedFor; 0 if the node has not voted in this term
+    vote: NodeId
+    """Raft's votedFor, or 0 if the node has not voted in this term."""
     leader: NodeId
     """0 if no leader is known."""
     commit: Index
@@ -55,8 +59,10 @@ class RaftStatus:
     conf: ConfState  # the cluster's membership
     lead_transferee: NodeId
     """The voter that leadership is being transferred to; 0 if none."""
-    uncommitted_bytes: int  # the total size of the proposals that are not committed yet
-    disk_stalled: bool  # whether the current disk write is taking much longer than usual
+    uncommitted_bytes: int
+    """The total size of the proposals that are not committed yet."""
+    disk_stalled: bool
+    """Whether the current disk write is taking much longer than usual."""
     progress: dict[NodeId, ProgressStatus]
     """The replication state of each peer; empty unless this node is the leader."""
 

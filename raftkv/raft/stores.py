@@ -7,8 +7,8 @@ The manual calls it a registered data directory. Votes and acknowledgements from
 
 A disk that is rolled back as a whole keeps its id. So each node remembers the acknowledged position of each other
 store: the term and the log index that it has seen the store reach. That position is the store's *promise* (`Promise`).
-The node tells it to the store's node when they connect. A store that falls short of a promise is *lost*. Its node is
-not admitted until it has given the store a new id.
+When two nodes connect, each sends the other the promise that it remembers for the other's store. A store that falls
+short of a promise is *lost*. The node with a lost store is not admitted until it has given the store a new id.
 
 To see why this is safe, treat each (node, store) pair as a separate server in Raft's safety proof. A lost store is then
 a permanently failed server. The same node with a different store is a new server. Like any new server, the node joins
@@ -60,7 +60,8 @@ if TYPE_CHECKING:
 
 def is_on_record(raft: Raft, node: NodeId, store: Store) -> bool:
     """Return whether votes and acknowledgements of `node` count if it uses `store`."""
-    if not raft.store_records:  # the cluster is still being formed, or was formed by an older raftkv version
+    if not raft.store_records:
+        # The cluster is still being formed, or was formed by an older raftkv version.
         return True
     record = raft.store_records.get(node)
     return record is not None and record.store == store.id
@@ -82,7 +83,8 @@ def conf_changed(raft: Raft) -> None:
     raft.store_records = {record.node: record for record in raft.conf.stores}
     raft.on_record = is_on_record(raft, raft.node_id, raft.store)
     if raft.on_record:
-        # A cloned cluster returns to the usual rules when the stores of all voters are on record.
+        # A cluster that was copied to new disks returns to the usual quorum rules once the data directories of all
+        # voters are registered.
         raft.cloned_election = raft.cloned_election and not all(
             is_on_record(raft, peer, progress.store)
             for peer, progress in raft.progress.items()
@@ -100,7 +102,8 @@ def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
     progress = raft.progress.get(sender)
     if raft.role is not Role.LEADER or progress is None:
         return None
-    store = raft.sender_store  # the store from which the reply comes
+    # This is the data directory from which the reply comes.
+    store = raft.sender_store
     if progress.store != store:
         if progress.store == UNKNOWN_STORE:
             progress.store = store
@@ -119,20 +122,22 @@ def reset_progress(raft: Raft, peer: NodeId, store: Store) -> Progress:
     progress.store = store
     progress.on_record = is_on_record(raft, peer, store)
     raft.progress[peer] = progress
-    raft.append_due = True  # send appends with the next Ready
+    # Send appends with the next Ready.
+    raft.append_due = True
     return progress
 
 
 def value_reached_by_quorum(raft: Raft, own: int, values: Mapping[NodeId, int]) -> int:
-    """Return the greatest value that a quorum has reached, counting only stores that are on record.
+    """Return the greatest value that a quorum has reached, counting only nodes with a registered data directory.
 
-    After a cloned-cluster election, copied stores count too, but only for a value that every voter has reached.
+    After the cluster was copied to new disks (`raft.cloned_election`), the copied data directories count too, but only
+    for a value that every voter has reached.
 
     The values can be match indexes, heartbeat rounds, or activity flags (1 if the node responded recently).
 
     Args:
         own: the value of this node.
-        values: the values of all other members, including those whose store does not count.
+        values: the values of all other members, including those whose data directory does not count.
     """
     counted_values = {peer: value for peer, value in values.items() if raft.progress[peer].on_record}
     if raft.on_record:
@@ -149,26 +154,34 @@ def value_reached_by_quorum(raft: Raft, own: int, values: Mapping[NodeId, int]) 
 
 
 def vote_result(raft: Raft) -> tuple[VoteResult, bool]:
-    """Return the current result of the election, and whether it was won as a cloned-cluster election."""
+    """Return the current result of the election, and whether it is a unanimous win that needs
+    copied data directories.
+    """
     candidacy = raft.candidacy
     if raft.store_records:
         result, cloned_election = _result_on_record(raft, raft.conf, on_record=raft.on_record)
     else:
         result = quorum.vote_result(raft.conf, candidacy.votes)
         cloned_election = False
-    if candidacy.uncommitted_conf is not None:  # the candidate must win under both conf states; see `uncommitted_conf`
-        # `on_record=True` allows a win by majority. Each vote is still checked against that conf state's records.
+    # The candidate must win under both the current and the uncommitted conf state. The function `uncommitted_conf`
+    # explains why.
+    if candidacy.uncommitted_conf is not None:
+        # `on_record=True` allows a win by majority even if this node's data directory is not registered. Each vote
+        # still counts only if `uncommitted_conf` registers the voter's data directory.
         uncommitted_result, _ = _result_on_record(raft, candidacy.uncommitted_conf, on_record=True)
         result = quorum.joint_result(result, uncommitted_result)
     return result, cloned_election
 
 
 def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[VoteResult, bool]:
-    """Return the result under the store records of `conf`, and whether it is the win of a cloned-cluster election.
+    """Return the election result, given the data directories that `conf` registers.
+
+    The second value is True for a *cloned-cluster election*: a unanimous win that needs the votes of copied data
+    directories.
 
     Args:
-        on_record: whether this node's store is the recorded one. If not, only a cloned-cluster election can elect this
-            node.
+        on_record: whether this node's data directory is the registered one. If not, only a cloned-cluster election can
+            elect this node.
     """
     votes = raft.candidacy.votes
     voter_stores = raft.candidacy.stores
@@ -183,7 +196,8 @@ def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[
         votes_including_copies = {
             voter: granted
             for voter, granted in votes.items()
-            if _descends_from(voter_stores[voter], records.get(voter, 0))  # the store id 0 means unknown
+            # For a voter without a record, the lookup gives the id 0, which stands for an unknown data directory.
+            if _descends_from(voter_stores[voter], records.get(voter, 0))
         }
         # `outgoing` holds the old voters during joint consensus.
         if quorum.unanimous({*conf.voters, *conf.outgoing}, votes_including_copies) is VoteResult.WON:
@@ -222,10 +236,10 @@ def records_for_change(raft: Raft, change: ConfChange) -> tuple[StoreRecord, ...
 
 
 def current_record(raft: Raft, node: NodeId) -> StoreRecord | None:
-    """Return the leader's up-to-date record of the store of `node`, or None if the store is unknown.
+    """Return the leader's up-to-date record of the data directory of `node`, or None if the directory is unknown.
 
-    A record consists of the node's id, the store's id, and the last committed index known to be durable in that store.
-    Entries beyond it do not count, because another leader may remove them before the record is committed.
+    A record consists of the node's id, the directory's id, and the last committed index known to be durable in that
+    directory. Later entries do not count, because another leader may remove them before the record is committed.
     """
     if node == raft.node_id:
         return StoreRecord(node, raft.store.id, min(raft.log.stable, raft.log.commit)) if raft.store.id else None
@@ -236,19 +250,25 @@ def current_record(raft: Raft, node: NodeId) -> StoreRecord | None:
 
 
 def remember_promise(raft: Raft, store: StoreId, term: Term, last: Index) -> None:
-    """Remember that `store` has durably reached `term`, and has the committed entries up to `last`."""
+    """Remember that the data directory `store` has durably reached `term` and the committed entries up to `last`."""
     known = raft.promises.get(store, Promise())
     raft.promises[store] = Promise(store, max(known.term, term), max(known.last, last))
 
 
 def remember_progress(raft: Raft, progress: Progress) -> None:
-    """Remember what a follower has acknowledged to this leader. A later leader may truncate what is not committed."""
+    """Remember the term and the log index that a follower has acknowledged to this leader.
+
+    Only committed entries count, because a later leader may truncate the others.
+    """
     if progress.match:
         remember_promise(raft, progress.store.id, raft.term, min(progress.match, raft.log.commit))
 
 
 def promise_of(raft: Raft, peer: NodeId) -> Promise:
-    """Return the recorded store of `peer`, and what this node has seen it promise. The id is 0 without a record."""
+    """Return the registered data directory of `peer`, with the term and log index that it is known to have reached.
+
+    If `peer` has no registered data directory, the result has the store id 0.
+    """
     record = raft.store_records.get(peer)
     if record is None:
         return Promise()
@@ -264,12 +284,13 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
     `store`, `term` and `last` (the last durable index) are reported by the peer. `blank` means that the peer is joining
     without knowing the cluster's initial conf state.
     """
-    if not store.id:  # the peer runs an older version, which reports no store
+    if not store.id:
+        # The peer runs an older version, which reports no store.
         return
     # A peer can replay the log from index 1 only if its initial conf state equals the cluster's. If a peer starts with
-    # an empty store, its initial conf state lists `founders` (the members that must agree to form a new cluster). But
-    # if an older raftkv version formed this cluster, the cluster's initial conf state lists no founders. In such a
-    # cluster, a peer with an empty log therefore needs a snapshot.
+    # an empty data directory, its initial conf state lists `founders` (the members that must agree to form a new
+    # cluster). But if an older raftkv version formed this cluster, the cluster's initial conf state lists no founders.
+    # In such a cluster, a peer with an empty log therefore needs a snapshot.
     formed_by_older_version = raft.log.first == 1 and raft.log.commit and not raft.conf_at(0).founders
     if blank or (last == 0 and formed_by_older_version):
         raft.stores_needing_snapshot.add(store.id)
@@ -278,8 +299,9 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
     progress = raft.progress.get(peer)
     if progress is None:
         return
-    # A peer in a later term may have truncated uncommitted entries for a newer leader. The greeting may also be an old
-    # one that was delayed; then the reset costs one probe.
+    # A peer in a later term is exempt from this check, because it may have truncated uncommitted entries for a newer
+    # leader. The peer's report may also be an old one that was delayed. Resetting the peer's progress is then
+    # unnecessary, but costs only one probe.
     lacks_entries = progress.store.id == store.id and term <= raft.term and last < progress.match
     if lacks_entries or progress.store.id not in (0, store.id):
         reset_progress(raft, peer, store)

@@ -33,7 +33,9 @@ if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
 CATCH_UP_TICKS = 5
-"""The default heartbeat interval. With a longer one, skipped followers also catch up in between."""
+"""Followers that the leader has skipped get their missing entries at least once in this many ticks. This equals the
+default heartbeat interval. With a longer interval, they also catch up between heartbeats.
+"""
 
 
 class ThriftyReplication:
@@ -53,19 +55,26 @@ class ThriftyReplication:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._preferred: tuple[NodeId, ...] = ()  # these followers plus the leader form a majority; may be empty
-        self._required_peers: set[NodeId] = set()  # followers that must get the next append
-        self._all_required = True  # the next append goes to all followers
-        self._has_skipped_entries = False  # some followers have not been sent the newest entry yet
-        self._has_skipped_heartbeats = False  # since the last tick, a heartbeat round for reads left out some followers
+        # The followers that form a majority with the leader. The tuple may be empty.
+        self._preferred: tuple[NodeId, ...] = ()
+        # The followers that must get the next append.
+        self._required_peers: set[NodeId] = set()
+        # True if the next append goes to all followers.
+        self._all_required = True
+        # True if some followers have not been sent the newest entry yet.
+        self._has_skipped_entries = False
+        # True if a heartbeat round for reads has left out some followers since the last tick.
+        self._has_skipped_heartbeats = False
         self.last_index_sent_to_all: Index = 0
         """The leader's last log index at the latest broadcast to all followers. A follower that has not been sent the
         entry at this index is catching up, and is never skipped."""
-        self._last_at_tick: Index = 0  # the end of the log at the last tick
-        self._required_match = 0  # a follower stays preferred if its `match` reaches this by the next tick
+        # The leader's last log index at the previous tick.
+        self._last_at_tick: Index = 0
+        # A follower stays in `_preferred` only if its `match` reaches this index by the next tick.
+        self._required_match = 0
 
     def reset(self) -> None:
-        """Forget the preferred followers. Called when this node becomes leader."""
+        """Forget which followers get new entries first. This is called when this node becomes leader."""
         self._preferred = ()
         self._required_peers.clear()
         self._all_required = True
@@ -75,9 +84,11 @@ class ThriftyReplication:
 
     def include_in_next_append(self, peer: NodeId) -> None:
         """Include `peer` in the next append, because one of its clients is waiting for the newest entries."""
-        if self._has_skipped_entries or self._preferred:  # followers have been skipped, or may be skipped
+        # The request matters only if the leader has skipped followers or may skip them.
+        if self._has_skipped_entries or self._preferred:
             self._required_peers.add(peer)
-            self._raft.append_due = True  # send appends with the next Ready
+            # Send appends with the next Ready.
+            self._raft.append_due = True
 
     def send_next_append_to_all(self) -> None:
         """Skip no follower in the next append."""
@@ -153,7 +164,8 @@ class ThriftyReplication:
                 or progress.match < commit
                 or progress.state is not ProgressState.REPLICATE
                 or progress.paused
-                or not progress.on_record  # its data directory was replaced, so its acknowledgements do not count
+                # If a follower's data directory was replaced, its acknowledgements do not count.
+                or not progress.on_record
             ):
                 return False
         return True
@@ -161,12 +173,14 @@ class ThriftyReplication:
     def commit_advanced(self) -> None:
         """If no followers are preferred, choose voters that have the newly committed entry."""
         raft = self._raft
-        if self._preferred or not raft.config.thrifty_bytes_max:  # a limit of 0 disables thrifty replication
+        # A limit of 0 disables thrifty replication.
+        if self._preferred or not raft.config.thrifty_bytes_max:
             return
         progress = raft.progress
         commit = raft.log.commit
         followers_needed = quorum.quorum_size(len(raft.conf.voters)) - 1
-        # `on_record`: the voter's data directory has not been replaced, so its acknowledgements count.
+        # Choose only voters that are `on_record`: they still use their registered data directories, so their
+        # acknowledgements count.
         up_to_date_voters = [
             peer
             for peer in raft.conf.voters
@@ -178,7 +192,9 @@ class ThriftyReplication:
     def tick(self) -> None:
         """Send skipped followers their missing entries, and stop preferring followers that have fallen behind."""
         raft = self._raft
-        # New entries have come, and those of the last tick are committed. A heartbeat wakes all followers anyway.
+        # Writes are flowing if entries were appended since the last tick and all earlier entries are committed. The
+        # skipped followers then wait for their entries until the next heartbeat, which wakes them anyway, or for at
+        # most `CATCH_UP_TICKS`.
         is_flowing = self._last_at_tick <= raft.log.commit and self._last_at_tick < raft.log.last
         is_due = (raft.heartbeat_elapsed + 1) % min(raft.config.heartbeat_ticks, CATCH_UP_TICKS) == 0
         self._last_at_tick = raft.log.last
@@ -187,7 +203,8 @@ class ThriftyReplication:
             self.send_next_append_to_all()
         if self._has_skipped_heartbeats:
             self._has_skipped_heartbeats = False
-            if raft.reads.has_rounds:  # reads are still unconfirmed, so send a heartbeat to all followers
+            if raft.reads.has_rounds:
+                # Reads are still unconfirmed, so send a heartbeat to all followers.
                 raft.heartbeat_due = True
         progress = raft.progress
         if self._preferred and (
@@ -196,6 +213,6 @@ class ThriftyReplication:
         ):
             self._preferred = ()
         # Set the index that a preferred follower must reach by the next tick. Normally this is the commit index. But if
-        # a preferred follower is dead, the commit index stops advancing, and the dead follower would pass the check.
-        # So while the others are skipped, require the last entry instead.
+        # a preferred follower is dead, the commit index stops advancing, and the dead follower would pass the check. So
+        # while the other followers are skipped, require the last entry instead.
         self._required_match = raft.log.last if self._has_skipped_entries else raft.log.commit

@@ -5,8 +5,9 @@ began. Meanwhile it accepts no proposals, so that the target can catch up. It th
 campaigns in a later term. For each of these two steps, the leader allows one election timeout, plus the time that the
 voters need to write their votes to disk. After that, it aborts the transfer and keeps leading.
 
-`TimeoutNow` cannot be taken back. A target that hangs would obey it on waking, and its new term would depose a leader
-that has long given up the transfer. So the leader sends and repeats it only in response to a reply from the target.
+`TimeoutNow` cannot be taken back. A target that hangs would obey the message on waking, and its new term would depose a
+leader that abandoned the transfer long ago. So the leader sends and repeats the message only in response to a reply
+from the target.
 
 `raft.lead_transferee` is the target of the current transfer, or 0 if there is none.
 
@@ -50,7 +51,8 @@ def start(raft: Raft, target: NodeId, why: str = "") -> None:
     # transfers are refused.
     if raft.conf.founders:
         raise InvalidTransferee(target, "cannot lead yet: the cluster is still being formed")
-    # A store that is not on record may lack votes and entries that the voter has promised to keep.
+    # A data directory that is not registered may lack votes that the voter has cast and entries that it has
+    # acknowledged.
     if not raft.progress[target].on_record:
         raise InvalidTransferee(target, "cannot lead: its data directory is not registered")
     if target in raft.room.left_out:
@@ -59,23 +61,25 @@ def start(raft: Raft, target: NodeId, why: str = "") -> None:
         abort(raft)
     raft.lead_transferee = target
     raft.transfer_elapsed = 0
-    raft.event("transfer_started", peer=target, detail=why)  # for logging
-    # A reply that is already in flight echoes an earlier token, so it cannot pass for an answer to the next round.
+    raft.event("transfer_started", peer=target, detail=why)
+    # Require a reply to the next heartbeat round. A reply that is already in flight echoes an earlier sequence number
+    # (`token`), so it does not count.
     raft.transfer_token = raft.heartbeat_token + 1
     raft.request_heartbeat()
-    raft.progress[target].paused = False  # send the missing entries even if a reply from the target is outstanding
+    # Send the missing entries even if a reply from the target is outstanding.
+    raft.progress[target].paused = False
     # *Thrifty* replication sends an append to only a majority at first, which might leave out the target.
     raft.thrifty.send_next_append_to_all()
 
 
 def on_target_reply(raft: Raft) -> None:
-    """Send `TimeoutNow` to the target if it has the whole log, and has answered a heartbeat of this transfer."""
+    """Send `TimeoutNow` to the target if it has the whole log and has answered a heartbeat sent during the transfer."""
     progress = raft.progress[raft.lead_transferee]
     if progress.match != raft.log.last or progress.acked_token < raft.transfer_token:
         return
     if raft.transfer_token:
-        # The election gets a timeout of its own. Otherwise a target that is far away or wakes late would be told to
-        # campaign just before the abort.
+        # Restart the transfer's timer, so that the election gets a full timeout. Otherwise a target that is far away or
+        # wakes late would be told to campaign just before the transfer is aborted.
         raft.transfer_token = 0
         raft.transfer_elapsed = 0
     raft.send(raft.lead_transferee, TimeoutNow(raft.term, raft.log.last))
@@ -103,8 +107,8 @@ def abort(raft: Raft) -> None:
 def hand_over(raft: Raft, why: str, among: Collection[NodeId] | None = None) -> None:
     """Step down, and send `TimeoutNow` to the voter that has been sent the most entries.
 
-    This does not wait for an answer from that voter. If the voter obeys late, it only reaches the next term, which
-    deposes no leader that was elected meanwhile.
+    This does not wait for a reply from that voter. If the voter campaigns late, its campaign only reaches the next
+    term, so it cannot depose a leader that was elected meanwhile.
 
     Args:
         raft: the leader.
@@ -116,7 +120,8 @@ def hand_over(raft: Raft, why: str, among: Collection[NodeId] | None = None) -> 
         for peer, progress in raft.progress.items()
         if peer in (raft.conf.voters if among is None else among)
         and progress.on_record
-        and progress.state is ProgressState.REPLICATE  # the peer's log is known to match the leader's
+        # In the state REPLICATE, the peer's log is known to match the leader's.
+        and progress.state is ProgressState.REPLICATE
     ]
     if successors:
         # Choose by the last entry sent, not the last entry acknowledged, because the entries in flight arrive before

@@ -55,12 +55,15 @@ class Entry:
 
 
 class EntryMark(NamedTuple):
-    """Identifies an entry without relying on log matching, which a rolled-back disk can break."""
+    """Identifies a log entry by its index, its term and a checksum of its data.
+
+    The index and the term alone are not enough, because a rolled-back disk can break Raft's log matching property.
+    """
 
     log_index: Index = 0
     term: Term = 0
     checksum: int = 0
-    """Of the entry's data; 0 if unknown."""
+    """The checksum of the entry's data, or 0 if it is unknown."""
 
     @classmethod
     def of(cls, entry: Entry) -> EntryMark:
@@ -68,7 +71,7 @@ class EntryMark(NamedTuple):
 
 
 class TermStart(NamedTuple):
-    """The mark of a term's first entry, and the term of the entry before it."""
+    """The index, term and checksum of a term's first entry, and the term of the entry before it."""
 
     log_index: Index
     term: Term
@@ -77,7 +80,7 @@ class TermStart(NamedTuple):
 
     @property
     def marks(self) -> tuple[EntryMark, EntryMark]:
-        """The entries on both sides of the boundary."""
+        """The `EntryMark` of the previous term's last entry, and that of this term's first entry."""
         return EntryMark(self.log_index - 1, self.previous_term), EntryMark(self.log_index, self.term, self.checksum)
 
 
@@ -134,15 +137,20 @@ class StoreRecord(NamedTuple):
 
 
 class Promise(NamedTuple):
-    """The least that a store must hold for ever, because another node has seen it there."""
+    """The term and the log index that another node has seen a data directory reach.
+
+    The directory must never fall behind them.
+    """
 
     store: StoreId = 0
     term: Term = 0
     last: Index = 0
-    """The last of the committed entries that the store has acknowledged."""
+    """The index of the last committed entry that the data directory has acknowledged."""
 
     def is_broken_by(self, store: Store, term: Term, last: Index) -> bool:
-        """Return whether this promise is that of `store`, whose term or last durable index falls short of it."""
+        """Return whether `store` is the data directory described here, and its `term` or `last` index has fallen
+        behind.
+        """
         return self.store == store.id and (term < self.term or last < self.last)
 
 
@@ -171,16 +179,20 @@ class ConfState:
     joining: tuple[NodeId, ...] = ()
     """Learners that are promoted to voters automatically once they have caught up."""
     stores: tuple[StoreRecord, ...] = ()
-    """The store of each voter. If a voter uses a different store, its votes and acknowledgements are ignored. The tuple
-    is empty while the cluster is being formed, or if an older version formed the cluster. If the tuple is empty, every
-    store is accepted."""
+    """The registered data directory of each voter. If a voter uses a different directory, its votes and
+    acknowledgements are ignored. The tuple is empty while the cluster is being formed, or if an older version formed
+    the cluster. If the tuple is empty, every data directory is accepted.
+    """
     founders: tuple[NodeId, ...] = ()
     """A fixed majority of the initial members. While the cluster is being formed, every election and every commit needs
     all of them. Afterwards the tuple is empty. See `raftkv.raft.automatic_changes`."""
     copies_needed: int = 0
-    """Usually 0. If a cluster is formed with only two of its three members present, it starts with a single voter.
-    Until the others are promoted, an entry commits only when this many nodes have it, counting learners.
-    See `raftkv.raft.automatic_changes`."""
+    """The number of nodes, counting learners, that must have an entry before it commits. Usually this is 0, for no such
+    requirement.
+
+    It is set if a cluster is formed with only two of its three members present. The cluster then has a single voter
+    until the other members are promoted. See `raftkv.raft.automatic_changes`.
+    """
 
     @property
     def joint(self) -> bool:
@@ -224,14 +236,18 @@ class ConfChangeKind(enum.IntEnum):
     """Adds a learner, or demotes an existing voter."""
     REMOVE = 2
     JOIN = 3
-    """Adds a learner, which the leader promotes when the learner has caught up. A voter that has lost its store also
-    rejoins in this way."""
+    """Adds a learner, which the leader promotes when the learner has caught up. A voter that has lost its data
+    directory also rejoins in this way.
+    """
 
 
-_CHANGE_COUNT = struct.Struct(">H")  # the number of changes, or of store records
+# This format encodes the number of changes, or the number of store records.
+_CHANGE_COUNT = struct.Struct(">H")
 _CHANGE = struct.Struct(">BQ")  # kind, node
-_STORE = struct.Struct(">QQQ")  # the fields of a `StoreRecord`
-_WITH_STORES = 1 << 15  # this bit of the change count means that store records follow
+# This format encodes the fields of a `StoreRecord`.
+_STORE = struct.Struct(">QQQ")
+# This bit of the change count means that store records follow.
+_WITH_STORES = 1 << 15
 CHANGES_MAX = 64
 """How many nodes one `ConfChange` may name; decoding fails if there are more."""
 

@@ -12,6 +12,7 @@ _T = TypeVar("_T")
 def value_class(cls: type[_T]) -> type[_T]:
     """Like `dataclass(frozen=True, slots=True)`, but only the type checker forbids assignments.
 
-    A frozen dataclass takes four times as long to create, which was 5% of the nodes' time for a single put.
+    An instance of a frozen dataclass takes four times as long to create. Creating such instances took 5% of the time
+    that the nodes spend on a single put.
     """
     return dataclass(slots=True, unsafe_hash=True)(cls)
