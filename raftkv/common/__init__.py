@@ -1,1 +1,1 @@
-"""Small modules that several packages share, the SDK and the nodes among them. None is public."""
+"""Small modules that are shared by several packages, including the SDK and the server. None of them is public."""

@@ -1,4 +1,4 @@
-"""Capped exponential backoff, for everything that tries again."""
+"""Capped exponential backoff for retries."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ class Backoff(NamedTuple):
     max_s: float
     factor: float = 2.0
     jitter: float = 0.0
-    """The share of a pause that is random, so that callers who failed together do not try again together."""
+    """The fraction of a pause that is random, so that callers that failed together do not retry together."""
 
     def pause_s(self, earlier: int, chance: float | None = None) -> float:
-        """Return the pause that follows `earlier` others. `chance` is from [0, 1), and is drawn here if not given."""
+        """Return the length of the next pause, given that `earlier` pauses have preceded it.
+
+        `chance` is the random number in [0, 1) for the jitter. If it is None, this method draws one.
+        """
         # Without a limit on the exponent, the power would overflow in a long outage.
         bound_s = min(self.max_s, self.first_s * self.factor ** min(earlier, 64))
         if not self.jitter:

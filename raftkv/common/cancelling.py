@@ -19,6 +19,10 @@ def being_cancelled() -> bool:
 
 
 def cancellation_count() -> int:
-    """Return the number of such requests. A user's task that cleans up after one may still make calls."""
+    """Return the number of pending cancellation requests of the current task.
+
+    A user's task may still make calls while it cleans up after a cancellation. Comparing two counts shows whether a new
+    request has arrived in between.
+    """
     task = asyncio.current_task()
     return 0 if task is None else task.cancelling()

@@ -9,25 +9,27 @@ from __future__ import annotations
 from typing import Final, Literal, NamedTuple
 
 MANUAL_PAGE: Final = "operate/troubleshooting"
-"""The page of the manual that has each condition's anchor."""
+"""The page of the manual that explains the conditions. Each `Condition.anchor` names a section of this page."""
 
 
 class Condition(NamedTuple):
-    """A row of `CONDITIONS`."""
+    """A state of a node or cluster that an operator should know about, with its remedy. See `CONDITIONS`."""
 
     name: str
     severity: Literal["critical", "warning", "note"]
-    """Critical if requests fail or data is at risk now."""
+    """The severity is "critical" if requests fail or data is at risk now."""
     summary: str
     remedy: str
-    """Commands are in backticks. NAME stands for the name of the member concerned."""
+    """What the operator should do. Commands are in backticks, and NAME stands for the name of the affected member."""
     anchor: str
     alert_delay_s: int = 0
-    """How long the condition may last in normal operation, as during a restart. Its alert waits that long."""
+    """The time for which the condition may last in normal operation, for example during a restart. The condition's
+    alert fires only after this time.
+    """
     reason: str = ""
-    """The reason for not serving that this row stands for, if any."""
+    """If the condition means that a node is not serving, the reason that the node reports for that. Otherwise empty."""
     alarm: str = ""
-    """The alarm that this row stands for, if any."""
+    """The name of the alarm that this condition represents, such as "NOSPACE", or empty if there is none."""
 
     @property
     def manual(self) -> str:
@@ -40,7 +42,7 @@ _COMPACT: Final = "`raftkv compact REVISION --if-needed` with the revision from 
 
 # fmt: off
 _ROWS: Final = (
-    # Alarms. Every member reports them.
+    # These conditions represent alarms, which every member reports.
     Condition(
         "nospace", "critical", "The NOSPACE alarm is active, so the cluster refuses writes that need space.",
         "If disks are full, free space on them, and the alarm clears itself. Otherwise raise --quota-backend-bytes, "
@@ -58,7 +60,7 @@ _ROWS: Final = (
         "then run `raftkv alarm disarm`.",
         "lost-writes", alarm="LOST_WRITES",
     ),
-    # Reasons for not serving.
+    # These conditions represent the reasons for which a node does not serve clients.
     Condition(
         "starting", "warning", "The node has not finished starting.",
         "Wait. If this persists, read the node's log.",
@@ -135,7 +137,7 @@ _ROWS: Final = (
         "lacks. To reuse the machine, empty its data directory and run `raftkv node` with --join.",
         "a-node-has-other-data", 300, reason="not a member",
     ),
-    # The node may still serve.
+    # A node may still serve clients under the following conditions.
     Condition(
         "election_withheld", "critical", "The node withholds its vote, because it lacks committed log entries.",
         f"Start the members that are down. If their data is lost, stop all nodes and run {RECOVER}.",
@@ -260,6 +262,8 @@ _NOTE_ROWS: Final = (
 CONDITIONS: Final = {row.name: row for row in _ROWS}
 """All conditions by name. A newer node may report a name that is not here."""
 NOTES: Final = {row.name: row for row in _NOTE_ROWS}
-"""States that may need nobody. They have no metric and no alert, and only `raftkv doctor` shows them."""
+"""States that may need no action from an operator. They have no metric and no alert, and only `raftkv doctor` shows
+them.
+"""
 BY_REASON: Final = {row.reason: row for row in _ROWS if row.reason}
 BY_ALARM: Final = {row.alarm: row for row in _ROWS if row.alarm}

@@ -1,4 +1,4 @@
-"""Tells raftkv's own context variables from those of the user's program."""
+"""Distinguishes raftkv's own context variables from those of the user's program."""
 
 from __future__ import annotations
 

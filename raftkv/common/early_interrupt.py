@@ -15,14 +15,17 @@ def run_interruptibly(
     main: Coroutine[Any, Any, R],
     on_start: Callable[[], None] = lambda: None,
 ) -> R:
-    """Run `main` with `asyncio.run` or `Runner.run`. Raise KeyboardInterrupt even if Ctrl-C comes before it starts.
+    """Run `main` by calling `run`, and raise KeyboardInterrupt even if a Ctrl-C arrives before `main` starts.
 
-    asyncio resets its count of interrupts after installing its handler, so it reports a Ctrl-C between those two steps
-    as CancelledError. Nothing else can cancel the task that early. `on_start` runs in the task, before `main`.
+    `run` is `asyncio.run` or `Runner.run`. asyncio resets its count of interrupts after installing its signal handler,
+    so it reports a Ctrl-C between those two steps as CancelledError. Nothing else can cancel the task that early.
+    `on_start` runs in the task, before `main`.
     """
 
     async def start() -> R:
-        if inspect.getcoroutinestate(main) == inspect.CORO_CLOSED:  # an interrupted run has left this task behind
+        if inspect.getcoroutinestate(main) == inspect.CORO_CLOSED:
+            # A Ctrl-C ended `run` before this task started. The task was left on the event loop, but `main` is already
+            # closed.
             raise asyncio.CancelledError
         on_start()
         return await main

@@ -1,4 +1,4 @@
-"""Makes files and directories durable. All of raftkv's own syncs go through here; LevelDB does its own."""
+"""Makes files and directories durable. raftkv syncs only through this module, but LevelDB syncs its own files."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
 def sync_descriptor(descriptor: int) -> None:
     """Make an open file or directory survive a power cut. Raises OSError if that fails."""
     os.fsync(descriptor)
-    if sys.platform == "darwin":  # there, fsync leaves the data in the drive's cache
+    # On macOS, fsync leaves the data in the drive's cache, so F_FULLFSYNC is needed too.
+    if sys.platform == "darwin":
         import fcntl
 
         try:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
         except OSError as error:
-            if error.errno not in _UNSUPPORTED:  # network file systems offer no more than fsync
+            # Ignore the error if F_FULLFSYNC is unsupported, as on network file systems, which offer no more than
+            # fsync.
+            if error.errno not in _UNSUPPORTED:
                 raise
 
 

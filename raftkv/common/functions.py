@@ -1,4 +1,7 @@
-"""Recognizes functions whose body does not run during the call, so that a decorator around them protects nothing."""
+"""Recognizes functions whose body does not run when they are called, such as generator functions.
+
+A decorator that guards the call of such a function does not guard its body.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ async def _async_manager() -> AsyncIterator[None]:
     yield
 
 
-# All functions that one of contextlib's decorators returns have the same code.
+# All functions that `contextmanager` returns share one code object, and so do all that `asynccontextmanager` returns.
+# The code object therefore identifies a context manager function.
 _MANAGER_CODES: Final = (_manager.__code__, _async_manager.__code__)
 _MANAGER_CLASSES: Final = (type(_manager()), type(_async_manager()))
 
@@ -34,7 +38,8 @@ def deferring_kind(function: Callable[..., Any]) -> str | None:
     while isinstance(function, functools.partial):
         function = function.func
     for candidate in (function, type(function).__call__):
-        # A decorator around a generator may exhaust it, so only the outermost function counts.
+        # Do not unwrap decorators for this check. A decorator around a generator function may run the generator to its
+        # end during the call, so only the outermost function counts.
         if is_generator(candidate):
             return "a generator"
         if is_manager(inspect.unwrap(candidate, stop=is_manager)):
@@ -43,7 +48,10 @@ def deferring_kind(function: Callable[..., Any]) -> str | None:
 
 
 def warn_if_deferring(function: Callable[..., Any], consequence: str) -> None:
-    """Warn if `function` is a generator or a context manager. It may be wrapped in something that runs it at once."""
+    """Warn if `function` is a generator function or a context manager function, whose body runs only after the call.
+
+    This is not an error, because `function` may be wrapped in something that runs the body at once.
+    """
     if kind := deferring_kind(function):
         warnings.warn(f"raftkv: {function!r} is {kind}, so {consequence}", RuntimeWarning, stacklevel=4)
 
@@ -54,7 +62,11 @@ def is_generator(function: object) -> bool:
 
 
 def deferred_kind(result: object) -> str | None:
-    """Return what `result` is, if it is the body of a function that has yet to run. Otherwise return None."""
+    """Return "a coroutine", "a generator" or "a context manager" if `result` is a function body that has yet to run.
+
+    Otherwise return None. A generator expression does not count, and a context manager counts only if it comes from one
+    of contextlib's decorators.
+    """
     if inspect.iscoroutine(result):
         return "a coroutine"
     if inspect.isasyncgen(result) or (inspect.isgenerator(result) and result.gi_code.co_name != "<genexpr>"):

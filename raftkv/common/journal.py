@@ -6,11 +6,15 @@ import os
 from typing import Final
 
 PREFIXES: Final = {"critical": "<2>", "error": "<3>", "warning": "<4>", "info": "<6>", "debug": "<7>"}
-"""What a line begins with, by log level. The journal removes it."""
+"""The prefix that gives a line its priority, by log level. The journal removes the prefix."""
 
 
 def is_connected(descriptor: int) -> bool:
-    """Return whether a descriptor leads to the journal. The variable alone is inherited despite a redirection."""
+    """Return whether a descriptor leads to systemd's journal.
+
+    It is not enough that JOURNAL_STREAM is set, because a process inherits that variable even if its output is
+    redirected.
+    """
     try:
         status = os.fstat(descriptor)
     except OSError:
@@ -24,6 +28,6 @@ def prefix(descriptor: int, level: str) -> str:
 
 
 def as_error(text: str) -> str:
-    """Return text for stderr whose lines have the priority of an error, if stderr leads to the journal."""
+    """Prefix each line of `text` with the journal's priority for errors, if stderr leads to the journal."""
     start = prefix(2, "error")
     return "".join(start + line for line in text.splitlines(keepends=True))

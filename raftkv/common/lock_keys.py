@@ -1,4 +1,4 @@
-"""The keys in a lock's queue, and the transaction that adds one. The SDK and the nodes share these rules."""
+"""The keys in a lock's queue, and the transaction that adds such a key. The SDK and the nodes share these rules."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from raftkv._pb.kv_pb2 import Compare, RangeRequest, RequestOp, TxnRequest
 from raftkv.common.randomness import RANDOM
 
 IN_GRANT_BYTES_MAX: Final = 4096
-"""A lease grant joins a lock only if the name and the value together are at most this long. The node's transaction for
-that holds the name eleven times."""
+"""A request that grants a lease can also join a lock's queue, but only if the lock's name and value together have at
+most this many bytes. The transaction that the node builds for joining contains the name eleven times.
+"""
 
-# The ID of a lease that the SDK draws for a lock begins with 7cac, 7cad, 7cae or 7caf. No timestamp does, and only
-# one hash in 16,384.
+# The SDK marks the lease IDs that it generates for locks: in hexadecimal, they begin with 7cac, 7cad, 7cae or 7caf. No
+# ID that is a timestamp begins like that, and only one in 16,384 IDs that are hashes does.
 _MARK: Final = 0x7CAC >> 2
 _RANDOM_BITS: Final = 50
 
@@ -21,26 +22,28 @@ _LIKE_A_LEASE_ID = re.compile(rb"-?[0-9a-f]{14,16}")
 
 
 def new_lock_lease_id() -> int:
-    """Return a random ID with the mark of a lock's lease."""
+    """Return a random lease ID whose leading bits (`_MARK`) show that the lease belongs to a lock."""
     return _MARK << _RANDOM_BITS | RANDOM.getrandbits(_RANDOM_BITS)
 
 
 def has_lock_mark(lease: int) -> bool:
-    """Return whether this ID is like those of `new_lock_lease_id`."""
+    """Return whether a lease ID has the leading bits with which `new_lock_lease_id` marks the lease of a lock."""
     return lease >> _RANDOM_BITS == _MARK
 
 
 def contender_key(name: bytes, lease: int) -> bytes:
-    """Return the key with which a lease stands in the queue of `name`."""
+    """Return the key that represents the owner of `lease` in the queue of the lock `name`."""
     return b"%s/%x" % (name, lease)
 
 
 def named_lease(prefix: bytes, key: bytes, lease: int) -> int:
-    """Return the lease for which `key`, which has `lease`, may stand in the queue at `prefix` (`<name>/`), or 0.
+    """Return the lease ID at the end of `key`, if `key` may belong to the lock's queue at `prefix`. Otherwise return 0.
 
-    A contender's key ends in its lease's id. So do the keys of nested names, which count as in etcd, and some keys of
-    recipes, which do not. The result can differ from `lease`, because a put may have taken the key's lease away while
-    its owner still holds the lock.
+    `prefix` is `<name>/`, and `lease` is the lease that is attached to `key`. The result can differ from `lease`,
+    because a put may have detached the key's lease while the lease's owner still holds the lock.
+
+    The key of a holder or waiter ends in its lease's ID. So do the keys of locks with nested names, which count as part
+    of the queue, as in etcd. Some keys of recipes also end in a lease ID, but do not count.
     """
     path = key[len(prefix) - 1 :]
     last_segment = path.rpartition(b"/")[2]
@@ -50,11 +53,12 @@ def named_lease(prefix: bytes, key: bytes, lease: int) -> int:
         return lease
     if not _LIKE_A_LEASE_ID.fullmatch(last_segment):
         return 0
-    return (int(last_segment, 16) + 2**63) % 2**64 - 2**63  # a client may print a negative id without a sign
+    # Convert the ID to a signed 64-bit integer, because a client may have formatted a negative ID as unsigned.
+    return (int(last_segment, 16) + 2**63) % 2**64 - 2**63
 
 
 def is_contender(prefix: bytes, key: bytes, lease: int) -> bool:
-    """Return whether `key` certainly stands in the queue at `prefix`, because it has the lease that it names."""
+    """Return whether `key` certainly belongs to the lock's queue at `prefix`: it ends in the ID of its own `lease`."""
     return lease != 0 and named_lease(prefix, key, lease) == lease
 
 
@@ -66,7 +70,7 @@ def oldest_key_request(prefix: bytes) -> RangeRequest:
     )
 
 
-# Filling in a copy takes half as long as building the messages.
+# These messages are templates for `join_txn`. Filling in a copy takes half as long as building the messages anew.
 _OLDEST = RequestOp(request_range=oldest_key_request(b"/"))
 _JOIN = TxnRequest(
     compare=[Compare(target=Compare.CREATE, create_revision=0)],
@@ -76,9 +80,11 @@ _JOIN = TxnRequest(
 
 
 def join_txn(name: bytes, lease: int, value: bytes, *, if_free: bool) -> TxnRequest:
-    """Return a transaction that puts a contender's key, or else reads it, and then reads the oldest key.
+    """Return the transaction with which the owner of `lease` joins the queue of the lock `name`.
 
-    The key is put if it does not exist yet. With `if_free`, the whole directory must be empty.
+    The transaction puts the contender's key if that key does not exist yet. With `if_free`, it puts the key only if no
+    key at all exists under `<name>/`. If it does not put the key, it reads the key instead. In both cases, it then
+    reads the oldest key of the queue.
     """
     key = contender_key(name, lease)
     start = name + b"/"

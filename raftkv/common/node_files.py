@@ -1,7 +1,8 @@
-"""The names of all files that any release of a node writes, and the check of a directory that no node has used yet.
+"""The names of all files that any release of a node writes, and a check that a new node overwrites no user's file.
 
-The docstring of `raftkv.storage` says what each file is for. The names are here because a local cluster, which may not
-import that package, also removes data directories. A file whose name is missing here is never cleaned up.
+The docstring of `raftkv.storage` says what each file is for. The names are in this module because the code for local
+clusters also removes data directories, and is not allowed to import `raftkv.storage`. A file whose name is missing here
+is never cleaned up.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ REPLACED_NAME = f"replaced-{_TIME}-{RANDOM_SUFFIX}"
 STAGING_NAME = f"raftkv-restoring-{RANDOM_SUFFIX}"
 
 DATABASE = Names(rf"CURRENT|LOCK|LOG|LOG\.old|MANIFEST-{_FILE_NUMBER}|{_FILE_NUMBER}\.(log|ldb|sst|dbtmp)")
-"""In the directory of a LevelDB."""
+"""The names of the files in the directory of a LevelDB database."""
 SNAPSHOTS = Names(rf"{_INDEX_AND_TERM}\.(snap|tmp)")
 INCOMING = Names(rf"{_INDEX_AND_TERM}-[0-9a-f]{{16}}\.(part|offset|list)")
 TRANSFERS = Names(folders={"snapshots": SNAPSHOTS, "incoming": INCOMING}, fixed=("snapshots", "incoming"))
@@ -38,20 +39,21 @@ STORE = LOG_MARKERS | Names(
     {"log": DATABASE, STATE_NAME: DATABASE, "uncut-state": DATABASE},
     fixed=("log", "state-1"),
 )
-"""The entries of a data directory that belong to one log, and so are moved or removed together."""
+"""The files and folders of a data directory that belong to one Raft log, and so are moved or removed together."""
 
 LOG_COPY = Names(r"log\.watermark(\.tmp)?", {"log": DATABASE, r"state-00\.tmp": DATABASE})
 RECOVERY_COPIES = Names(folders={_NUMBER: LOG_COPY})
-"""In the folder to which a recovery copies the logs that it reads."""
+"""The names inside the folder to which a recovery copies the logs that it reads."""
 
-# Versions up to 0.8.0 moved the folders of a discarded store into state-0.tmp, and then removed that.
+# Versions up to 0.8.0 moved the folders of discarded data into state-0.tmp, and then removed state-0.tmp. So these
+# names may be left over in that folder.
 _DISCARDED = Names(folders={**STORE.folders, **TRANSFERS.folders, rf"(state-0{{1,4}}|{STATE_NAME})\.tmp": DATABASE})
 COPY = (
     DATABASE
     | Names(rf"{_FILE_NUMBER}\.log\.whole|table|MANIFEST-0", {"state": DATABASE, "copies": RECOVERY_COPIES})
     | _DISCARDED
 )
-"""In state-0.tmp to state-0000.tmp, which hold temporary copies of databases."""
+"""The names inside the folders state-0.tmp to state-0000.tmp, which hold temporary copies of databases."""
 SCRATCH = Names(folders={r"state-0{1,4}\.tmp": COPY, rf"{STATE_NAME}\.tmp": DATABASE, "comparing": DATABASE})
 """The entries of a data directory that are of no use after the process that made them has ended."""
 
@@ -61,10 +63,10 @@ _SMALL_FILES = Names(
 )
 _ONE_NODE = STORE | TRANSFERS | SCRATCH | _SMALL_FILES
 SET_ASIDE = replace(_ONE_NODE | Names("lost|reported"), fixed=())
-"""In evidence-… and preserved-…."""
+"""The names inside the folders evidence-… and preserved-…, in which a node sets data aside."""
 _KEPT = Names(folders={EVIDENCE_NAME: SET_ASIDE, PRESERVED_NAME: SET_ASIDE})
 REPLACED = replace(_ONE_NODE | _KEPT, fixed=())
-"""In replaced-…."""
+"""The names inside a folder replaced-…, which holds the data that a restore or recovery has replaced."""
 STAGING = replace(_ONE_NODE | Names(folders={"copies": RECOVERY_COPIES}), fixed=())
 _OF_RESTORES = Names(folders={REPLACED_NAME: REPLACED, r"restore-unfinished\.old": REPLACED, STAGING_NAME: STAGING})
 DATA_DIRECTORY = _ONE_NODE | _KEPT | _OF_RESTORES
@@ -79,29 +81,39 @@ _SIGNS = {
     "peer-addresses": rb"[^\n]+\n[0-9a-f]{8}\Z",
     "growth-samples": rb"\d{13} \d+ \d+ \d+\n",
 }
-"""The files that show that a node has used a directory, with the beginning of their content."""
+"""The files that prove that a node has used a directory. Each pattern for a name maps to a pattern for the beginning of
+the file's content.
+"""
 _REMAINS = {
-    # What an interrupted first start leaves. A power cut may leave any content in the numbered files.
+    # An interrupted first start leaves these LevelDB files. After a power cut, the numbered files may have any content.
     r"MANIFEST-00000[12]|00000[12]\.dbtmp|000003\.log": b"",
     r"LOCK|LOG|LOG\.old|CURRENT": rb"\Z|\0|\d{4}/\d\d/\d\d-\d\d:\d\d:\d\d\.\d+ ",
-    # What may remain after an operator has deleted the databases.
+    # The following files may remain after an operator has deleted the databases.
     rf"rejoining|disk-alarm(-{_ID})?": _EMPTY,
     "last-backup": rb"\d{10}\n\Z",
     "revision-ages": rb".{12}\0",
     SNAPSHOTS.files: rb"rkvSNAP1",
 }
-"""The files that a node may have left without any of the `_SIGNS`, with the beginning of their content."""
+"""The files that a node may have left in a directory that has none of the files in `_SIGNS`. Each pattern for a name
+maps to a pattern for the beginning of the file's content.
+"""
 _TAKEN_BY_LEVELDB = Names(r"CURRENT|LOCK|LOG|LOG\.old|MANIFEST-\d+|\d+\.(log|ldb|sst|dbtmp)")
 _NEEDED_FOLDERS = (*STORE.fixed, *TRANSFERS.fixed)
 _NEEDED_FILES = Names(r"(log\.watermark|store|differs)(\.tmp)?|store\.spare|rejoining")
 BALLAST_STEP_BYTES = 4 << 20
-BALLAST_DISK_SHARE = 8  # the ballast takes at most an eighth of a small disk
+# The ballast file, which reserves disk space, takes at most an eighth of a small disk.
+BALLAST_DISK_SHARE = 8
 BALLAST_BYTES_MAX = 64 << 20
-"""Enough for the smallest part of a defragmentation, however large the state is."""
+"""The maximum size of the ballast file, which reserves disk space. This much space is enough for the smallest step of a
+defragmentation, however large the state is.
+"""
 
 
 def is_used_by_node(data_dir: Path) -> bool:
-    """Return whether the directory has a node's data, even damaged. Then every file with one of our names is ours."""
+    """Return whether the directory holds a node's data, even if the data is damaged.
+
+    In such a directory, every file with a name that raftkv uses is taken to belong to raftkv.
+    """
     found = entries(data_dir, DATA_DIRECTORY)
     kept = entries(data_dir, Names(folders={PRESERVED_NAME: SET_ASIDE, REPLACED_NAME: REPLACED})).folders
     databases = entries(data_dir, STORE).folders
@@ -115,7 +127,7 @@ def is_used_by_node(data_dir: Path) -> bool:
 
 
 def has_facts(folder: Path) -> bool:
-    """Return whether a node has noted in the folder why it has set its data aside there."""
+    """Return whether the folder has a file `differs`, in which a node has recorded why it set its data aside."""
     return begins_with(folder / "differs", _FACTS)
 
 
@@ -125,7 +137,10 @@ def is_database(folder: Path) -> bool:
 
 
 def _has_later_manifest(database: Path) -> bool:
-    """Return whether LevelDB has got beyond its first manifest. Unlike the other signs, a name survives damage."""
+    """Return whether a LevelDB directory has a manifest that is newer than MANIFEST-000001.
+
+    This check uses only file names, so it works even if the contents of the files are damaged.
+    """
     return any(file.name > "MANIFEST-000001" for file in entries(database, DATABASE).files)
 
 
@@ -133,27 +148,33 @@ def file_in_the_way(data_dir: Path) -> Path | None:
     """If no node has used the directory yet, return a user's file that a node would overwrite or delete there.
 
     Raises:
-        PermissionError: a file with one of our names cannot be read. It may be a node's that ran as another user.
+        PermissionError: a file with a name that raftkv uses cannot be read. It may belong to a node that ran as another
+            user.
     """
     if is_used_by_node(data_dir):
         return None
     paths = [path for path in _with_our_names(data_dir) if not _is_left_by_node(path)]
     for path in filter(is_plain_file, paths):
-        path.open("rb").close()  # only to raise PermissionError
+        # Open the file only to raise PermissionError if it is unreadable.
+        path.open("rb").close()
     return next(iter(paths), None)
 
 
 def _with_our_names(data_dir: Path) -> Iterator[Path]:
     found = entries(data_dir, DATA_DIRECTORY)
     yield from found.files
-    for path in found.foreign:  # a link or a folder with the name of a file, or a file with the name of a folder
+    # `foreign` includes a link or a folder that has the name of one of raftkv's files, and a file that has the name of
+    # one of its folders.
+    for path in found.foreign:
         is_replaced = path.is_symlink() and DATA_DIRECTORY.has_file(path.name)
         if is_replaced or path.name in _NEEDED_FOLDERS or _NEEDED_FILES.has_file(path.name):
             yield path
     for folder, names in found.folders.items():
         if folder.name in STORE.fixed and os.access(folder, os.R_OK):
             yield from (path for path in sorted(folder.iterdir()) if _TAKEN_BY_LEVELDB.has_file(path.name))
-        elif names not in (COPY, STAGING):  # these come before any sign, and no person picks their names
+        elif names not in (COPY, STAGING):
+            # The temporary folders for copies and restores are exempt. raftkv may create them before any file in
+            # `_SIGNS`, and no user would choose their names.
             yield from own_files(folder, names)
 
 

@@ -1,9 +1,9 @@
-"""Tells raftkv's files from the user's, and removes only raftkv's.
+"""Distinguishes raftkv's files from the user's files, and removes only raftkv's.
 
-Any directory that a user names may hold their own files, also inside our folders. So our files are recognized by the
-exact form of their names and removed one by one, and a folder is removed only if it is then empty. Everything else is
-*foreign*. A symbolic link is foreign too. It is followed only if it takes the place of a
-*fixed folder*, such as `snapshots`, which an operator may have put on another disk.
+Any directory that a user names may hold the user's own files, even inside our folders. So our files are recognized by
+the exact form of their names and removed one by one, and a folder is removed only if it is then empty. Everything else
+is *foreign*. A symbolic link is foreign too. It is followed only if it takes the place of a *fixed folder*, such as
+`snapshots`, which an operator may have put on another disk.
 
 Apart from `tempfile`'s own cleanup, only `remove_tree` removes a whole tree. ruff bans `shutil.rmtree` everywhere else.
 """
@@ -33,9 +33,11 @@ class Names:
 
     files: str = "(?!)"
     folders: Mapping[str, Names] = field(default_factory=dict)
-    """The names that raftkv uses in each folder. The first pattern that matches counts."""
+    """Maps a pattern for a folder's name to the names that raftkv uses inside that folder. The first pattern that
+    matches applies.
+    """
     fixed: tuple[str, ...] = ()
-    """The folders that may be links."""
+    """The names of the folders that may be symbolic links, for example to another disk."""
 
     def __or__(self, other: Names) -> Names:
         return Names(f"{self.files}|{other.files}", {**self.folders, **other.folders}, self.fixed + other.fixed)
@@ -51,16 +53,19 @@ class Names:
 
 @dataclass(frozen=True, slots=True)
 class Entries:
-    """The entries of one directory, in the order of their names."""
+    """The entries of one directory, divided into raftkv's and the user's (`foreign`), and sorted by name."""
 
     files: list[Path] = field(default_factory=list)
     folders: dict[Path, Names] = field(default_factory=dict)
-    """They have our names, but may hold foreign files."""
+    """The folders that have names which raftkv uses. They may still hold files of the user."""
     foreign: list[Path] = field(default_factory=list)
 
 
 def entries(directory: Path, names: Names) -> Entries:
-    """Sort the entries of a directory into ours and the user's. One that is missing or closed to us has none."""
+    """Divide the entries of a directory into raftkv's and the user's.
+
+    If the directory is missing or unreadable, the result is empty.
+    """
     found = Entries()
     with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError), os.scandir(directory) as listing:
         for entry in sorted(listing, key=lambda entry: entry.name):
@@ -193,9 +198,13 @@ def write_own_file(path: Path, data: bytes) -> None:
 
 
 def restrict_folder(folder: Path, names: Names, mask: int) -> None:
-    """Apply `restrict_permissions` to one of our folders. If the user shares it, restrict only our files in it."""
+    """Apply `restrict_permissions` to one of raftkv's folders.
+
+    If the folder also holds the user's files, or is a link, restrict only raftkv's files and folders inside it.
+    """
     found = entries(folder, names)
-    with contextlib.suppress(FileNotFoundError):  # a node that still runs here has removed the path
+    # A node that is still running in this directory may remove a path at any time.
+    with contextlib.suppress(FileNotFoundError):
         if not (found.foreign or folder.is_symlink()):
             restrict_permissions(folder, mask)
             return

@@ -9,11 +9,13 @@ T = TypeVar("T")
 
 
 def loads_older_pickles(cls: type[T]) -> type[T]:
-    """Give the fields that a pickle lacks their defaults. Put it above `@dataclass(frozen=True, slots=True)`.
+    """Make a dataclass load older pickles, by giving each field that a pickle lacks its default value.
 
-    Such a class is pickled as a list of values, so new fields must come last.
+    Put this decorator above `@dataclass(frozen=True, slots=True)`. Such a class is pickled as a list of values, so new
+    fields must come last.
     """
-    # Before Python 3.11.4, `dataclass` replaces a `__setstate__` in the body of the class.
+    # Set the method after `dataclass` has run. Before Python 3.11.4, `dataclass` replaces a `__setstate__` that is
+    # defined in the body of the class.
     cls.__setstate__ = _set_state  # type: ignore[attr-defined]
     return cls
 

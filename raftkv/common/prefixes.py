@@ -12,5 +12,6 @@ def prefix_end(prefix: bytes) -> bytes:
     """Return the end of the range of all keys that begin with `prefix`."""
     trimmed = prefix.rstrip(b"\xff")
     if not trimmed:
-        return FROM_KEY  # `prefix` is empty or all 0xff, so the range has no upper bound
+        # `prefix` is empty or all 0xff, so the range has no upper bound.
+        return FROM_KEY
     return trimmed[:-1] + bytes((trimmed[-1] + 1,))

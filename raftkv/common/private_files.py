@@ -21,7 +21,8 @@ def restrict_permissions(path: Path, mask: int) -> None:
     """
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & 0o007:
-        with contextlib.suppress(PermissionError):  # the path is owned by another user
+        # `chmod` fails if the path is owned by another user.
+        with contextlib.suppress(PermissionError):
             path.chmod(mode & ~mask)
 
 
@@ -29,7 +30,8 @@ def owner_only_opener(path: str, flags: int) -> int:
     """Open a new or existing file, and make it accessible only to its owner. Pass this as the `opener` of `open`."""
     descriptor = os.open(path, flags, 0o600)
     file_stat = os.fstat(descriptor)
-    if stat.S_ISREG(file_stat.st_mode) and file_stat.st_mode & OWNER_ONLY_UMASK:  # the group or others have access
+    if stat.S_ISREG(file_stat.st_mode) and file_stat.st_mode & OWNER_ONLY_UMASK:
+        # The group or others have access to the file.
         with contextlib.suppress(PermissionError):
             os.fchmod(descriptor, 0o600)
     return descriptor

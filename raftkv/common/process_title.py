@@ -15,7 +15,7 @@ identify processes by their arguments, and `raftkv cluster upgrade` reads each n
 _PASSWORD_OPTIONS = ("--user", "--password")  # --user takes NAME[:PASSWORD]
 
 _shown = b""
-"""What has replaced the arguments, if they are hidden."""
+"""The bytes that have overwritten the command line in memory. This is empty unless the arguments are hidden."""
 
 
 def hide_arguments() -> None:
@@ -37,8 +37,9 @@ def show_command(command_name: str) -> None:
 def set_title(title: str) -> None:
     """Replace the command line that process lists show for this process. Works on Linux and macOS.
 
-    They read it from the process's own memory. The package setproctitle would do this too, but Celery and gunicorn use
-    it whenever it is installed, so depending on it would change the application around the SDK.
+    Process lists read the command line from the process's own memory, so this function overwrites that memory. The
+    package setproctitle could do the same. But Celery and gunicorn use that package whenever it is installed, so
+    depending on it would change the behavior of applications that use the SDK.
     """
     global _shown
     try:
@@ -52,10 +53,12 @@ def set_title(title: str) -> None:
             start = ctypes.c_void_p.in_dll(ctypes.CDLL(None), "program_invocation_name").value  # argv[0]
         else:
             return
-    except (ImportError, OSError, ValueError):  # a Python without ctypes, or linked statically
+    except (ImportError, OSError, ValueError):
+        # This Python has no ctypes, or is linked statically.
         return
     present = _shown or b"".join(os.fsencode(word) + b"\0" for word in sys.orig_argv)
-    # A program that embeds Python has other arguments, and this memory is then not ours to overwrite.
+    # Overwrite the memory only if it holds the expected command line. In a program that embeds Python, the memory holds
+    # that program's own arguments, which must stay unchanged.
     if (
         start
         and ctypes.string_at(start) == present.partition(b"\0")[0]

@@ -1,7 +1,7 @@
-"""The source of jitter and of choices among equals.
+"""The random generator that raftkv uses for jitter and for choosing among equally good options.
 
-The functions of `random` share one generator, which belongs to the application: drawing from it would make a seeded
-program unrepeatable, and give equally seeded processes the same jitter.
+The functions of `random` share one generator, which belongs to the application. Drawing from that generator would make
+a seeded program unrepeatable, and would give equally seeded processes the same jitter.
 """
 
 from __future__ import annotations
@@ -10,4 +10,4 @@ from random import SystemRandom
 from typing import Final
 
 RANDOM: Final = SystemRandom()
-"""It has no state, so it is thread-safe and differs after a fork."""
+"""This generator has no state, so it is thread-safe, and a forked process does not repeat its parent's numbers."""

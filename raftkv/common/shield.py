@@ -1,4 +1,4 @@
-"""Waiting for work that outlives a cancelled caller."""
+"""Waits for a future without cancelling it when the waiting task is cancelled."""
 
 from __future__ import annotations
 
@@ -9,11 +9,17 @@ T = TypeVar("T")
 
 
 async def shield(future: asyncio.Future[T]) -> T:
-    """Like `asyncio.shield`, which since Python 3.14 logs a later exception even if somebody handles it."""
+    """Wait for `future` and return its result. If the caller is cancelled, `future` is not cancelled.
+
+    This replaces `asyncio.shield`. Since Python 3.14, that function logs an exception that `future` raises after the
+    caller was cancelled, even if other code handles the exception.
+    """
     try:
         if not future.done():
             await asyncio.wait((future,))
     finally:
         if future.done() and not future.cancelled():
-            future.exception()  # counts as retrieved, even if the caller is cancelled at this moment
+            # Mark any exception as retrieved, so that asyncio does not log it if the caller is cancelled at this
+            # moment.
+            future.exception()
     return future.result()

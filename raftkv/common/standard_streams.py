@@ -17,7 +17,8 @@ import stat
 import sys
 
 _IS_WINDOWS = sys.platform.startswith("win")
-_ESCAPE_SEQUENCES = 4  # ENABLE_VIRTUAL_TERMINAL_PROCESSING
+# This is the Windows console flag ENABLE_VIRTUAL_TERMINAL_PROCESSING.
+_ESCAPE_SEQUENCES = 4
 _closed_at_startup: set[int] = set()
 
 
@@ -29,11 +30,13 @@ def was_closed(fd: int) -> bool:
 def reopen_closed_streams() -> None:
     """Open /dev/null for each closed standard stream."""
     while True:
-        descriptor = os.open(os.devnull, os.O_RDWR)  # the OS assigns the lowest free descriptor
+        # The OS assigns the lowest free descriptor.
+        descriptor = os.open(os.devnull, os.O_RDWR)
         if descriptor > 2:
             os.close(descriptor)
             break
-        os.set_inheritable(descriptor, True)  # child processes need standard streams too
+        # Child processes need standard streams too.
+        os.set_inheritable(descriptor, True)
         _closed_at_startup.add(descriptor)
     # Python sets closed streams to None. Leave sys.stdin as None, so that commands can tell a closed stdin from an
     # empty one.
@@ -53,12 +56,14 @@ def adapt_to_windows() -> None:
             continue
         if fd:
             stream.reconfigure(encoding="utf-8", errors="backslashreplace", newline="\n")
-        for layer in stream, stream.buffer:  # NUL claims to be a terminal, and a prompt would wait there forever
+        # Make `isatty` return False. The Windows device NUL claims to be a terminal, and a prompt on it would wait
+        # forever.
+        for layer in stream, stream.buffer:
             vars(layer)["isatty"] = lambda: False
 
 
 def is_terminal(fd: int) -> bool:
-    """Like `os.isatty`, but false for NUL on Windows."""
+    """Like `os.isatty`, but return False for the Windows null device, NUL."""
     return _is_console(fd) if sys.platform == "win32" else os.isatty(fd)
 
 

@@ -32,7 +32,9 @@ class NodeSpec:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """Which settings the last `raftkv cluster up` took from the table `[node]` of its --config file."""
+    """The --config file of the last `raftkv cluster up`, and the names of the settings taken from
+    its table `[node]`.
+    """
 
     file: str = ""
     names: tuple[str, ...] = ()
@@ -90,7 +92,10 @@ class StoredCluster:
 
 
 def directory_from_environment() -> Path:
-    """Return $RAFTKV_CLUSTER_DIR, or else $XDG_STATE_HOME/raftkv/cluster. Raise RuntimeError if a home is missing."""
+    """Return $RAFTKV_CLUSTER_DIR, or else $XDG_STATE_HOME/raftkv/cluster.
+
+    Raise RuntimeError if the path depends on a home directory that cannot be determined.
+    """
     if configured_directory := read_env_variable("RAFTKV_CLUSTER_DIR"):
         return Path(configured_directory).expanduser()
     state_home = read_env_variable("XDG_STATE_HOME") or Path.home() / ".local" / "state"

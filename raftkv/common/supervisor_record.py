@@ -52,7 +52,8 @@ def is_alive(supervisor: dict[str, Any]) -> bool:
         return True
     pid = int(supervisor["pid"])
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.kill(pid, 0)  # signal 0 only checks that the process exists
+        # Signal 0 only checks that the process exists.
+        os.kill(pid, 0)
         if supervisor.get("born"):
             return bool(start_time(pid) == supervisor["born"])
         # A record without a start time is from an older version of raftkv, or from a system without /proc. The pid

@@ -13,7 +13,7 @@ from typing import Self
 
 
 class _Timeout(asyncio.Timeout):  # type: ignore[misc]  # it is final, but the versions that need this no longer change
-    """Disregards the cancellations that were requested before it was entered."""
+    """An `asyncio.Timeout` that raises `TimeoutError` even if the task was cancelled before it entered the block."""
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()

@@ -1,8 +1,10 @@
-"""The error with which a node's storage tells the readers of its state about damage."""
+"""The exception that a node's storage raises when it finds damage while reading the state machine's data."""
 
 
 class Unreadable(Exception):
-    """A part of the state cannot be read. The store has already reported that to its node, which seeks a repair.
+    """A part of the state machine's data cannot be read, because it is damaged.
 
-    A reader gives up, and never goes on past the damage. The node stops only if it cannot apply a command.
+    The storage has already reported the damage to its node, which tries to get the data repaired. Code that catches
+    this exception must abandon its read, and never skip the damaged part. The node stops only if it cannot apply a
+    command.
     """

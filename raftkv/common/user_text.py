@@ -46,10 +46,10 @@ def split_list(text: str) -> list[str]:
 
 
 def shell_word(word: object) -> str:
-    """Quote a word of a command that is printed to be pasted.
+    """Quote one word of a shell command that is printed for the user to copy and paste.
 
-    A control character would not survive the terminal, and a backtick would seem to end the command. Such a word is
-    written as $'…', which bash and zsh read.
+    A control character would be lost when the word is copied from a terminal, and a backtick would look like the end of
+    the printed command. A word with such a character is therefore written as $'…', which bash and zsh understand.
     """
     text = str(word)
     if text.isprintable() and "`" not in text:
@@ -79,7 +79,8 @@ def read_toml(path: Path) -> dict[str, Any]:
         ValueError: the file cannot be decoded or is not valid TOML. The message gives the position, and points out the
             first typographic quote or space, if any.
     """
-    import tomllib  # would cost every command 2 %
+    # This import is lazy, because it would make every command 2% slower.
+    import tomllib
 
     text = read_text(path)
     try:
@@ -99,7 +100,8 @@ def decode_text(data: bytes) -> str:
     Raises:
         ValueError: `data` cannot be decoded. The message gives the line number and suggests a fix.
     """
-    encoding = json.detect_encoding(data)  # looks only at the byte-order mark and at zero bytes, not at JSON syntax
+    # `detect_encoding` looks only at the byte-order mark and at zero bytes, and not at JSON syntax.
+    encoding = json.detect_encoding(data)
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
