@@ -13,7 +13,8 @@ A repair sets a member's data aside, so a healthy replica must never be taken fo
   have the same damage, because one may have received its state from the other.
 - The majority must agree on the stored content too.
 
-Versions before 0.6.0 do not scrub, so a majority that needs them is enough only to repair another such member.
+Versions before 0.6.0 do not scrub. A majority that depends on members of those versions is therefore enough only to
+repair another member that does not scrub.
 
 A member whose rolling hash is outvoted with less certainty is a *suspect*. It stops serving, but keeps its data, and is
 cleared if that majority turns out to be damaged.
@@ -31,28 +32,34 @@ from raftkv.replica.scrub import ScrubReport
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The result of one comparison."""
+    """The result of one comparison of the replicas' hashes and scrub reports."""
 
     index: int
-    """The index of the rolling hashes."""
+    """The log index at which the rolling hashes were compared."""
     hashes: Mapping[NodeId, int]
     """The rolling hash of each member that has replied."""
     reports: Mapping[NodeId, ScrubReport]
-    """The report of each of them that scrubs."""
+    """The scrub report of each member that has replied and whose version scrubs."""
     right_hash: int | None
-    """The hash of a majority of the voters that are not known to be unsound. Without one, that of the sound voters if
-    they all agree. Otherwise None."""
+    """The rolling hash that is taken to be correct, or None if that is unknown.
+
+    It is the hash on which a majority of all voters agrees, none of them known to be corrupt. Without such a majority,
+    it is the hash of the healthy voters if they all agree.
+    """
     sound_voters: frozenset[NodeId]
-    """The voters that may lead and supply a repair."""
+    """The voters that the checks find healthy. They may lead, and may supply the state for a repair."""
     wrong: frozenset[NodeId]
-    """The members that a sound majority can repair."""
+    """The members that are certainly corrupt, and that a healthy majority can repair."""
     suspects: frozenset[NodeId]
     unsound: frozenset[NodeId]
     """The members that know that their data is wrong."""
     is_disputed: bool | None
-    """Whether voters differ although none of them is known to be wrong. None if a voter or its result is missing."""
+    """Whether some voters differ although none of them is known to be corrupt.
+
+    None if that cannot be decided, because a voter's reply or a comparable scrub result is missing.
+    """
     lacks_majority: bool
-    """Whether the replicas differ, and no pass that is under way will show which is right."""
+    """Whether the replicas differ, and neither a majority nor a running scrub pass can show which is right."""
 
 
 def judge(
@@ -62,7 +69,10 @@ def judge(
     voters: Collection[NodeId],
     voters_on_record: Collection[NodeId],
 ) -> Finding:
-    """Evaluate the replies of one round. `voters` are all voters, whether they have replied or not."""
+    """Compare the members' replies in one round of the corruption check.
+
+    `voters` must contain all voters, whether they have replied or not.
+    """
     needed = len(voters) // 2 + 1
     unsound = frozenset(node for node, report in reports.items() if report.is_unsound)
     contents = {node: (report.index, report.digest) for node, report in reports.items() if report.digest}
@@ -83,7 +93,7 @@ def judge(
     elif content_votes + len(agreeing - reports.keys()) >= needed and len(groups) <= 1:
         wrong = other_hash - reports.keys()
 
-    # Without a majority, the remaining voters are right only if they all agree.
+    # Without a majority, the voters that have not been found wrong count as right only if they all agree.
     candidates = counted - other_hash - wrong
     split_indexes = _split_indexes([contents[node] for node in candidates if node in contents])
     is_disputed: bool | None = False
@@ -116,7 +126,7 @@ def judge(
 
 
 def _split_indexes(contents: Collection[tuple[int, bytes]]) -> set[int]:
-    """Return the indexes for which there is more than one digest."""
+    """Return the log indexes for which the members' scrubs have reported more than one digest."""
     return {index for index, count in Counter(index for index, _ in set(contents)).items() if count > 1}
 
 

@@ -12,9 +12,10 @@ The leader runs a *round* periodically:
 A *verdict* is the result of that comparison for one member. Its *sentence* is the action that the member must take: to
 repair itself, to stop serving, or to serve again (see `Sentence`).
 
-A member that finds damage sends a reply of no round, so that the leader begins the next one at once.
+A member that finds damage in its own data sends a reply with the round number 0, so that the leader begins the next
+round at once.
 
-Late and repeated messages accuse nobody:
+Late and repeated messages never cause a healthy member to be taken for corrupt:
 
 - Each reply carries the term and the round number. A process starts at a random round number, so a restarted leader
   does not reuse earlier numbers.
@@ -58,22 +59,28 @@ from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
 ROUND_PAUSE_S = 20.0
 """The pause between two rounds."""
 SHORT_PAUSE_S = 1.0
-"""Replaces `ROUND_PAUSE_S` after an election, after a member connects, and during a pass or a repair."""
+"""Replaces `ROUND_PAUSE_S` after an election, after a member connects, and during a scrub pass or a repair."""
 REPLY_MAX_S = 5.0
 """A member that is up but does not reply within this time is left out of the round."""
 PASS_GAP_S = 5.0
 PASS_GAP_S_MAX = 1800.0
-"""The least time between two requests for a pass. It doubles while a member keeps failing to finish one."""
+"""The upper limit for the gap between two requests for a scrub pass.
+
+The gap starts at `PASS_GAP_S`, and doubles while a member keeps failing to finish a pass.
+"""
 
 
 class Sentence(enum.IntEnum):
-    """What a verdict asks of its member. Versions that do not scrub know only REPAIR."""
+    """The action that the leader demands of a member after it has compared the replicas.
+
+    Versions that do not scrub know only REPAIR.
+    """
 
     REPAIR = 0
     WAIT = 1
     """Stop serving, and keep the data until the repair."""
     SUSPECT = 2
-    """Stop serving, until a further verdict."""
+    """Stop serving until the leader sends another `StateHashVerdict`."""
     CLEARED = 3
 
 
@@ -89,9 +96,13 @@ class StateHashRequest:
     format: int = HASH_FORMAT
     """The sender's hash format. A receiver with a different format does not reply."""
     scrubs: bool = False
-    """Whether the sender asks for passes of the scrub."""
+    """Whether the sender's version supports the scrub, and so asks the members for scrub passes."""
     is_disputed: bool = False
-    """See `StateMachine.is_disputed`. The next leader must know it before its own first round."""
+    """Whether the voters differ and nothing shows which is right; see `StateMachine.is_disputed`.
+
+    The leader sends this flag because its successor must know of the dispute before it has compared the replicas
+    itself.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,19 +114,22 @@ class StateHashReply:
     index: int
     hash: int
     scrub: ScrubReport | None = None
-    """None from a version that does not scrub."""
+    """The result of the sender's last scrub. None if the sender's version does not scrub."""
 
 
 @dataclass(frozen=True, slots=True)
 class StateHashVerdict:
-    """Sent to a member whose state is wrong. `hash` is the majority's rolling hash at `index`."""
+    """The leader's message to a member whose state is wrong, is suspect, or has been cleared of suspicion.
+
+    `hash` is the majority's rolling hash at `index`.
+    """
 
     term: int
     index: int
     hash: int
     format: int = HASH_FORMAT
     round: int = 0
-    """The round in which the member's reply was wrong; 0 from a version that does not scrub."""
+    """The number of the comparison round that led to this verdict; 0 if the sender's version does not scrub."""
     sentence: Sentence = Sentence.REPAIR
 
 
@@ -124,7 +138,8 @@ CheckMessage = StateHashRequest | StateHashReply | StateHashVerdict | ScrubReque
 
 def is_wrong(local_hashes: RecentHashes, verdict: StateHashVerdict) -> bool:
     """Return whether `verdict` contradicts the hashes that this node remembers."""
-    local_hash = local_hashes.at(verdict.index)  # None if the hash at that index is not remembered
+    # `at` returns None if the hash at that index is not remembered.
+    local_hash = local_hashes.at(verdict.index)
     return verdict.format == HASH_FORMAT and local_hash is not None and local_hash != verdict.hash
 
 
@@ -208,11 +223,11 @@ class CorruptionCheckHost(Protocol):
     def send(self, peer: NodeId, message: CheckMessage) -> None: ...
 
     def run_scrub(self, scrub: Scrub, scrub_pass: ScrubPass) -> None:
-        """Start the work on a pass; see `Scrub`."""
+        """Start running the steps of `scrub_pass`. `Scrub.__init__` describes what the implementation must call."""
         ...
 
     def hand_over(self, successor: NodeId) -> None:
-        """Try to transfer the leadership."""
+        """Try to transfer the leadership to `successor`."""
         ...
 
     def propose_alarm(self, request: AlarmRequest) -> None:
@@ -228,7 +243,10 @@ class CorruptionCheckHost(Protocol):
         ...
 
     def on_corrupt_state(self, verdict: StateHashVerdict) -> None:
-        """Handle the discovery that this node's own state is wrong. Begin its repair if the verdict says so."""
+        """Handle the discovery that this node's own state is wrong or suspect.
+
+        Begin the repair of this node if `verdict.sentence` is REPAIR.
+        """
         ...
 
 
@@ -245,21 +263,28 @@ class CorruptionCheck:
         self._host = host
         self._clock = clock
         self.scrub = Scrub(lambda: host.machine, clock, host.run_scrub)
-        self._round_number = first_round  # of the last round
-        self._round: Round | None = None  # the round in progress; only set on the leader
-        self._last_reply: tuple[StateMachine, int, int] | None = None  # the state that has replied, term and round
-        self._last_reported: tuple[StateMachine, Sentence] | None = None  # the last verdict, and the state concerned
-        self._asked_by: NodeId | None = None  # the last leader that has asked for a hash
+        # The number of the last round that this node has begun, or `first_round` if there was none.
+        self._round_number = first_round
+        # The round in progress. It is only set on the leader.
+        self._round: Round | None = None
+        # The state machine, term and round number of this node's last reply to a hash request.
+        self._last_reply: tuple[StateMachine, int, int] | None = None
+        # The state machine that the last accepted verdict was about, and the action that the verdict demanded.
+        self._last_reported: tuple[StateMachine, Sentence] | None = None
+        # The last leader that has asked this node for a hash.
+        self._asked_by: NodeId | None = None
         self._has_announced_damage = False
         self._is_round_wanted = False
         self._round_deadline = 0.0
         self._next_round_at = 0.0
         self._next_pass_at = -math.inf
         self._pass_gap_s = PASS_GAP_S
-        self._was_leading = False  # at the last call of `work`
-        self._pending_request: tuple[NodeId, StateHashRequest] | None = None  # with its sender, until it is applied
+        # Whether this node was the leader at the last call of `work`.
+        self._was_leading = False
+        # A hash request and its sender, kept until this node has applied the requested index.
+        self._pending_request: tuple[NodeId, StateHashRequest] | None = None
         self.lacks_majority = False
-        """Whether the replicas differed in this node's last round, and nothing showed which is right."""
+        """Whether the replicas differed when this node last compared them, and nothing showed which is right."""
 
     def receive(self, sender: NodeId, message: CheckMessage) -> None:
         """Handle a message from a peer."""
@@ -282,7 +307,10 @@ class CorruptionCheck:
             self._on_verdict(message)
 
     def applied(self) -> None:
-        """Do what has waited for its index. Call this after applying entries."""
+        """Begin a scrub pass or reply to a hash request, if either was waiting for an index that is now applied.
+
+        Call this after applying entries.
+        """
         if self.scrub.wanted_index:
             self.scrub.applied()
         if self._pending_request is None:
@@ -306,14 +334,17 @@ class CorruptionCheck:
         machine = self._host.machine
         if self._last_reply != (machine, verdict.term, verdict.round) and not is_wrong(machine.hashes, verdict):
             return
-        if not verdict.round:  # the majority of an older leader has not been checked
+        if not verdict.round:
+            # A verdict without a round number comes from a leader whose version does not scrub. The majority behind it
+            # may itself be corrupt, so this node only stops serving, and keeps its data.
             verdict = replace(verdict, sentence=Sentence.SUSPECT)
         is_final = machine.is_diverged and not machine.is_suspect
         if is_final and verdict.sentence in (Sentence.SUSPECT, Sentence.CLEARED):
             return
         if self._last_reported not in ((machine, Sentence.REPAIR), (machine, verdict.sentence)):
             self._last_reported = (machine, verdict.sentence)
-            machine.is_diverged = verdict.sentence is not Sentence.CLEARED  # a diverged node refuses requests
+            # While `is_diverged` is set, the node rejects client requests.
+            machine.is_diverged = verdict.sentence is not Sentence.CLEARED
             machine.is_suspect = verdict.sentence is Sentence.SUSPECT
             if machine.is_diverged:
                 self._host.on_corrupt_state(verdict)
@@ -367,7 +398,7 @@ class CorruptionCheck:
             self._send(member, request)
 
     def _keep_scrubbing(self, finding: Finding, now: float) -> bool:
-        """Ask for a pass if one is due. Return whether a result is awaited."""
+        """Ask the members for a scrub pass if one is due. Return whether a pass is running or will begin soon."""
         reports = finding.reports.values()
         if all(report.index for report in reports) and len({report.index for report in reports}) == 1:
             self._pass_gap_s = PASS_GAP_S
@@ -381,11 +412,12 @@ class CorruptionCheck:
         return True
 
     def _conclude(self, request: StateHashRequest, finding: Finding) -> None:
-        """Send the verdicts, and advance the repairs."""
+        """Act on the result of a comparison: send verdicts to the affected members, and advance the repairs."""
         host = self._host
         if finding.is_disputed is not None:
             host.machine.set_disputed(finding.is_disputed)
-        # A dispute lasts until it is settled, also while a voter is away or the next pass runs.
+        # A dispute between the replicas lasts until it is settled, even while a voter is down or the next scrub pass is
+        # still running.
         is_unsettled = host.machine.is_disputed and (self.lacks_majority or finding.is_disputed is None)
         self.lacks_majority = finding.lacks_majority or is_unsettled
         if finding.lacks_majority:
@@ -399,7 +431,8 @@ class CorruptionCheck:
         sentences |= dict.fromkeys(
             finding.wrong | finding.unsound if finding.sound_voters else finding.wrong, Sentence.WAIT
         )
-        if sentences.get(host.node_id) in (Sentence.WAIT, Sentence.SUSPECT):  # it must supply no repair
+        if sentences.get(host.node_id) in (Sentence.WAIT, Sentence.SUSPECT):
+            # This leader's own state is wrong or suspect, so it must not supply the snapshot for a repair.
             if finding.sound_voters:
                 host.hand_over(min(finding.sound_voters))
         else:
@@ -413,10 +446,12 @@ class CorruptionCheck:
                 self._send(member, verdict)
 
     def _advance_repairs(self, finding: Finding) -> Collection[NodeId]:
-        """Raise and clear alarms. Return the members that may set their data aside now."""
+        """Raise and clear CORRUPT alarms. Return the members that may now set their data aside to be repaired."""
         host = self._host
         if not host.has_store_records():
-            return finding.wrong  # they keep their data, so nobody needs to wait
+            # In a cluster that registers no data directories, the wrong members keep their data, so they need not be
+            # repaired one at a time.
+            return finding.wrong
         if finding.right_hash is None:
             return ()
         alarmed = host.machine.diverged_members
@@ -424,12 +459,14 @@ class CorruptionCheck:
         joining = host.joining_learners()
         for member in sorted(alarmed - finding.wrong - finding.unsound):
             if member in host.members() and finding.hashes.get(member) != finding.right_hash:
-                continue  # the member has not reported the correct hash yet
+                # The member has not reported the correct hash yet.
+                continue
             if member in host.voters() and member not in host.voters_on_record():
                 host.readmit(member)
             elif member not in joining:
                 host.propose_alarm(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=CORRUPT))
-        # A joining learner waits until it is a voter. Its promotion could otherwise record a store that is then gone.
+        # A learner that is about to be promoted is repaired only once it is a voter. Otherwise its promotion could
+        # register a data directory that the repair has just discarded.
         repairs = [member for member in sorted(finding.wrong) if member in learners and member not in joining]
         wrong_voters = finding.wrong.difference(learners)
         alarmed_voters = {member for member in alarmed if member not in learners or member in joining}

@@ -1,4 +1,7 @@
-"""The part of `CorruptionCheckHost` that follows from a node's `Raft`. The node and the simulator add their I/O."""
+"""The methods of `CorruptionCheckHost` that need only a node's `Raft`.
+
+The server and the simulator add the methods that do I/O.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from raftkv.raft.types import ConfChange, ConfChangeKind, NodeId, Role
 
 
 class RaftView:
-    """Tells the comparison of replicas whose hashes count, and what a repair may do."""
+    """The corruption check's access to Raft: it reports the membership, and makes the changes that a repair needs."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
@@ -58,34 +61,43 @@ class RaftView:
         return bool(self._raft.store_records)
 
     def active_members(self) -> Collection[NodeId]:
-        """Return this node and the peers that have been active within the last election timeout, and get entries."""
+        """Return this node and the peers that have replied within the last election timeout.
+
+        Peers to which the leader sends no entries, because they are short of disk space, are omitted.
+        """
         raft = self._raft
         active_peers = [
             peer
             for peer, progress in raft.progress.items()
-            if raft.now - progress.last_reply_tick < raft.config.election_ticks  # `now` is the current tick
-            and peer not in raft.room.left_out
+            # `raft.now` is the current tick.
+            if raft.now - progress.last_reply_tick < raft.config.election_ticks and peer not in raft.room.left_out
         ]
         return [self.node_id, *active_peers]
 
     def hand_over(self, successor: NodeId) -> None:
-        """Try to transfer the leadership."""
-        with contextlib.suppress(RaftRefused):  # a later check retries
+        """Try to transfer the leadership to `successor`."""
+        # If Raft rejects the transfer, a later round of the corruption check tries again.
+        with contextlib.suppress(RaftRefused):
             self._raft.transfer_leadership(successor)
 
     def readmit(self, member: NodeId) -> None:
-        """Make `member`, a voter whose store has changed, a learner. It is promoted again once it has caught up."""
-        with contextlib.suppress(RaftRefused):  # a later check retries
+        """Demote `member`, a voter whose data directory has changed, to a learner.
+
+        The member is promoted again once it has caught up.
+        """
+        # If Raft rejects the change, a later round of the corruption check tries again.
+        with contextlib.suppress(RaftRefused):
             self._raft.propose_conf_change(ConfChange(((ConfChangeKind.JOIN, member),)))
             self.on_readmitted(member)
 
     def on_readmitted(self, member: NodeId) -> None:
-        """Called when `readmit` has proposed its change."""
+        """React to the demotion of `member`, which `readmit` has just proposed. Subclasses may override this hook."""
 
     def can_rebuild(self) -> bool:
-        """Return whether this node may replace its corrupt state by starting over with an empty store.
+        """Return whether this node may replace its corrupt state by starting over with an empty data directory.
 
-        It then forgets its vote. That is safe only if the membership records stores, because the cluster then ignores
-        votes from the new one. Without records, the node keeps its data until an operator intervenes.
+        The node then forgets its vote. That is safe only if the membership registers data directories, because the
+        cluster then ignores votes from the new directory. Otherwise, the node keeps its data until an operator
+        intervenes.
         """
         return bool(self._raft.store_records)

@@ -129,11 +129,17 @@ class Driver:
         self._unapplied_bytes_max = unapplied_bytes_max
         self._unapplied: list[Apply] = []  # committed entries, in order
         self._unapplied_bytes = 0
-        self._installing: dict[int, SnapshotMeta] = {}  # number of the write -> the snapshot it installs
-        self._applying: tuple[list[Apply], Applying] | None = None  # the batch in which the host has paused
-        self._wanted_snapshots: list[tuple[NodeId, int, int]] = []  # (peer, index, term), until `index` is applied
+        # Maps the number of a write to the snapshot that the write installs.
+        self._installing: dict[int, SnapshotMeta] = {}
+        # The entries of a partly applied batch, and the paused generator that applies them.
+        self._applying: tuple[list[Apply], Applying] | None = None
+        # The snapshots to send, as (peer, index, term). Each waits until this node has applied `index`.
+        self._wanted_snapshots: list[tuple[NodeId, int, int]] = []
         self.batch_end: Callable[[], int] = lambda: 0
-        """Returns an index at which a batch must end, because the state is to be read there; 0 if there is none."""
+        """Returns an index at which a batch of applied entries must end, or 0 if there is none.
+
+        The scrub uses this to read the state at exactly that index.
+        """
         leases.next_read_round = lambda: replica.next_read_round
         leases.get_log = lambda: replica.raft.log
 
@@ -144,11 +150,11 @@ class Driver:
 
     @property
     def is_applying(self) -> bool:
-        """Whether a batch has begun to be applied, and has paused."""
+        """Whether the host has paused in the middle of applying a batch of entries."""
         return self._applying is not None
 
     def abandon_apply(self) -> None:
-        """Give up on the paused batch, because its state is being closed or replaced."""
+        """Discard the partly applied batch of entries, because the state machine is being closed or replaced."""
         if self._applying is not None:
             self._applying[1].close()
             self._applying = None
@@ -173,19 +179,22 @@ class Driver:
         """Execute effects until none are left or the host requests a pause.
 
         Args:
-            resumes_apply: whether to go on with a paused batch. If not, the host must have scheduled another run.
+            resumes_apply: whether to continue applying a batch of entries in which the host has paused. If False, the
+                host must have scheduled another run.
         """
         host = self._host
         next_effects = self._replica.next_effects
         paused_batch = self._applying if resumes_apply else None
         while True:
-            self._leases.update()  # reacts to a loss of leadership, and sends waiting keepalives to the leader
+            # `update` reacts to a loss of leadership, and sends waiting keepalives to the leader.
+            self._leases.update()
             while (effects := next_effects()) is not None:
                 replica_changed = self._execute(effects)
                 if host.must_pause():
                     host.flush()
                     return
-                if not (replica_changed or effects.has_more):  # `has_more`: the replica has further effects ready
+                # `has_more` means that the replica has further effects ready.
+                if not (replica_changed or effects.has_more):
                     break
             host.flush()
             if self._applying is not None:
@@ -207,7 +216,8 @@ class Driver:
         replica_changed = False
         if persist is not None:
             if persist.snapshot_to_install is not None:
-                self._apply_buffered()  # apply the buffered entries to the old state before the snapshot replaces it
+                # Apply the buffered entries to the old state before the snapshot replaces it.
+                self._apply_buffered()
                 replica_changed = True
                 self._installing[persist.number] = persist.snapshot_to_install
             if host.begin_write(persist):
@@ -235,7 +245,10 @@ class Driver:
         return replica_changed
 
     def _send_snapshots(self) -> None:
-        """Start the transfers for which the state is new enough. Raft knows of a conf change before it is applied."""
+        """Start each requested snapshot transfer for which this node has applied enough entries.
+
+        Raft knows of a conf change before it is applied, so it may ask for a snapshot that is newer than the state.
+        """
         raft = self._replica.raft
         wanted, self._wanted_snapshots = self._wanted_snapshots, []
         for peer, index, term in wanted:
@@ -262,7 +275,8 @@ class Driver:
             return
         self._applying = None
         self._replica.raft.ready_builder.holds_committed = False
-        self._leases.applied()  # picks up the changes to leases and sessions
+        # The lease manager picks up the changes that the entries have made to leases and sessions.
+        self._leases.applied()
         self._host.answer(self._replica.applied(applies, results))
         self._host.applied()
         if self._wanted_snapshots:

@@ -5,12 +5,12 @@ only after all members support the new level.
 """
 
 FEATURE_LEVEL = 4
-"""The level of this version. The levels added these features:
+"""The feature level of this version. The levels added these features:
 
-    1    the membership records which store each voter uses
+    1    the membership registers which data directory each voter uses
     2    leases with negative ids
     3    users, roles, and quotas for key prefixes, together called *restrictions*
-    4    the alarm for lost writes, and the jump of the revision when a cluster starts from copies
+    4    the alarm for lost writes, and the jump of the revision when a cluster starts from copied data directories
 """
 RESTRICTIONS_LEVEL = 3
 ROLLBACK_LEVEL = 4

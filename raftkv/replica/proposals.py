@@ -20,8 +20,9 @@ An *incarnation* is one run of a node's process. An incarnation never reuses a s
 each incarnation's numbers only in increasing order. So if the stream to the leader breaks, commands can be resent
 under the same numbers without being executed twice.
 
-An entry takes the commands that are waiting, and never waits for more: that would slow down a few callers far more than
-it helps many. Nor is a batch split, because each entry has a fixed cost.
+A log entry takes all commands that are waiting, and the leader never waits for more, because that would slow down a few
+callers far more than it would help many. Nor are the waiting commands spread over several small entries, because each
+entry has a fixed cost.
 
 See docs/internals/raft.md. Section 6.3 of Ongaro's Raft dissertation explains how a retry can execute a command twice.
 """
@@ -69,13 +70,16 @@ class Proposals:
         self._origin = origin
         self._incarnation = incarnation
         self._seqs = itertools.count(1)
-        self._pending: dict[int, PendingCommand] = {}  # by sequence number, in increasing order
+        # The pending commands by sequence number, in increasing order.
+        self._pending: dict[int, PendingCommand] = {}
         self.queue: list[int] = []
         """Sequence numbers of the queued commands, except leader-only ones."""
         self.leader_only_queue: list[int] = []
         """Sequence numbers of the queued leader-only commands, which are sent first."""
-        self._sent_term = 0  # the latest term in which commands were sent
-        self._sent_count = 0  # how many pending commands were sent in _sent_term
+        # The latest term in which commands were sent.
+        self._sent_term = 0
+        # The number of pending commands that were sent in `_sent_term`.
+        self._sent_count = 0
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -240,6 +244,7 @@ class ForwardFilter:
         if commands[0].seq <= last_seq:
             commands = [command for command in commands if command.seq > last_seq]
         if len(self._seen) >= self.INCARNATIONS_MAX:
-            del self._seen[next(iter(self._seen))]  # the least recently seen incarnation
+            # The first key is the least recently seen incarnation.
+            del self._seen[next(iter(self._seen))]
         self._seen[sender] = commands[-1].seq if commands else last_seq
         return commands

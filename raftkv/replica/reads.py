@@ -36,19 +36,22 @@ class PendingReads:
     def __init__(self, retry_ticks: int) -> None:
         """
         Args:
-            retry_ticks: the timeout after which an unanswered round is retried. It doubles with each retry, because a
-                late answer is ignored, and so no read would complete on a slow link.
+            retry_ticks: the timeout after which an unanswered request for a read index is retried. It doubles with each
+                retry. A late response is ignored, so with a fixed timeout no read would complete on a slow link.
         """
         self._retry_ticks = self._first_retry_ticks = retry_ticks
-        self.waiting: list[PendingRead] = []  # reads that join the next round
+        # The reads that will join the next round.
+        self.waiting: list[PendingRead] = []
         # Maps a round's id (its *context*) to its reads. At most one round is in flight.
         self.in_round: dict[int, list[PendingRead]] = {}
-        self._round_tick = 0  # when the in-flight round began
-        self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()  # (read index, reads), oldest round first
+        # The tick at which the in-flight round began.
+        self._round_tick = 0
+        # The (read index, reads) pair of each confirmed round, oldest first.
+        self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()
         self.next_context = 1
-        """The id of the next round. Any round with this id or a higher one begins later than now."""
+        """The id of the next request for a read index. No request with this or a higher id has been made yet."""
         self.last_confirmed = 0
-        """The id of the latest round that was confirmed."""
+        """The id of the latest request for a read index that a quorum has confirmed."""
 
     def __len__(self) -> int:
         """Return the number of pending reads, including abandoned reads."""

@@ -37,7 +37,8 @@ from raftkv.replica.proposals import ForwardFilter, PendingCommand, Proposals
 from raftkv.replica.reads import PendingRead, PendingReads
 from raftkv.state.commands import Command, CommandFields, Group, decode_batch_or_empty, encode_batch
 
-_Fields = TypeVar("_Fields", bound=CommandFields)  # a command, as a (sequence number, kind, payload) tuple
+# A command, as a (sequence number, kind, payload) tuple.
+_Fields = TypeVar("_Fields", bound=CommandFields)
 
 BATCH_COMMANDS_MIN = 256
 """While earlier commands are in flight, new commands are held back until this many have accumulated. Batching pays off
@@ -45,13 +46,19 @@ because the cost is per message, not per byte. A lone caller that waits for each
 is in flight when it submits its next command."""
 
 BATCH_HOLD_TICKS = 1
-"""A smaller batch is held back for at most this long after the previous one. Otherwise, on a slow network, concurrent
-writes would take two round trips: that of the previous batch, and their own."""
+"""The longest time after the previous batch of commands for which a small batch is held back.
+
+Without this limit, concurrent writes on a slow network would take two round trips: that of the previous batch, and
+their own.
+"""
 
 ENTRIES_IN_FLIGHT_MAX = 16
-"""While this many entries are uncommitted, the leader proposes nothing, and all commands wait. Likewise,
-a follower holds small batches back once it has forwarded this many without applying an entry. If nothing is committed,
-their callers time out, and only a command that is still queued can be dropped and reported as not executed."""
+"""The number of uncommitted entries at which the leader stops proposing, so that all commands stay queued.
+
+Likewise, a follower holds small batches back once it has forwarded this many without applying an entry. If nothing is
+committed, the callers time out, and only a command that is still queued can then be dropped and reported as not
+executed.
+"""
 
 ENTRY_BYTES_MAX = 1 << 20
 """The maximum size of an entry or a forwarded message. Only a single oversized command may exceed it. Larger messages
@@ -101,20 +108,27 @@ class Replica:
         # they were forwarded. They must not be proposed in any other term.
         self._forwarded_groups: deque[Group] = deque()
         self._forwarded_term = 0
-        self._outbox: list[tuple[NodeId, PeerMessage]] = []  # messages for the next Effects
-        self._reconnected_peers: set[NodeId] = set()  # commands sent to these peers before the reconnect may be lost
+        # The messages for the next `Effects`.
+        self._outbox: list[tuple[NodeId, PeerMessage]] = []
+        # The peers that have reconnected. Commands that were sent to them before the reconnect may be lost.
+        self._reconnected_peers: set[NodeId] = set()
         # For each in-flight write: (write number, messages to send once the write is durable).
         self._held_messages: deque[tuple[int, tuple[tuple[NodeId, Message], ...]]] = deque()
         # Index -> (term, command groups) for each entry that this node has proposed. With this cache, the node need not
         # decode its own entries when it applies them.
         self._proposed: dict[int, tuple[int, Sequence[Group]]] = {}
-        self._applied_term = 0  # the term of the last applied entry; 0 until one is applied
+        # The term of the last applied entry; 0 until an entry is applied.
+        self._applied_term = 0
         self._applied = raft.status().applied  # the applied index
         self._ticks = 0
-        self._batch_due_tick = batch_hold_ticks  # from this tick on, a small batch no longer waits for the previous one
-        self._forwards_since_apply = 0  # the batches forwarded since an entry was last applied
-        self._commit = 0  # the commit index at the last tick
-        self._commit_unannounced = False  # the commit index has advanced, and followers may not know yet
+        # From this tick on, a small batch of commands no longer waits for the previous batch.
+        self._batch_due_tick = batch_hold_ticks
+        # The number of batches that this node has forwarded to the leader since it last applied an entry.
+        self._forwards_since_apply = 0
+        # The commit index at the last tick.
+        self._commit = 0
+        # Whether the commit index has advanced, and followers may not know that yet.
+        self._commit_unannounced = False
         # Waiters whose command has an unknown outcome, for the next `Answers`.
         self._unknown_outcome_waiters: list[object] = []
 
@@ -147,12 +161,12 @@ class Replica:
 
     @property
     def next_read_round(self) -> int:
-        """The number of the round that a read which is requested now will be part of, at the earliest."""
+        """The id of the next read index request. A read that arrives now is served by that request or a later one."""
         return self._reads.next_context
 
     @property
     def confirmed_read_round(self) -> int:
-        """The number of the latest round that a quorum has confirmed."""
+        """The id of the latest read index request that a quorum has confirmed."""
         return self._reads.last_confirmed
 
     @property
@@ -192,7 +206,8 @@ class Replica:
             self._commit_unannounced = True
         elif self._commit_unannounced:
             self._commit_unannounced = False
-            self.raft.notify_commit(self.raft.progress)  # the keys of `progress` are the ids of all followers
+            # The keys of `progress` are the ids of all followers.
+            self.raft.notify_commit(self.raft.progress)
 
     def persisted(self, number: int) -> None:
         """Record that all writes up to `number` are durable, and release the messages that waited for them."""
@@ -207,7 +222,8 @@ class Replica:
         # may learn later that `peer` leads the current term.
         self._reconnected_peers.add(peer)
         if peer == self.raft.leader:
-            self._reads.cancel_round()  # the read index must be requested again
+            # The read index must be requested again.
+            self._reads.cancel_round()
 
     def disconnected(self, peer: NodeId) -> None:
         """Handle a broken stream to `peer`."""
@@ -215,7 +231,8 @@ class Replica:
 
     def peer_died(self, peer: NodeId) -> None:
         """Handle proof that the process of `peer` is dead: its port refuses connections."""
-        self.raft.leader_unreachable(peer)  # does nothing unless `peer` is the leader
+        # This call does nothing unless `peer` is the leader.
+        self.raft.leader_unreachable(peer)
 
     def applied(self, applies: Sequence[Apply], results: Sequence[Sequence[Sequence[object]]]) -> Answers:
         """Record that the driver has applied entries, and collect the resulting answers.
@@ -226,7 +243,8 @@ class Replica:
         Returns:
             The answers for this node's callers, including reads that may be served now.
         """
-        answers = Answers([], [], self._unknown_outcome_waiters)  # the results and reads are added below
+        # The two empty lists, for the results and the reads, are filled below.
+        answers = Answers([], [], self._unknown_outcome_waiters)
         self._unknown_outcome_waiters = []
         for apply, results_by_group in zip(applies, results, strict=True):
             entry = apply.entry
@@ -318,9 +336,12 @@ class Replica:
         """Queue forwarded commands for this leader's next proposal."""
         raft = self.raft
         if raft.role is not Role.LEADER or forward.term != raft.term:
-            return  # dropping is safe: the sender resends its commands once it has applied an entry of a later term
+            # It is safe to drop the commands, because the sender resends them once it has applied an entry of a later
+            # term.
+            return
         if any(command.kind > COMMAND_KIND_MAX for command in forward.commands):
-            return  # a malformed message: an entry cannot hold such a high `kind`
+            # The message is malformed, because a log entry cannot hold such a high `kind`.
+            return
         commands = self._forward_filter.unseen(forward.term, sender, forward.incarnation, forward.commands)
         if commands:
             if self._forwarded_term != raft.term:
@@ -346,7 +367,8 @@ class Replica:
         if leader != raft.node_id:
             self._forwarded_groups.clear()
             is_due = not self._proposals.has_sent(raft.term) or self._is_batch_due()
-            if is_due and (commands := self._proposals.take(raft.term)):  # empty if all were abandoned
+            # `take` returns no commands if their callers have abandoned all of them.
+            if is_due and (commands := self._proposals.take(raft.term)):
                 self._batch_due_tick = self._ticks + self._batch_hold_ticks
                 self._forwards_since_apply += 1
                 self._forward(leader, commands)
@@ -371,7 +393,8 @@ class Replica:
         """Propose all waiting commands in one entry, or in several if they are large."""
         raft = self.raft
         if not raft.accepts_proposals():
-            return  # keep the commands queued during a leadership transfer, a new cluster's bootstrap or an overload
+            # The commands stay queued during a leadership transfer, a new cluster's bootstrap or an overload.
+            return
         groups: list[Group] = []
         # Leader-only commands come first. An overloaded leader must not delay lease expiries, because clients may be
         # waiting for them (etcd #20492).
@@ -401,7 +424,8 @@ class Replica:
         proposed = self._proposed.pop(entry.index, None)
         if proposed is not None:
             term, groups = proposed
-            if term == entry.term:  # otherwise another leader has replaced the proposed entry
+            # If the terms differ, another leader has replaced the entry that this node proposed.
+            if term == entry.term:
                 return groups
         return decode_batch_or_empty(entry.data) if entry.kind is EntryKind.NORMAL else ()
 
@@ -412,7 +436,8 @@ class Replica:
             group.origin: None for apply in applies for group in apply.groups if group.origin != raft.node_id
         }
         for peer, progress in raft.progress.items():
-            if progress.wants_commit_notice:  # a client of this follower is waiting for commits
+            # `wants_commit_notice` means that a client of this follower is waiting for commits.
+            if progress.wants_commit_notice:
                 waiting_peers[peer] = None
         if waiting_peers:
             raft.notify_commit(waiting_peers)

@@ -1,9 +1,10 @@
-"""`AdmissionCheck`: checks each peer before its terms, votes or entries count, and works out this node's standing.
+"""`AdmissionCheck` checks each peer before its terms, votes or entries count, and decides whether this node may serve.
 
-A peer of another history is a *rival*. Its streams are refused. `STATES` says what follows for this node.
+A *rival* is a peer of another lineage (`History`), whose data stems from another bootstrap, restore or recovery. Its
+streams are refused. `STATES` lists the consequences for this node.
 
 Only an operator makes a node give up data that may hold acknowledged writes: by an invitation (`member replace`), or
-with --rejoin if the node's history is the later one. The data is preserved.
+with --rejoin if the node's lineage is the later one. The data is preserved.
 
 docs/internals/membership.md has the reasons. Times are in Raft's ticks.
 """
@@ -29,31 +30,31 @@ from raftkv.state.commands import JUMP_CONTEXT, Group, encode_batch
 from raftkv.state.machine import StateMachine
 
 NOT_A_MEMBER_SUFFIX: Final = "is no member"
-"""Older versions recognize their removal by this end of a refusal's reason."""
+"""The end of the reason with which a non-member is refused. Older versions recognize their removal by this text."""
 RIVAL_REDIALS = 10
-"""A refused peer keeps dialing. One that misses this many attempts is taken to have stopped."""
+"""A refused peer keeps dialing. If it is silent for this many redial intervals, it is assumed to have stopped."""
 LEADERLESS_ELECTIONS = 5
-"""After this many election timeouts without a leader, a node gives advice that needs none."""
+"""The number of election timeouts without a leader after which a node advises remedies that need no leader."""
 CLONED_ELECTION_WAIT_TICKS = 1000
-"""How long a cluster that starts from copies waits for its learners to state their feature level."""
+"""How long a cluster that starts from copied data directories waits for its learners to state their feature level."""
 
 _NO_GREETING = Greeting()
 _UPGRADE_ADVICE = "start the node with the same version as the other members"
 
 
 class Act(enum.Flag):
-    """What a state can forbid. Whether the node serves clients follows from its standing."""
+    """The activities that a row of `STATES` can forbid. `Standing.serves` decides whether the node serves clients."""
 
     NONE = 0
     LEAD = enum.auto()
     VOTE = enum.auto()
     TALK = enum.auto()
-    """Admit any peer."""
+    """Accept streams and messages from any peer at all."""
     ALL = LEAD | VOTE | TALK
 
 
 class State(NamedTuple):
-    """A row of `STATES`."""
+    """A row of `STATES`: a condition of this node, what it forbids, and the admission status that it causes."""
 
     name: str
     forbids: Act
@@ -62,7 +63,7 @@ class State(NamedTuple):
 
     @property
     def must_last(self) -> bool:
-        """Whether the standing is reported only once the state has held for an election timeout.
+        """Whether the node reports this state only after the state has lasted for an election timeout.
 
         A node that was cut off hears from its peers a moment before it hears from the leader. It must not conclude in
         that moment that members are down, and advise a recovery.
@@ -70,23 +71,25 @@ class State(NamedTuple):
         return self.standing is not None and self.standing.remedy is standing.Remedy.START_OR_RECOVER
 
 
-# A node enters a state when its condition begins to hold, and leaves it when that ends. It can be in several. It then
-# does nothing that any of them forbids, and reports the first standing (but see `State.must_last`). In no state, it is
-# in good standing.
+# A node is in each state whose condition holds, so it can be in several at once. It does nothing that any of them
+# forbids, and reports the `Standing` of the first (but see `State.must_last`). If no condition holds, it reports
+# `standing.GOOD`.
 # fmt: off
 STATES: Final = (
-    # The way out of these states is to start over without the data.
+    # The node can leave the next two states only by starting over without its data.
     State("ahead",         Act.ALL,  standing.AHEAD_OF_CLUSTER,          lambda g: g._is_ahead()),
     State("superseded",    Act.ALL,  standing.BESIDE_RUNNING_CLUSTER,    lambda g: g._is_superseded()),
-    # The node serves nothing, but goes on with the peers of its own history, which may yet elect a leader.
+    # In the next two states, the node serves no clients. It still talks to the peers of its own lineage, which may yet
+    # elect a leader.
     State("beside leader", Act.NONE, standing.BESIDE_RUNNING_CLUSTER,    lambda g: g._is_beside_leader()),
     State("beside data",   Act.NONE, standing.BESIDE_OTHER_DATA,         lambda g: g._is_beside_data()),
-    # Raft itself discounts or withholds the node's vote. The admission check only tells the operator.
+    # In the next four states, Raft itself ignores or withholds the node's vote. The admission check only informs the
+    # operator.
     State("removed",       Act.NONE, standing.REMOVED,                   lambda g: g._knows_of_removal()),
     State("stranded",      Act.NONE, standing.UNRECORDED_WITHOUT_LEADER, lambda g: g._is_stranded()),
     State("unrecorded",    Act.NONE, standing.UNRECORDED,                lambda g: g._is_off_record()),
     State("behind",        Act.NONE, standing.WITHHOLDS_VOTE,            lambda g: g._is_behind()),
-    # The node has just started, or its cluster is not formed yet. Nothing is wrong.
+    # In the next two states, nothing is wrong. The node has just started, or its cluster is not formed yet.
     State("barred",        Act.LEAD, None,                               lambda g: g._must_not_lead()),
     State("abstaining",    Act.VOTE, None,                               lambda g: g._must_not_vote()),
 )
@@ -100,7 +103,7 @@ class PeerCaller:
 
     node: NodeId
     greeting: Greeting
-    """The latest on this stream."""
+    """The latest greeting that the peer has sent on this stream."""
     removed_at: int | None = None
     """The tick at which this node first found that the peer is no longer a member."""
 
@@ -109,57 +112,66 @@ class _Rival(NamedTuple):
     greeting: Greeting
     heard_at: int
     is_related: bool
-    """False for a cluster with another id that has never had a voter in common with this one. It is only refused."""
+    """False if the peer's cluster has another id and has never had a voter in common with this cluster.
+
+    Such a peer is refused, but its data is no reason to take this node out of service.
+    """
 
 
 class AdmissionHost(Protocol):
     """What `AdmissionCheck` needs from its node."""
 
     def save_history(self, history: History) -> None:
-        """Store the history, ahead of all later writes to the log."""
+        """Store this node's lineage on disk, ahead of all later writes to the log."""
 
     def new_history(self) -> tuple[int, int]:
-        """Return a random id above `LEGACY_ID`, and the Unix time."""
+        """Return a random id above `LEGACY_ID` for a new lineage, and the current Unix time."""
 
     def term_starts(self) -> Sequence[TermStart]:
-        """Return the first entries of the latest terms in the compacted part of the log."""
+        """Return the first entry of each recent term whose start has been removed by log compaction."""
 
     def save_term_starts(self, starts: Sequence[TermStart]) -> None:
-        """Store what `term_starts` is to return from now on."""
+        """Store `starts`, so that `term_starts` returns them from now on."""
 
     @property
     def machine(self) -> StateMachine: ...
 
     def renew_store(self, witness: NodeId) -> Store:
-        """Durably give the store a new id, because it lacks what `witness` has seen there."""
+        """Durably give the data directory a new id, because it lacks what the peer `witness` once saw in it."""
 
     def redial(self) -> None:
-        """Open all streams to peers anew."""
+        """Close and reopen all streams to peers."""
 
     def greet_again(self) -> None:
-        """Send a greeting on each open stream to a peer, ahead of all later messages."""
+        """Send a new `Greeting` on each open stream to a peer, ahead of all later messages."""
 
     def close(self, caller: PeerCaller) -> None:
         """End a peer's stream, so that the peer dials again."""
 
     def report_lost_writes(self, former_member: NodeId) -> None:
-        """Raise the alarm for a node with writes that the cluster lacks, which cannot do so as it is no member."""
+        """Raise the LOST_WRITES alarm for `former_member`, which has writes that the cluster lacks.
+
+        That node cannot raise the alarm itself, because it is no longer a member.
+        """
 
     def report_revision_not_raised(self) -> None:
-        """Warn that the cluster starts from copies without the jump, so that revisions may repeat."""
+        """Warn that the cluster starts from copied data directories without raising its revision.
+
+        Revisions may then repeat.
+        """
 
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
-        """Preserve the data and restart without it.
+        """Set this node's data aside, and restart the node without it.
 
         Args:
-            cause: why.
-            has_data: whether it may hold acknowledged writes.
-            cluster: a member of the cluster to join; None to begin as at the very first start.
+            cause: the admission status that requires the restart.
+            has_data: whether the data may hold acknowledged writes.
+            cluster: a member of the cluster to join, and its greeting; None to begin as at the very first start.
         """
 
 
 class AdmissionCheck:
-    """Admits the peers of one process of a node."""
+    """Decides which peers this node talks to, and whether the node may lead, vote and serve clients."""
 
     def __init__(
         self,
@@ -180,7 +192,7 @@ class AdmissionCheck:
             incarnation: a random number that no other process of this node has.
             address: where this node listens for peers.
             redial_ticks: a running peer dials at least this often until it is admitted.
-            rejoins: whether the operator allows this node to join a running cluster that was there before its history.
+            rejoins: whether the operator allows this node to give up its data and join an older running cluster.
         """
         self._raft = raft
         self._host = host
@@ -190,27 +202,38 @@ class AdmissionCheck:
         self._rejoins = rejoins
         self._cloned_election_wait_ticks = cloned_election_wait_ticks
         self._evidence = Evidence(raft, host.term_starts)
-        # A group without commands, which makes the entry unique.
+        # The first entry of each term of this leader holds its incarnation and no commands. That makes the entry
+        # unique, so that two leaders of the same term can be told apart.
         raft.term_start_data = encode_batch([Group(origin=0, incarnation=incarnation, commands=())])
         raft.cloned_election_context = self._cloned_election_context
-        self._snapshot_term_starts: Sequence[TermStart] = ()  # those of the snapshot that is being received
-        self._forked_at: dict[StoreId, int] = {}  # the peers' stores whose logs have forked, and when they last dialed
+        # The first entry of each recent term, as reported by the sender of the snapshot that is being received.
+        self._snapshot_term_starts: Sequence[TermStart] = ()
+        # For each peer's data directory whose committed entries conflict with this node's, the tick at which this node
+        # last heard from it.
+        self._forked_at: dict[StoreId, int] = {}
         self.history = history
         self.standing = standing.GOOD
         self.callers: dict[PeerCaller, None] = {}  # an ordered set
-        self._greetings: dict[NodeId, Greeting] = {}  # the latest admitted one of each peer
+        # The latest admitted greeting of each peer.
+        self._greetings: dict[NodeId, Greeting] = {}
         self._rivals: dict[NodeId, _Rival] = {}
         self._invited: dict[NodeId, StoreId] = {}
-        self._removed_by: set[NodeId] = set()  # the peers that know this node to be no member
-        # Whether the cluster was formed without this store. The original of a copy may have formed it.
+        # The peers that have refused this node because it is not a member.
+        self._removed_by: set[NodeId] = set()
+        # Whether the cluster was formed without this data directory. If the directory is a copy, its original may have
+        # formed the cluster.
         self._is_latecomer = history.is_latecomer or bool(history.id and raft.store.origins and not self._has_data)
-        self._is_unrecorded = False  # whether such a peer has another store on record for this node
-        self._has_met_backup = False  # whether a peer is about to form the cluster from a backup
+        # Whether a peer of the formed cluster reports that another data directory is registered for this node.
+        self._is_unrecorded = False
+        # Whether this node has heard from a peer that forms its cluster from a restored or recovered state.
+        self._has_met_backup = False
         self._start_over_cause: Standing | None = None
         self._leader_seen_at: int | None = None
-        self._entered_at: dict[State, int] = {}  # the current states that have a standing, and when each began
+        # The rows of `STATES` that hold now and have a `standing`, each with the tick at which it began to hold.
+        self._entered_at: dict[State, int] = {}
         self._greeted_as_formed = self._is_formed
-        self._trusted_id = -1  # messages from this history need no screening
+        # The id of the lineage whose messages need not pass `screen`; -1 if all messages must pass it.
+        self._trusted_id = -1
         self.update()
 
     # This node, as its peers see it.
@@ -222,7 +245,7 @@ class AdmissionCheck:
 
     @property
     def _has_data(self) -> bool:
-        """Whether the log reaches the change that formed the cluster, after which clients' writes are taken."""
+        """Whether the log may hold clients' writes, because it includes the conf change that formed the cluster."""
         log = self._raft.log
         return self._is_formed or log.has_conf_change(log.first, log.last + 1)
 
@@ -232,7 +255,7 @@ class AdmissionCheck:
 
     @property
     def _follows_formed_cluster(self) -> bool:
-        """Whether a formed cluster's leader is in contact, even if this node has not caught up yet."""
+        """Whether this node follows the leader of a fully bootstrapped cluster, even if it has not caught up yet."""
         leader = self._raft.leader
         return bool(leader) and (self._is_formed or self._greetings.get(leader, _NO_GREETING).is_formed)
 
@@ -241,7 +264,7 @@ class AdmissionCheck:
         return max(self._raft.log.applied, self._raft.conf_history.latest_index)
 
     def greeting(self, peer: NodeId, *, with_snapshot: bool = False) -> Greeting:
-        """Return this node's greeting for `peer`."""
+        """Return the `Greeting` with which this node describes itself and its log to `peer`."""
         raft = self._raft
         log = self._raft.log
         term_starts = self._evidence.term_starts()
@@ -268,12 +291,15 @@ class AdmissionCheck:
     # Streams.
 
     def admit(self, sender: NodeId, greeting: Greeting) -> PeerCaller | GreetingRefusal:
-        """Judge a new stream. The host must call `closed` when an admitted stream ends."""
+        """Admit or refuse a peer's new stream. The host must call `closed` when an admitted stream ends."""
         caller = PeerCaller(sender, greeting)
         return self.greeted(caller, greeting) or caller
 
     def greeted(self, caller: PeerCaller, greeting: Greeting) -> GreetingRefusal | None:
-        """Judge a greeting on a stream. After a refusal, the host must end the stream."""
+        """Check a greeting that has arrived on a peer's stream. Return None if the peer is admitted.
+
+        After a refusal, the host must end the stream.
+        """
         refusal = self.check_call(caller.node, greeting)
         if refusal is None:
             caller.greeting = self._greetings[caller.node] = greeting
@@ -285,7 +311,7 @@ class AdmissionCheck:
         return refusal
 
     def check_call(self, sender: NodeId, greeting: Greeting, *, is_snapshot: bool = False) -> GreetingRefusal | None:
-        """Judge a single call of a peer."""
+        """Check the greeting that comes with a peer's RPC. Return the refusal, or None if the peer is admitted."""
         self._hear(sender, greeting)
         refusal = self._objection(sender, greeting) or self._objection_to_store(sender, greeting)
         if refusal is None and is_snapshot:
@@ -299,7 +325,9 @@ class AdmissionCheck:
         """Handle the end of an admitted stream."""
         self.callers.pop(caller, None)
         for other in self.callers:
-            if other.node == caller.node:  # the closed stream may have been an old one that arrived late
+            if other.node == caller.node:
+                # Use the greeting of a stream that is still open, because the closed stream may have been an old one
+                # that arrived late.
                 self._greetings[caller.node] = other.greeting
         self._set_commit_floor()
 
@@ -308,13 +336,13 @@ class AdmissionCheck:
         self._removed_by.discard(peer)
 
     def refused_by(self, peer: NodeId, refusal: GreetingRefusal) -> None:
-        """Handle the refusal of this node's stream."""
+        """Handle the news that `peer` has refused this node's stream."""
         if refusal.greeting is not None:
             self._hear(peer, refusal.greeting)
             if refusal.verdict is Verdict.FORKED:
                 self._hear_of_fork(peer, refusal.greeting)
-        # An older version also refuses members that it has not heard of yet, so it is believed only if no data is at
-        # stake.
+        # A peer of an older version also says "is no member" of members that it has not heard of yet. This node
+        # therefore believes such a peer only if it has no data to lose.
         if refusal.verdict is Verdict.REMOVED or (
             refusal.greeting is None and refusal.reason.endswith(NOT_A_MEMBER_SUFFIX) and not self._has_data
         ):
@@ -322,12 +350,15 @@ class AdmissionCheck:
         self.update()
 
     def trusts(self, caller: PeerCaller) -> bool:
-        """Return whether all messages of `caller` may be handled. If not, each has to pass `screen`."""
+        """Return whether all messages of `caller` may be handled unchecked. If not, each must pass `screen`."""
         history = caller.greeting.history
         return history is not None and history.id == self._trusted_id and caller in self.callers
 
     def screen(self, caller: PeerCaller, message: object) -> bool:
-        """Return whether a message may be handled. The first message of a leader binds this node to its history."""
+        """Return whether a peer's message may be handled.
+
+        If this node belongs to no lineage yet, it adopts the lineage of the first leader that sends it a message.
+        """
         raft = self._raft
         own = self.history
         greeting = caller.greeting
@@ -341,16 +372,19 @@ class AdmissionCheck:
             if not self._may(Act.VOTE):
                 return False
             if other is not None and not other.id and (own.id or own.origin != other.origin == 0):
-                return False  # the sender cannot win, and each would take the other's term
+                # The candidate cannot win. Without this check, each of the two nodes would adopt the other's term.
+                return False
             if not own.id and greeting.is_formed:
-                return False  # this node's vote would not count
+                # The candidate's cluster is formed, and this node has not joined its lineage yet, so this node's vote
+                # would not count.
+                return False
         return True
 
     def _set_commit_floor(self) -> None:
         marks = [caller.greeting.committed for caller in self.callers if caller.greeting.is_formed]
         self._raft.commit_floor = max([(mark.term, mark.log_index) for mark in marks], default=(0, 0))
 
-    # Judging a peer.
+    # Deciding whether to admit a peer.
 
     def _is_own(self, store_id: StoreId) -> bool:
         return store_id in (self._raft.store.id, *self._raft.store.origins)
@@ -360,11 +394,14 @@ class AdmissionCheck:
         return record is not None and record.store in (store.id, *store.origins)
 
     def _is_recorded_by(self, greeting: Greeting) -> bool:
-        """Store ids are random, so a record of one proves a common history."""
+        """Return whether the sender of `greeting` has this node's data directory, or its original, registered.
+
+        Directory ids are random, so that proves that both nodes have the same lineage.
+        """
         return bool(greeting.yours.store) and self._is_own(greeting.yours.store)
 
     def _is_kin(self, peer: NodeId, greeting: Greeting) -> bool:
-        """Return whether the peer shares this node's history, although one of the two may not know its id."""
+        """Return whether the peer shares this node's lineage, even if one of the two does not know its id."""
         return (
             self._is_recorded_by(greeting)
             or self._has_on_record(peer, greeting.store)
@@ -377,7 +414,8 @@ class AdmissionCheck:
             return True
         if greeting.history is not None:
             return own.excludes(greeting.history)
-        # An older version names no history. It is foreign if what it says rules out this node's.
+        # A peer of an older version sends no lineage. It counts as foreign if the rest of its greeting rules out this
+        # node's lineage.
         if not own.excludes(LEGACY) or self._has_on_record(peer, greeting.store):
             return False
         if not greeting.level:
@@ -385,11 +423,11 @@ class AdmissionCheck:
         return 0 < greeting.last < own.base or self._claims_this_node(greeting)
 
     def _claims_this_node(self, greeting: Greeting) -> bool:
-        """Return whether the sender has this member on record as a voter, with a store that is not this one."""
+        """Return whether the sender of `greeting` has registered a different data directory for this node."""
         return bool(greeting.yours.store) and not self._is_own(greeting.yours.store)
 
     def cluster_mismatch(self, greeting: Greeting) -> str:
-        """Return etcd's error for a peer with another cluster id, or ""."""
+        """Return etcd's error message if the peer has another cluster id, and otherwise ""."""
         own = self._cluster_id
         other = greeting.cluster_id
         return (
@@ -397,7 +435,7 @@ class AdmissionCheck:
         )
 
     def _objection(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
-        """Return why `sender` may not talk to this node, if anything speaks against it."""
+        """Return the reason why `sender` may not talk to this node, or None if it may."""
         raft = self._raft
         machine = self._host.machine
         if mismatch := self.cluster_mismatch(greeting):
@@ -427,7 +465,10 @@ class AdmissionCheck:
         return None
 
     def _is_removed(self, peer: NodeId, greeting: Greeting) -> bool:
-        """Return whether `peer` is certainly no member. It may have been added while this node was away."""
+        """Return whether `peer` is certainly not a member.
+
+        It is not enough that this node does not know the peer, which may have been added while this node was down.
+        """
         raft = self._raft
         if raft.may_be_member(peer):
             return False
@@ -436,7 +477,10 @@ class AdmissionCheck:
         return self._applied >= (greeting.last if greeting.history is None else greeting.applied)
 
     def _objection_to_store(self, sender: NodeId, greeting: Greeting) -> GreetingRefusal | None:
-        """Refuse a store that seems to have lost something. Its node learns why, and checks that for itself."""
+        """Return a refusal if the sender's data directory seems to lack a term or entry that it once had.
+
+        The sender learns the reason, and checks it against its own log.
+        """
         promise = self._raft.promise_of(sender)
         if greeting.store.id and promise.is_broken_by(greeting.store, greeting.term, greeting.last):
             return GreetingRefusal(f"node {sender:x} had reached term {promise.term} and index {promise.last}")
@@ -451,7 +495,8 @@ class AdmissionCheck:
             if self.history.id == 0 and self._is_recorded_by(greeting) and not self.history.excludes(other):
                 self._bind(other)
             elif self.history.id == LEGACY_ID != other.id and self._is_kin(sender, greeting):
-                self._bind(other)  # an older version has filled this log, and stored no id
+                # This node's log was written by an older version, which stored no lineage id. Adopt the peer's id.
+                self._bind(other)
         if self._is_foreign(sender, greeting):
             self._hear_rival(sender, greeting)
             return
@@ -476,7 +521,11 @@ class AdmissionCheck:
         return greeting.has_data and self._has_data and self._evidence.has_forked_from(greeting)
 
     def _hear_of_fork(self, peer: NodeId, greeting: Greeting) -> None:
-        """Refuse the peer from now on, whatever its term. The side that has a leader goes on."""
+        """Refuse from now on a peer whose committed entries conflict with this node's, whatever its term.
+
+        The side that has a leader continues. So if the peer leads and this node has no other leader, this node starts
+        over without its data.
+        """
         raft = self._raft
         is_new = greeting.store.id not in self._forked_at
         self._forked_at[greeting.store.id] = raft.now
@@ -489,7 +538,8 @@ class AdmissionCheck:
         other = greeting.history or LEGACY
         is_same_cluster = greeting.cluster_id == self._cluster_id
         if is_same_cluster and other.id == LEGACY_ID and self._is_kin(sender, greeting):
-            return  # it takes this history's id when it hears from this node
+            # The peer has the same lineage but lacks its id. The peer adopts the id when it hears from this node.
+            return
         is_related = is_same_cluster or self._claims_this_node(greeting) or sender in self._raft.store_records
         self._rivals[sender] = _Rival(greeting, self._raft.now, is_related)
         cluster = (sender, greeting) if greeting.is_formed else None
@@ -502,7 +552,10 @@ class AdmissionCheck:
                 self._start_over(standing.BESIDE_RUNNING_CLUSTER, cluster)
 
     def _has_nothing_to_lose(self, rival: NodeId, greeting: Greeting) -> bool:
-        """Return whether this node was bound by an attempt to form the cluster, and another attempt has prevailed."""
+        """Return whether this node should abandon its attempt to form the cluster, because that of `rival` has won.
+
+        That is only the case if this node has no data.
+        """
         own = self.history
         other = greeting.history or LEGACY
         founders = self._raft.conf.founders
@@ -512,18 +565,20 @@ class AdmissionCheck:
             return False
         if greeting.has_data:
             return bool(greeting.leader) or not greeting.is_formed
-        # Neither has data. Founders are needed for the forming, so the others give way to them.
+        # Neither node has data. The cluster cannot be formed without its founding members, so their lineage wins over
+        # that of other nodes.
         is_equal = own.origin == other.origin and not self._is_latecomer
         return is_equal and (rival in founders, other.id) > (self._raft.node_id in founders, own.id)
 
     def _was_begun_beside(self, rival: NodeId, greeting: Greeting) -> bool:
-        """Return whether this node's history is the later of the two."""
+        """Return whether this node's lineage began later than the lineage of `rival`."""
         if not self._has_data:
-            return not self._follows_formed_cluster  # that cluster's members decide
+            # If this node follows the leader of a formed cluster, the members that have that cluster's data decide.
+            return not self._follows_formed_cluster
         own = self.history
         other = greeting.history or LEGACY
-        # A history that has a voter on record which went on to begin the other one was there first. A latecomer proves
-        # nothing: it may have returned from the later history.
+        # Lineage A is older than lineage B if one of A's registered voters went on to begin B. A node that joined after
+        # its cluster was formed (`is_latecomer`) proves nothing, because it may have returned from the later lineage.
         claims_rival = rival in self._raft.store_records
         is_claimed = self._claims_this_node(greeting)
         if claims_rival != is_claimed and not (other if claims_rival else own).is_latecomer:
@@ -531,17 +586,21 @@ class AdmissionCheck:
         return (own.began_s, own.id) > (other.began_s, other.id)
 
     def _bind_to_leader(self, greeting: Greeting) -> None:
-        """A leader of an older version names no history, but its followers may."""
+        """Adopt the lineage of the leader that has sent `greeting`.
+
+        A leader of an older version sends no lineage. The lineage is then taken from one of its followers, if possible.
+        """
         followers = [other.history for other in self._greetings.values() if other.is_formed and other.history]
         self._bind(greeting.history or next(iter(followers), LEGACY))
 
     def _follows_older_peer(self, greeting: Greeting) -> bool:
-        """Return whether the sender's leader runs an older version, and is a peer of this node too."""
+        """Return whether the leader named in `greeting` runs an older version, and is connected to this node too."""
         return any(caller.node == greeting.leader and caller.greeting.history is None for caller in self.callers)
 
     def _bind(self, history: History) -> None:
         self._save(replace(history, is_latecomer=self._is_latecomer, is_superseded=False))
-        self._removed_by.clear()  # those peers may belong to another history
+        # The peers that have refused this node as a non-member may belong to another lineage.
+        self._removed_by.clear()
         self._host.greet_again()
         self.update()
 
@@ -559,46 +618,57 @@ class AdmissionCheck:
     # Inputs from the node.
 
     def begin_history(self) -> None:
-        """Draw the id of a new history. An unbound leader must call this before it writes its first entry."""
+        """Begin a new lineage with a random id. A leader without a lineage must call this before its first entry."""
         history_id, now_s = self._host.new_history()
-        # A cluster without founders was set up by an older version, which may still run on other members.
+        # A cluster without founding members was set up by an older version, which may still run on other members. Such
+        # a cluster keeps the `LEGACY` lineage.
         self._bind(replace(self.history, id=history_id, began_s=now_s) if self._raft.conf.founders else LEGACY)
 
     def _cloned_election_context(self) -> bytes | None:
-        """Return the command that makes the revision jump when the cluster starts from copies, if all understand it."""
+        """Return the command that raises the revision when the cluster starts from copied data directories.
+
+        Return None to keep waiting for the members' feature levels, and b"" if some member may not understand the
+        command.
+        """
         if self.feature_level >= ROLLBACK_LEVEL or self._host.machine.has_had_rollback:
             return JUMP_CONTEXT
-        # Every voter has stated its level, because all have voted. A learner may still be starting.
+        # Every voter has stated its feature level, because all voters took part in this election. But a learner may
+        # still be starting, so wait for it.
         if not self.feature_level and self._raft.now - self._raft.leader_since < self._cloned_election_wait_ticks:
             return None
         self._host.report_revision_not_raised()
         return b""
 
     def on_event(self, event: RaftEvent) -> None:
-        """Handle an event of Raft."""
+        """React to a Raft event: a conflict between committed entries, a won election, or an accepted snapshot."""
         if event.kind == "commit_conflict" and event.peer == event.leader:
             greeting = self._greetings.get(event.peer, _NO_GREETING)
             self._start_over(standing.AHEAD_OF_CLUSTER, (event.peer, greeting))
         elif event.kind == "commit_conflict":
             for caller in [caller for caller in self.callers if caller.node == event.peer]:
-                self._close(caller)  # its next greeting has the details
+                # Make the peer dial again, because its next greeting has the details of the conflict.
+                self._close(caller)
         elif event.kind == "became_leader":
             for caller in list(self.callers):
                 if self._has_forked_from(caller.greeting):
-                    self._close(caller)  # before a snapshot can replace its data
+                    # Disconnect the peer before a snapshot from this leader can overwrite its conflicting writes.
+                    self._close(caller)
         elif event.kind == "snapshot_accepted" and self._snapshot_term_starts:
             starts = [start for start in self._snapshot_term_starts if start.log_index <= self._raft.log.commit]
             self._evidence.replace_term_starts(starts)
             self._host.save_term_starts(starts)
 
     def invite(self, member: NodeId) -> None:
-        """If `member` runs in another history, tell it to join this one."""
+        """If `member` runs in another lineage, invite it to set its data aside and join this cluster."""
         rival = self._rivals.get(member)
         if rival is not None:
             self._invited[member] = rival.greeting.store.id
 
     def update(self) -> None:
-        """Work out this node's standing, and end the streams that are no longer admitted. Call this periodically."""
+        """Recompute this node's admission status, and end the streams that are no longer admitted.
+
+        Call this periodically.
+        """
         raft = self._raft
         if self._follows_formed_cluster:
             self._leader_seen_at = raft.now
@@ -651,7 +721,7 @@ class AdmissionCheck:
         return not any(state.holds(self) for state in _FORBIDDING[act])
 
     def _rivals_with_data(self) -> list[Greeting]:
-        """Return the greetings of the rivals that may have something which this node's history lacks."""
+        """Return the greetings of the peers of other lineages that may have data which this node's lineage lacks."""
         return [
             greeting
             for greeting, _, is_related in self._rivals.values()
@@ -663,21 +733,27 @@ class AdmissionCheck:
     def _must_not_form(self) -> bool:
         if not self._raft.conf.founders:
             return False
-        # Once the change that forms the cluster is in this log, it may be committed and followed by clients' writes.
+        # A peer of another lineage no longer stops the bootstrap once this log has the conf change that forms the
+        # cluster. That change may already be committed, and followed by clients' writes.
         is_beside_rival = bool(self._rivals_with_data()) and not self._has_data
         return self._is_latecomer or is_beside_rival
 
     def _must_not_lead(self) -> bool:
         own = self.history
         is_unbound_beside_backup = self._has_met_backup and not (own.id or own.origin)
-        lacks_backup = self._raft.log.last < own.base  # it has heard from a restored leader, but has no snapshot yet
+        # This node lacks the backup if it has heard from a leader that was restored from it, but has not received a
+        # snapshot yet.
+        lacks_backup = self._raft.log.last < own.base
         return self._must_not_form() or is_unbound_beside_backup or lacks_backup
 
     def _must_not_vote(self) -> bool:
         return self._is_waiting_for_greetings() or (not self.history.id and self._must_not_form())
 
     def _is_waiting_for_greetings(self) -> bool:
-        """Return whether a running voter may not have connected yet. It might know that this disk was rolled back."""
+        """Return whether this node has only just started, and must wait for the other voters before it votes.
+
+        A voter that has not connected yet might know that this node's disk was rolled back.
+        """
         raft = self._raft
         return (
             raft.now < self._redial_ticks
@@ -692,7 +768,7 @@ class AdmissionCheck:
         return self._start_over_cause == standing.AHEAD_OF_CLUSTER
 
     def _is_superseded(self) -> bool:
-        """Return whether this node has given way to another history, with or without data."""
+        """Return whether this node has abandoned its lineage in favor of another, whether or not the node had data."""
         return self.history.is_superseded or self._start_over_cause == standing.BESIDE_RUNNING_CLUSTER
 
     def _is_beside_leader(self) -> bool:
@@ -700,7 +776,7 @@ class AdmissionCheck:
         return is_leaderless and any(rival.leader for rival in self._rivals_with_data())
 
     def _is_beside_data(self) -> bool:
-        """Return whether a peer has data of another history, or of the other side of a fork."""
+        """Return whether this node is leaderless, and a peer has data of another lineage or conflicting commits."""
         if self._is_stuck():
             return bool(self._rivals_with_data()) or any(at > self._silent_before for at in self._forked_at.values())
         return self._leader_seen_at is None and bool(self._rivals_with_data()) and not self._has_data

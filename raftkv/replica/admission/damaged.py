@@ -1,7 +1,8 @@
-"""When a node that cannot run because of damage may give up its data, and return as after a lost disk.
+"""Decides whether a node that cannot run because of damage may give up its data, and rejoin as after a lost disk.
 
-While it is down, it asks the others for the member list with a linearizable read. A member that has answered has
-applied every committed write. Once a majority of the voters has, no acknowledged write depends on the damaged node.
+While the node is down, it asks the other voters for the member list with a linearizable read. A member that has
+responded has applied every committed write. Once a majority of the voters has responded, no acknowledged write depends
+on the damaged node.
 """
 
 from __future__ import annotations
@@ -19,12 +20,12 @@ class DamagedMember(NamedTuple):
     cluster_id: int
     node_id: NodeId
     name: str
-    """From its settings. The ids are from its data directory, which may be another node's."""
+    """The node's name, from its settings. The ids come from its data directory, which may belong to another node."""
     history_id: int
-    """0 if it cannot be read."""
+    """The id of the node's lineage; 0 if it cannot be read."""
 
     def objection_to(self, answer: MemberListResponse) -> str:
-        """Return why `answer` does not count, or "" if it does."""
+        """Return why a voter's member list does not count as a confirmation that the data may be given up, or ""."""
         if answer.header.cluster_id != self.cluster_id:
             return f"it is in cluster {answer.header.cluster_id:x}, and the data is of cluster {self.cluster_id:x}"
         if self.can_compare_history(answer) and answer.history != self.history_id:
@@ -37,10 +38,10 @@ class DamagedMember(NamedTuple):
         return "its own data is damaged or differs" if answer.is_unsound else ""
 
     def can_compare_history(self, answer: MemberListResponse) -> bool:
-        """Return whether both histories are known."""
+        """Return whether the lineage ids of both this node and the responding member are known."""
         return min(self.history_id, answer.history) > LEGACY_ID
 
     def witnesses(self, answer: MemberListResponse) -> tuple[list[Member], int]:
-        """Return the members to ask, and how many of their answers must count."""
+        """Return the other voters, which are to be asked, and the number of confirmations that is needed from them."""
         voters = [member for member in answer.members if not member.isLearner]
         return [member for member in voters if self.node_id != member.ID], len(voters) // 2 + 1

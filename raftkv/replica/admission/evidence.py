@@ -1,8 +1,8 @@
-"""Finds out whether the logs of two nodes of one history have forked: each has committed what the other cannot have.
+"""Detects whether the logs of two nodes of one lineage have *forked*, so that their committed entries conflict.
 
-Raft rules this out. It happens when a disk is rolled back, and votes before any node that knows better is reachable.
-That disk can even elect a second leader in one term. So each leader makes the first entry of its term unique, and nodes
-remember beyond compaction where each term begins and ends.
+Raft rules this out, but it can happen when a disk is rolled back, and its node votes before any node that knows of the
+rollback is reachable. That node can even help to elect a second leader in one term. So each leader makes the first
+entry of its term unique, and nodes remember where each term begins and ends, even after log compaction.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from raftkv.replica.admission.greeting import Greeting
 
 
 def mark_of(log: Log, index: Index) -> EntryMark:
-    """Return the mark of the entry at `index`. Its term is 0 if the log does not know it."""
+    """Return the `EntryMark` that identifies the entry at `index`. The mark's term is 0 if the log does not know it."""
     entries = log.slice(index, index + 1, 0) if log.first <= index <= log.last else None
     return EntryMark.of(entries[0]) if entries else EntryMark(index, log.term(index) or 0)
 
 
 class Evidence:
-    """What one node knows of its committed entries."""
+    """What one node knows about its committed entries, in order to detect a conflict with a peer's log."""
 
     def __init__(self, raft: Raft, compacted_term_starts: Callable[[], Sequence[TermStart]]) -> None:
         self._raft = raft
@@ -40,18 +40,19 @@ class Evidence:
             last_of_term, _ = log.find_conflict_by_term(log.commit, term)
             start = TermStart(*mark_of(log, last_of_term + 1), log.term(last_of_term) or 0)
             if start.term <= term:
-                break  # it is being compacted, and comes with `_compacted_term_starts` next time
+                # The term's first entry is being compacted. `_compacted_term_starts` returns it on the next call.
+                break
             starts.append(start)
             term = start.term
         del starts[:-TERM_STARTS_MAX]
         return starts
 
     def replace_term_starts(self, starts: Sequence[TermStart]) -> None:
-        """Take the term starts of a snapshot."""
+        """Replace the remembered first entries of terms by those that came with a received snapshot."""
         self._term_starts = list(starts)
 
     def has_forked_from(self, greeting: Greeting) -> bool:
-        """Return whether this node and the sender of `greeting` have committed entries that exclude each other."""
+        """Return whether this node and the sender of `greeting` have committed entries that contradict each other."""
         raft = self._raft
         log = self._raft.log
         own = mark_of(log, log.commit)
@@ -69,7 +70,10 @@ class Evidence:
         )
 
     def _leader_lacks_entries_of(self, greeting: Greeting) -> bool:
-        """A leader has all entries of its own term, and all that were committed before."""
+        """Return whether the sender of `greeting` has entries that this node, as the leader, must have but lacks.
+
+        A leader has all entries of its own term, and all entries that were committed before that term.
+        """
         raft = self._raft
         log = self._raft.log
         newest = greeting.newest
@@ -85,12 +89,12 @@ class Evidence:
 
 
 def _differ(one: TermStart, other: TermStart) -> bool:
-    """Return whether two logs begin the same term differently."""
+    """Return whether two logs disagree about the first entry of a term, or about the entry before it."""
     return one.log_index != other.log_index or any(map(_contradict, one.marks, other.marks))
 
 
 def _contradict(one: EntryMark, other: EntryMark) -> bool:
-    """Return whether two entries cannot be in one log, along which terms never decrease."""
+    """Return whether two entries cannot both be in the same log, given that terms never decrease along a log."""
     if not (one.term and other.term):
         return False
     if one.log_index == other.log_index:

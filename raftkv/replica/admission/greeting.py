@@ -1,8 +1,8 @@
 """`Greeting`: what a node says of itself to one peer.
 
-A node sends a greeting when it opens a stream, and again on that stream when its history changes. A node that refuses a
-stream answers with its own greeting, so two nodes learn of each other even if only one of them dials. The
-refusal's *verdict* is its reason, as far as the refused node has to act on it.
+A node sends a greeting when it opens a stream, and again on that stream when its lineage (`History`) changes. A node
+that refuses a stream responds with its own greeting, so two nodes learn of each other even if only one of them dials.
+The refusal's `Verdict` tells the refused node whether it has to act on the refusal.
 
 A greeting may arrive long after it was sent. So it never proves that its sender lacks something.
 """
@@ -22,13 +22,13 @@ _NO_ENTRY = EntryMark()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Greeting:
-    """The defaults stand for what older versions do not say."""
+    """What a node tells a peer about itself and its log. Fields that an older version omits have their defaults."""
 
     cluster_id: int = 0
     address: str = ""
     """Where the sender listens for peers."""
     level: int = 0
-    """The sender's feature level."""
+    """The sender's feature level, which says what kinds of log entries its version understands."""
     store: Store = UNKNOWN_STORE
     term: Term = 0
     last: Index = 0
@@ -36,41 +36,50 @@ class Greeting:
     blank: bool = False
     """Whether the sender knows no members yet."""
     yours: Promise = _NO_PROMISE
-    """The receiver's store according to the sender's membership, and the least that this store must hold."""
+    """The data directory that the sender has registered for the receiver, and the term and index it once reached."""
 
     history: History | None = None
     applied: Index = 0
-    """The index as of which the sender knows the members."""
+    """The log index up to which the sender has applied membership changes."""
     committed: EntryMark = _NO_ENTRY
     """The newest entry that the sender knows to be committed."""
     newest: EntryMark = _NO_ENTRY
     """The sender's last entry."""
     has_data: bool = False
-    """Whether the sender's log may hold writes that clients made in its history."""
+    """Whether the sender's log may hold writes that clients have made since its lineage began."""
     is_formed: bool = False
-    """Whether the sender has applied the change that formed its cluster."""
+    """Whether the sender has applied the conf change that completed the bootstrap of its cluster."""
     leader: NodeId = 0
-    """The leader of the sender's cluster, if that is formed. It shows that a majority of the voters survives."""
+    """The leader of the sender's cluster; 0 if there is none or the bootstrap is not complete.
+
+    A leader shows that a majority of the voters survives.
+    """
     invited: StoreId = 0
-    """A store of another history whose node an operator has told to join the sender's cluster."""
+    """The id of the receiver's data directory, if an operator has told the receiver to join the sender's cluster.
+
+    The receiver then sets aside its data, which belongs to another lineage. Otherwise the value is 0.
+    """
     term_starts: tuple[TermStart, ...] = ()
-    """The first entry of the latest committed term; with a snapshot, those of all terms that the sender remembers."""
+    """The first entry of the sender's latest committed term.
+
+    A greeting that accompanies a snapshot has the first entries of all terms that the sender remembers.
+    """
 
 
 class Verdict(enum.Enum):
-    """Why a stream is refused, as far as the refused node has to act on it."""
+    """The reasons for refusing a stream that the refused node has to act on. NONE stands for all other reasons."""
 
     NONE = ""
     REMOVED = "removed"
     """The refused node is not a member."""
     FORKED = "forked"
-    """The two nodes have committed entries that exclude each other."""
+    """The two nodes have committed entries that contradict each other."""
 
 
 class GreetingRefusal(NamedTuple):
-    """The answer to a greeting that is not admitted."""
+    """The response to a peer whose greeting is not admitted."""
 
     reason: str
     verdict: Verdict = Verdict.NONE
     greeting: Greeting | None = None
-    """That of the refusing node; None from an older version."""
+    """The greeting of the refusing node; None if that node runs an older version."""

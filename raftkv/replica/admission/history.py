@@ -21,27 +21,27 @@ from raftkv.raft.types import Index, LogReader
 from raftkv.state.store import StateDamaged
 
 LEGACY_ID = 1
-"""The id of every history that a version without ids began. Such histories cannot be told from each other."""
+"""The id of every lineage that was begun by a version without lineage ids. Such lineages cannot be told apart."""
 
 _LAYOUT = struct.Struct(">QQQQ??")
 
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """A history, and what one node has learned about its own place in it."""
+    """A cluster's lineage from one bootstrap, restore or recovery, and one node's own place in that lineage."""
 
     id: int = 0
-    """0 while the node is unbound."""
+    """The random id of the lineage; 0 until the node has begun or adopted a lineage."""
     began_s: int = 0
-    """The Unix time at which the id was drawn."""
+    """The Unix time at which the lineage's first leader chose `id`."""
     origin: int = 0
-    """The hash of the state with which the history began; 0 for a bootstrap."""
+    """The hash of the restored or recovered state with which the lineage began; 0 for a bootstrap."""
     base: Index = 0
-    """The log index of that state."""
+    """The log index of the restored or recovered state with which the lineage began."""
     is_latecomer: bool = False
-    """Whether the cluster was formed without this node's store. Such a node must not form it again."""
+    """Whether the cluster was formed without this node's data directory. If so, the node must not form it again."""
     is_superseded: bool = False
-    """Whether this history has met the running cluster beside which it was begun. It never serves again."""
+    """Whether this lineage has met an older cluster that is still running. If so, the lineage never serves again."""
 
     def encode(self) -> bytes:
         return _LAYOUT.pack(*astuple(self))
@@ -53,7 +53,7 @@ class History:
         return cls(*_LAYOUT.unpack_from(data))
 
     def excludes(self, other: History) -> bool:
-        """Return whether a node of this history and a node of `other` can never share a log."""
+        """Return whether a node of this lineage and a node of the lineage `other` can never share a log."""
         if self.id and other.id:
             return self.id != other.id
         is_either_empty = not (self.id or self.origin) or not (other.id or other.origin)
@@ -64,12 +64,12 @@ LEGACY = History(LEGACY_ID)
 
 
 def history_at_start(saved: bytes, log: LogReader, state_hash: int) -> History:
-    """Return the history of a starting node.
+    """Return the lineage of a starting node.
 
     Args:
-        saved: the encoded history in its log; empty if there is none.
-        log: its log.
-        state_hash: the rolling hash of its state.
+        saved: the encoded `History` that is stored with the node's log; empty if there is none.
+        log: the node's log.
+        state_hash: the rolling hash of the node's state.
     """
     last = log.last_index()
     snapshot = log.snapshot()
@@ -78,6 +78,7 @@ def history_at_start(saved: bytes, log: LogReader, state_hash: int) -> History:
         return History()
     if history is not None and last > history.base:
         return history
-    if last == snapshot.index and snapshot.conf.founders:  # restored, and nothing has been appended since
+    if last == snapshot.index and snapshot.conf.founders:
+        # The node was restored, and nothing has been appended to its log since.
         return History(origin=state_hash | 1, base=last)
     return LEGACY

@@ -3,7 +3,8 @@
 A node's *standing* is its admission status, the result of the admission check. It says whether the node may serve its
 data, and if something is wrong, the reason and the remedy.
 
-In the texts, NAME stands for the node's name. The simulator plays each `Remedy`, and expects a healthy cluster.
+In the messages, NAME stands for the node's name. The simulator carries out each `Remedy`, and expects the cluster to be
+healthy afterwards.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ LOST_WRITES = "has writes that the cluster lacks"
 
 
 class Remedy(enum.Enum):
-    """What an operator has to do."""
+    """What an operator has to do about a node that has a problem with its admission to the cluster."""
 
     NONE = ""
     REPLACE = "run `raftkv member replace NAME` against a node of the running cluster, or start this node with --rejoin"
@@ -45,7 +46,7 @@ class Remedy(enum.Enum):
 
 
 class Standing(NamedTuple):
-    """The default is a node with nothing wrong."""
+    """A node's admission status: what is wrong, and the remedy. The defaults describe a node with nothing wrong."""
 
     reason: str = ""
     event: str = "store_on_record"

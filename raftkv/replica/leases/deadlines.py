@@ -18,7 +18,8 @@ class Deadlines:
 
     def __init__(self) -> None:
         self._deadlines: dict[int, float] = {}  # item -> current deadline
-        self._heap_times: dict[int, float] = {}  # the time of each item's valid heap entry
+        # The time of each item's valid heap entry.
+        self._heap_times: dict[int, float] = {}
         self._heap: list[tuple[float, int]] = []  # (time, item)
 
     def __len__(self) -> int:
@@ -43,7 +44,8 @@ class Deadlines:
         """Remove an item. Its heap entry becomes stale and is removed later."""
         if self._deadlines.pop(item, None) is not None:
             del self._heap_times[item]
-            if len(self._heap) > 2 * len(self._deadlines) + 1_000:  # most heap entries are stale, so rebuild the heap
+            if len(self._heap) > 2 * len(self._deadlines) + 1_000:
+                # Most heap entries are stale, so rebuild the heap.
                 self._heap = [(heap_time, live_item) for live_item, heap_time in self._heap_times.items()]
                 heapq.heapify(self._heap)
 

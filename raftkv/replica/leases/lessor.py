@@ -47,15 +47,18 @@ After a restart only time with a leader counts, and one leader must last a littl
     restarted node has forgotten when it applied the checkpoint. If that node becomes leader, it counts the time left
     from the start of its leadership. The lease thus gains the time that has passed since the checkpoint was written.
   - If such a short term has left a checkpoint, the new leader *hurries*: it rewrites the checkpoint whenever its own
-    time as leader has grown by half. Whenever its process ends, two thirds of that time are in the log.
+    time as leader has grown by half. So whenever the leader's process ends, the last checkpoint accounts for at least
+    two thirds of its time as leader.
 
 **A lease that serves as a timer keeps its progress.** If it was granted as *never renewed*, its first checkpoint is
 written at once, and the next ones often. This changes only when checkpoints are written, so the lease may be renewed
-like any other, and then becomes an ordinary lease. The state does not record the mark. Instead, a new leader treats
-each lease that has a checkpoint this way, because nobody has renewed it since.
+like any other, and then becomes an ordinary lease. The state does not record that a lease was granted as never renewed.
+Instead, a new leader treats each lease that has a checkpoint this way, because nobody has renewed the lease since that
+checkpoint.
 
-A log entry costs every node as much as hundreds of the checkpoints in it. So those of timers are rewritten in
-*batches*: when one is due, the ones that are nearly due go with it. An early checkpoint does not change a deadline.
+A log entry costs every node as much as hundreds of the checkpoints in it. So the checkpoints of never-renewed leases
+are rewritten in *batches*: when one is due, those that are nearly due go into the same entry. An early checkpoint does
+not change a deadline.
 
 The leases are never scanned. Their timers are kept in a heap (`Deadlines`), and each lease costs about two heap
 operations per TTL.
@@ -87,7 +90,10 @@ EXPIRED_KEYS_MAX = 1_000
 
 CHECKPOINTS_PER_SECOND = 1_000
 """The rate limit for checkpoints. Excess checkpoints are delayed. Checkpoints due together share one log entry.
-Batches have a limit of their own at this rate, which first checkpoints also count against."""
+
+The batched checkpoints of never-renewed leases have a separate limit at the same rate. The first checkpoint of any
+lease counts against both limits.
+"""
 CHECKPOINT_TTL_FRACTION = 0.5
 """A lease is checkpointed after this fraction of its TTL passes without a renewal. Clients renew after a third of the
 TTL, so a lease in use normally needs no checkpoint."""
@@ -101,12 +107,22 @@ CHECKPOINT_INTERVAL_MAX_TTL_FRACTION = 1 / 16
 - The longest interval is 300 s or a sixteenth of the time to live, whichever is longer.
 """
 NEVER_RENEWED_INTERVAL_TTL_FRACTION = 0.01
-"""The longest interval for a lease that is never renewed. A restart of all nodes delays its expiry by at most that."""
+"""The longest interval between the checkpoints of a never-renewed lease, as a fraction of its TTL.
+
+The shortest interval takes precedence if it is longer. A restart of all nodes delays the lease's expiry by at most one
+interval.
+"""
 LEEWAY_FRACTION = 0.25
-"""A batch may take a checkpoint this fraction of its interval early. More leeway means fewer entries, but more
-checkpoints. The shortest leeway must cover the pause after a full batch, which is one second."""
+"""The fraction of its interval by which a checkpoint may be written early, to share a log entry with others.
+
+A larger fraction means fewer entries, but more checkpoints. Even for the shortest interval, this leeway must cover the
+pause after a full batch, which is one second.
+"""
 HURRIED_INTERVAL_MIN_S = 0.2
-"""The first and shortest interval between the checkpoints of a leader that hurries."""
+"""The first and shortest interval between a lease's checkpoints, after a leader that lasted less than half the TTL.
+
+The module's docstring explains when the next leader *hurries* in this way.
+"""
 
 BURST_S = 0.2
 """Token buckets enforce the rate limits above. A bucket holds at most the tokens that accrue in this many seconds."""
@@ -193,18 +209,22 @@ class _LeaseTimer:
         self.grace_s = max(GRACE_S, GRACE_TTL_FRACTION * self.ttl_s)
         self.checkpoint_number = checkpoint_number if record.remaining_ms else 0
         """The sequence number of the lease's newest checkpoint, whether proposed or applied; 0 if there is none."""
-        self.expiring = False  # the lease's expiry has been proposed
-        self.queued = False  # the deadline has passed, but the expiry is not proposed yet
+        # Whether the lease's expiry has been proposed.
+        self.expiring = False
+        # Whether the deadline has passed, but the expiry is not proposed yet.
+        self.queued = False
         self.postponed_until = start  # see `Lessor.postpone_expiry`
         self.hurried_since = hurry_from if record.remaining_ms else None
         self.never_renewed = never_renewed or record.remaining_ms > 0
         remaining_s = record.remaining_ms / 1000 or self.ttl_s
         self.deadline = start + remaining_s + self.grace_s  # when the lease expires
-        self.leeway_s = 0.0  # how much earlier a batch may take the next checkpoint; 0 if it is not batched
+        # How much earlier the next checkpoint may be written, to share a log entry with others; 0 if it is not batched.
+        self.leeway_s = 0.0
         if record.remaining_ms:
             self._plan_checkpoint(start)
         elif never_renewed or hurry_from is not None:
-            self.checkpoint_at = start  # when to propose the next checkpoint
+            # This is the time at which to propose the next checkpoint.
+            self.checkpoint_at = start
         else:
             self.checkpoint_at = start + CHECKPOINT_TTL_FRACTION * self.ttl_s
 
@@ -233,7 +253,8 @@ class _LeaseTimer:
         interval_s = max(shortest_s, min(remaining_s / 2, longest_s))
         if self.hurried_since is not None:
             interval_s = min(interval_s, max(HURRIED_INTERVAL_MIN_S, (now - self.hurried_since) / 2))
-        self.checkpoint_at = now + interval_s if interval_s < remaining_s else float("inf")  # inf: it expires first
+        # If the lease will expire before its next checkpoint, no checkpoint is planned.
+        self.checkpoint_at = now + interval_s if interval_s < remaining_s else float("inf")
         is_batched = self.never_renewed and CHECKPOINT_INTERVAL_MIN_S <= interval_s < remaining_s
         self.leeway_s = LEEWAY_FRACTION * interval_s if is_batched else 0.0
 
@@ -256,30 +277,44 @@ class Lessor:
         # These leases and sessions predate this leadership, and still need timers.
         self._inherited_leases: list[int] = []
         self._inherited_sessions: list[int] = []
-        self._renewed_early: dict[int, set[int]] = {}  # for at most one term; see `renew_before_promotion`
+        # The leases that `renew_before_promotion` has renewed, by term. It holds at most one term.
+        self._renewed_early: dict[int, set[int]] = {}
         self._timers: dict[int, _LeaseTimer] = {}
-        self._wakeups = Deadlines()  # when each lease expires, or needs a checkpoint that is not batched
-        self._batched_checkpoints = Deadlines()  # `checkpoint_at` of the timers that have leeway
+        # The time at which each lease expires, or needs a checkpoint that is not batched.
+        self._wakeups = Deadlines()
+        # The time of the next checkpoint of each lease whose checkpoints may be written early, in a batch.
+        self._batched_checkpoints = Deadlines()
         self._no_batch_before = float("-inf")
         self._session_deadlines = Deadlines()
         # Leases and sessions that are due wait here until the rate limits allow a proposal.
         self._due_leases: deque[int] = deque()
         self._due_checkpoints: deque[int] = deque()
-        self._due_rewrites: deque[int] = deque()  # of leases that have a checkpoint, and so can wait for the others
+        # These leases already have a checkpoint, so they can wait until `_due_checkpoints` is empty.
+        self._due_rewrites: deque[int] = deque()
         self._due_sessions: deque[int] = deque()
-        self._queued_sessions: set[int] = set()  # the same sessions as in _due_sessions
+        # The same sessions as in `_due_sessions`.
+        self._queued_sessions: set[int] = set()
         self._expiry_tokens = _TokenBucket(EXPIRIES_PER_SECOND)
         self._checkpoint_tokens = _TokenBucket(CHECKPOINTS_PER_SECOND)
-        self._last_take_due_at = 0.0  # when `take_due` was last called
-        self._no_expiry_before = 0.0  # until this time, expiries wait for delayed keepalives; see PAUSE_S
+        # The time at which `take_due` was last called.
+        self._last_take_due_at = 0.0
+        # Until this time, expiries wait for delayed keepalives; see `PAUSE_S`.
+        self._no_expiry_before = 0.0
 
-        # Used in every role.
-        self._checkpoint_applied_at: dict[int, float] = {}  # lease id -> when its current checkpoint was applied
-        self._never_renewed: set[int] = set()  # the leases granted as such, until their first checkpoint
-        self._applied_term = 0  # the term of the last applied entry
-        self._applied_term_at = clock()  # when the first entry of `_applied_term` was applied
-        self._previous_term_s = float("inf")  # how long the term before `_applied_term` had its leader
-        self._leader_lost_at: float | None = None  # since when the leader of `_applied_term` is not known
+        # The following attributes are used in every role.
+        #
+        # The time at which each lease's current checkpoint was applied, by lease id.
+        self._checkpoint_applied_at: dict[int, float] = {}
+        # The leases that were granted as never renewed, and have no checkpoint yet.
+        self._never_renewed: set[int] = set()
+        # The term of the last applied entry.
+        self._applied_term = 0
+        # The time at which the first entry of `_applied_term` was applied.
+        self._applied_term_at = clock()
+        # The time for which the term before `_applied_term` had a leader, as far as this node saw.
+        self._previous_term_s = float("inf")
+        # The time at which this node lost the leader of `_applied_term`; None while that leader is known.
+        self._leader_lost_at: float | None = None
 
     # In every role.
 
@@ -311,7 +346,10 @@ class Lessor:
                 self._checkpoint_applied_at.pop(lease, None)
 
     def note_leader(self, term: int) -> None:
-        """Remember when a term loses its leader. `term` is that of the known leader, or 0. Call this on every tick."""
+        """Record when the last applied term loses its leader. Call this on every tick.
+
+        `term` is the current leader's term, or 0 if no leader is known.
+        """
         if term and term == self._applied_term:
             self._leader_lost_at = None
         elif self._leader_lost_at is None:
@@ -347,9 +385,10 @@ class Lessor:
         self._inherited_sessions = list(session_ttls_ms)
 
     def renew_before_promotion(self, term: int, lease: int, record: LeaseRecord) -> LeaseTimeLeft:
-        """Like `renew`, for a leader that has yet to apply the first entry of `term`.
+        """Renew a lease on a leader that has not applied the first entry of `term` yet, and so has no timers.
 
-        The lease gets its full TTL at the promotion, even if the entry that clears its checkpoint is applied later.
+        When `promote` starts the timers, the lease gets its full TTL, even if the entry that clears its checkpoint is
+        applied later.
         """
         if term not in self._renewed_early:
             self._renewed_early = {term: set()}
@@ -381,7 +420,8 @@ class Lessor:
         now = self._clock()
         for change, lease in lease_events:
             if change is LeaseChange.GRANTED or change is LeaseChange.GRANTED_NEVER_RENEWED:
-                self._stop_timer(lease)  # the id may have been revoked and granted again within these events
+                # The id may have been revoked and granted again within these events.
+                self._stop_timer(lease)
                 self._start_granted_lease(lease, now)
             elif change is not LeaseChange.CHECKPOINTED:
                 self._stop_timer(lease)
@@ -519,10 +559,12 @@ class Lessor:
             lease = self._due_leases.popleft()
             timer = self._timers.get(lease)
             if timer is None or not timer.queued:
-                continue  # the lease was revoked, and perhaps granted again
+                # The lease was revoked, and perhaps granted again.
+                continue
             timer.queued = False
             if timer.deadline > due_by:
-                continue  # the lease was renewed while it was queued
+                # The lease was renewed while it was queued.
+                continue
             if timer.postponed_until > due_by:
                 self._wakeups.set(lease, timer.postponed_until)
             else:
@@ -544,17 +586,22 @@ class Lessor:
             lease = queue.popleft()
             timer = self._timers.get(lease)
             if timer is None or timer.expiring or timer.checkpoint_at > now:
-                continue  # the lease is gone, or was renewed while it was queued
+                # The lease is gone, or was renewed while it was queued.
+                continue
             first_count += not timer.checkpoint_number
             self._add_checkpoint(lease, timer, now, due_work)
         self._checkpoint_tokens.spend(len(due_work.checkpoints))
         batch_size = self._take_batch(now, due_work) if now >= self._no_batch_before else 0
-        # The pause comes after a batch. Saving up tokens before it would make its checkpoints late.
+        # Batches are rate-limited by a pause after each batch. Waiting for tokens before a batch would make its
+        # checkpoints late.
         pause_s = (first_count + batch_size) / CHECKPOINTS_PER_SECOND
         self._no_batch_before = max(self._no_batch_before, now - BURST_S) + pause_s
 
     def _take_batch(self, now: float, due_work: DueProposals) -> int:
-        """If a batched checkpoint is due, add it and the next ones that may be written early. Return their number."""
+        """If a batched checkpoint is due, add it to `due_work`, along with the next ones that may be written early.
+
+        Return the number of checkpoints that were added.
+        """
         count = 0
         while count < CHECKPOINTS_PER_SECOND and (lease := self._batched_checkpoints.first()) is not None:
             timer = self._timers[lease]
@@ -607,7 +654,8 @@ class Lessor:
 
     def _start_granted_lease(self, lease: int, now: float) -> None:
         record = self._leases.get(lease)
-        if record is not None:  # otherwise a later event has removed it
+        # If the record is missing, a later event has removed the lease.
+        if record is not None:
             self._start_timer(lease, record, now, hurry_from=None)
 
     def _start_timer(self, lease: int, record: LeaseRecord, start: float, hurry_from: float | None) -> _LeaseTimer:

@@ -1,11 +1,11 @@
 """Finds out what the entries in a leader's log will do to leases, before they are applied.
 
 A leader normally renews a lease only after it has applied all committed entries. While a large command is being
-applied, that wait would cost every holder its lock. So the leader reads the entries instead. Another node may have
-applied and acknowledged them already, or the state machine may refuse them. A lease that they may create or end is
-therefore left undecided.
+applied, that wait could let every lock's lease run out. So the leader reads the entries instead. Another node may have
+applied and acknowledged them already, or the state machine may reject them. A lease that the entries may create or end
+is therefore left undecided.
 
-The state machine has paused somewhere within these entries. Nothing here depends on where.
+The state machine has paused somewhere within these entries. Nothing in this module depends on where it has paused.
 """
 
 from __future__ import annotations
@@ -21,24 +21,32 @@ from raftkv.state.commands import CommandKind, MalformedCall, decode_as_user, de
 from raftkv.state.machine import StateMachine
 
 STEP_BYTES = 1 << 20
-"""How much of the log one call reads."""
+"""The approximate number of bytes of log entries that one call of `Lookahead.read_on` reads."""
 
 
 class Lookahead:
-    """The entries after the applied index. It is valid for one term as leader, in which the log only grows."""
+    """A summary of what the log entries after the applied index will do to leases.
+
+    It is valid only during one term of this node as leader, in which the log only grows.
+    """
 
     def __init__(self, machine: StateMachine, log: Log, term: int) -> None:
         self.term = term
         self._machine = machine
         self._log = log
-        self._index = machine.applied_index  # the last entry that was read
+        # The index of the last entry that was read.
+        self._index = machine.applied_index
         self._granted: set[int] = set()
         self._ended: set[int] = set()
-        self._checkpoints: dict[int, tuple[Index, int]] = {}  # lease -> index and remaining ms of the last one
+        # For each lease, the log index and the remaining milliseconds of the last checkpoint that was read.
+        self._checkpoints: dict[int, tuple[Index, int]] = {}
         self._may_refuse_checkpoints = machine.corrupt
 
     def read_on(self) -> bool:
-        """Read the next entries, and return whether the end of the log is reached. Only then ask about leases."""
+        """Read the next log entries, and return whether the end of the log is reached.
+
+        The answers of the other methods are complete only once this has returned True.
+        """
         log = self._log
         bytes_left = STEP_BYTES
         while bytes_left > 0 and (entries := log.slice(self._index + 1, log.last + 1, bytes_left)):
@@ -51,17 +59,17 @@ class Lookahead:
         return self._index == log.last
 
     def is_undecided(self, lease: int) -> bool:
-        """Return whether only applying the entries can show if a lease exists, or if it has a checkpoint."""
+        """Return whether the unapplied entries leave it uncertain if a lease exists, or if it has a checkpoint."""
         if lease not in self._machine.leases:
             return lease in self._granted
         return lease in self._ended or (lease in self._checkpoints and self._may_refuse_checkpoints)
 
     def may_be_replaced(self, lease: int) -> bool:
-        """Return whether the entries may end a lease, and give its id to a new one."""
+        """Return whether the unapplied entries may end a lease, and grant a new lease with the same id."""
         return lease in self._ended and lease in self._granted
 
     def has_checkpoint(self, lease: int) -> bool:
-        """Return whether an existing lease has a checkpoint at the end of the log."""
+        """Return whether an existing lease will have a checkpoint once the whole log is applied."""
         if lease not in self._checkpoints:
             return self._machine.leases[lease].remaining_ms > 0
         return self._checkpoints[lease][1] > 0
@@ -89,4 +97,5 @@ class Lookahead:
             elif kind == CommandKind.ALARM:
                 self._may_refuse_checkpoints |= AlarmRequest.FromString(payload).alarm != NOSPACE
         except (MalformedCall, DecodeError):
-            return  # the state machine will refuse it
+            # The command is malformed, so the state machine will reject it.
+            return

@@ -51,17 +51,21 @@ A round starts immediately in two cases:
 
 
 ROUNDS_MAX = 256
-"""How many unanswered rounds the leader remembers for `renew_while_applying`."""
+"""The most heartbeat rounds with unanswered lease requests that the leader remembers for `renew_while_applying`."""
 LOOKAHEAD_STEPS_MAX = 16
-"""How far the leader reads ahead before it proposes due work. An overloaded leader must still expire leases."""
+"""The most steps (`Lookahead.read_on`) in which the leader reads unapplied entries before it proposes expiries.
+
+There is a limit because an overloaded leader must still expire leases.
+"""
 
 
 @dataclass(slots=True)
 class _Round:
-    """The requests that wait for one read barrier."""
+    """The lease requests that wait for the same read barrier, which confirms this node's leadership."""
 
     requests: list[tuple[NodeId, LeaseRequest]]
-    read_round: int = 0  # any read round from this number on confirms the leadership for these requests
+    # Any read index request with this id or a higher one confirms the leadership for these requests.
+    read_round: int = 0
 
 
 class LeaseHost(Protocol):
@@ -83,7 +87,7 @@ class LeaseHost(Protocol):
 
     @property
     def cloned_election(self) -> bool:
-        """Whether this node leads a cluster that starts from copies, and takes no proposals yet."""
+        """Whether this node leads a cluster that starts from copied data directories, and accepts no proposals yet."""
         ...
 
     def send(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
@@ -133,22 +137,30 @@ class LeaseManager:
         """
         self._host = host
         self._unwanted_sessions = UnwantedSessions(stored_results_max)
-        self._is_ending_sessions = False  # whether their expiry has been proposed, and has no result yet
-        self.lessor = Lessor(clock)  # `lessor.term` is the term in which this node leads; 0 while demoted
+        # Whether the expiry of unwanted sessions has been proposed, and has no result yet.
+        self._is_ending_sessions = False
+        # `lessor.term` is the term in which this node leads, or 0 while the lessor is stopped.
+        self.lessor = Lessor(clock)
         self._requests = PendingLeaseRequests(incarnation, RETRY_TICKS, is_abandoned)
-        self._machine: StateMachine | None = None  # the state machine at the last call of `applied`
+        # The state machine at the last call of `applied`.
+        self._machine: StateMachine | None = None
         self._ticks = 0
         # On the leader: the (sender, request) pairs waiting for the next heartbeat round.
         self._batched_requests: list[tuple[NodeId, LeaseRequest]] = []
-        self._round_tick = -BATCH_INTERVAL_TICKS  # the tick at which the last round began
-        self._last_round_renewed_one_lease = False  # set when that round completes
-        self._rounds: deque[_Round] = deque(maxlen=ROUNDS_MAX)  # those that wait for their barrier, oldest first
-        self._lookahead: Lookahead | None = None  # while a batch is being applied in steps
+        # The tick at which the last heartbeat round began.
+        self._round_tick = -BATCH_INTERVAL_TICKS
+        # Whether the last heartbeat round renewed exactly one lease. It is False until that round completes.
+        self._last_round_renewed_one_lease = False
+        # The heartbeat rounds that still wait for their read barrier, oldest first.
+        self._rounds: deque[_Round] = deque(maxlen=ROUNDS_MAX)
+        # What the unapplied entries will do to leases. It is only set while a batch of entries is being applied in
+        # steps.
+        self._lookahead: Lookahead | None = None
         self._is_due_work_postponed = False
         self.next_read_round: Callable[[], int] = lambda: 0
-        """Returns `Replica.next_read_round`. The driver sets it."""
+        """Returns `Replica.next_read_round`, the id of the next read index request. `Driver` sets this callback."""
         self.get_log: Callable[[], Log | None] = lambda: None
-        """Returns the Raft log. The driver sets it."""
+        """Returns the Raft log. `Driver` sets this callback."""
 
     # Requests of this node's clients.
 
@@ -170,7 +182,7 @@ class LeaseManager:
             self._batched_requests.clear()
             self._rounds.clear()
             self._unwanted_sessions.forget()
-        if self._requests.idle:  # no caller is waiting
+        if self._requests.idle:
             return
         leader = host.leader
         request = self._requests.next_request(leader, host.term, self._ticks)
@@ -187,16 +199,17 @@ class LeaseManager:
         machine = host.machine
         lease_events = machine.take_lease_events()
         session_events = machine.take_session_events()
-        if machine is not self._machine:  # installing a snapshot replaces the state machine object
+        # Installing a snapshot replaces the state machine object.
+        if machine is not self._machine:
             self._machine = machine
             self.lessor.state_replaced()
         # Followers also note when they apply each checkpoint. They need these times if they become leader later.
         self.lessor.note_applied(machine.applied_term, lease_events, machine.leases)
         if self.lessor.term == host.term:
             self.lessor.update_timers(lease_events, session_events)
-        # A new leader knows all leases and sessions once it has applied an entry of its own term.
-        # Expiries and checkpoints from before a cloned cluster is on record would commit after the jump that gives
-        # each lease its full TTL again.
+        # A new leader knows all leases and sessions once it has applied an entry of its own term. But it must not start
+        # the timers while a cluster that was copied to new disks is forming again. That cluster's revision jump resets
+        # every lease to its full TTL, and an expiry or checkpoint decided now would be committed after that reset.
         elif host.leader == host.node_id and machine.applied_term == host.term and not host.cloned_election:
             self.lessor.promote(host.term, machine.leases, machine.sessions)
         self._lookahead = None
@@ -204,7 +217,7 @@ class LeaseManager:
             self.propose_due_work()
 
     def renew_while_applying(self, replica: Replica) -> None:
-        """Answer the renewals that wait only because a batch of entries takes long to apply."""
+        """Answer the lease renewals that are waiting only because a batch of entries takes long to apply."""
         host = self._host
         confirmed_round = replica.confirmed_read_round
         if not self._rounds or self._rounds[0].read_round > confirmed_round:
@@ -222,7 +235,10 @@ class LeaseManager:
                     requests[position] = (sender, self._reply_ahead(sender, request, self._lookahead, replica))
 
     def _reply_ahead(self, sender: NodeId, request: LeaseRequest, ahead: Lookahead, replica: Replica) -> LeaseRequest:
-        """Like `_reply_to`, without waiting for entries to be applied. Return the part that must wait for that."""
+        """Renew leases as `_reply_to` does, but without waiting for the committed entries to be applied.
+
+        Return the part of `request` that can only be answered after they are applied.
+        """
         lessor = self.lessor
         leases = self._host.machine.leases
         answers: list[LeaseTimeLeft] = []
@@ -236,7 +252,8 @@ class LeaseManager:
             elif (
                 ahead.has_checkpoint(lease)
                 or ahead.is_checkpoint_changing(lease)
-                or (replica.has_queued_leader_commands and lessor.checkpoint_to_clear(lease))  # not in the log yet
+                # The lease's checkpoint may have been submitted, but not be in the log yet.
+                or (replica.has_queued_leader_commands and lessor.checkpoint_to_clear(lease))
             ):
                 checkpointed.append(lease)
             elif lessor.term == request.term:
@@ -246,7 +263,8 @@ class LeaseManager:
         if answers:
             self._send(sender, LeaseReply(request.term, request.context, tuple(answers)))
         if checkpointed:
-            # A checkpoint is harmless once the entry that clears it is committed. The next round looks for that.
+            # These leases can be renewed once an entry that clears their checkpoint is committed. Propose that entry,
+            # and queue the leases for the next heartbeat round, which checks them again.
             clears = [(lease, 0) for lease in checkpointed if not ahead.is_checkpoint_changing(lease)]
             if clears and not replica.has_queued_leader_commands:
                 self._propose_checkpoints(request.term, clears, lambda result: None)
@@ -271,7 +289,9 @@ class LeaseManager:
         term = self.lessor.term
         host = self._host
         machine = host.machine
-        self._is_due_work_postponed = machine.is_applying  # the timers do not reflect the batch yet
+        # While a batch of entries is partly applied, the timers do not reflect it yet. `applied` then calls this method
+        # again.
+        self._is_due_work_postponed = machine.is_applying
         if not term or machine.is_applying:
             return
         due_work = self.lessor.take_due(count_keys=lambda lease: len(machine.lease_keys(lease, EXPIRED_KEYS_MAX)))
@@ -300,9 +320,10 @@ class LeaseManager:
             host.submit_as_leader(CommandKind.SESSION_EXPIRE, payload, self._on_sessions_ended)
 
     def _spare_replaced_leases(self, due_work: DueProposals, term: int) -> None:
-        """Leave out the ids that unapplied entries may grant anew. The old lease's time would count for the new one.
+        """Drop the due expiries and checkpoints of lease ids that unapplied entries may end and then grant again.
 
-        Grants that are not in the log yet are harmless, because the leader's commands precede them.
+        Otherwise the old lease's timer would count for the new lease. Grants that are not in the log yet are harmless,
+        because the leader's commands precede them.
         """
         log = self.get_log()
         if log is None or not (due_work.expired_leases or due_work.checkpoints):
@@ -371,9 +392,11 @@ class LeaseManager:
         """
         lessor = self.lessor
         if lessor.term != request.term or self._host.term != request.term:
-            return  # leadership was lost; the sender will retry
+            # This node has lost the leadership. The sender will retry.
+            return
         answers = [lessor.time_left(lease) for lease in request.query]
-        checkpoints_to_clear: dict[int, int] = {}  # lease -> sequence number of its checkpoint
+        # The sequence number of each checkpoint to clear, by lease id.
+        checkpoints_to_clear: dict[int, int] = {}
         for lease in request.renew:
             time_left = lessor.renew(lease)
             checkpoint = lessor.checkpoint_to_clear(lease)
@@ -412,7 +435,8 @@ class LeaseManager:
             then: see `LeaseHost.submit_as_leader`.
         """
         command = LeaseCheckpoints(proposer_term=term)
-        add = command.leases.add  # builds each message in place, without a copy
+        # `add` builds each message in place, which avoids a copy.
+        add = command.leases.add
         for lease, remaining_ms in leases:
             add(id=lease, remaining_ms=remaining_ms)
         payload = command.SerializeToString(deterministic=True)

@@ -76,14 +76,20 @@ class PendingLeaseRequests:
             retry_ticks: the timeout after which the leases of an unanswered request are retried.
             is_abandoned: takes a waiter (see `add`) and returns whether its caller has stopped waiting.
         """
-        self._context = first_context  # the id of the latest request, once one has been sent
+        # The id of the latest request, once one has been sent.
+        self._context = first_context
         self._retry_ticks = retry_ticks
         self._is_abandoned = is_abandoned
-        self._waiting: dict[int, _LeaseWaiters] = {}  # lease id -> callers waiting for the next request
-        self._sent: dict[int, _LeaseWaiters] = {}  # leases in flight; a lease may also be in `_waiting`
-        self._sent_to: tuple[NodeId, int] = (0, 0)  # (leader, term) of the in-flight request
-        self._sent_tick = 0  # the tick at which the request was sent
-        self._timed_out: dict[int, dict[int, list[object]]] = {}  # request id -> lease id -> waiters; oldest first
+        # The callers that wait for the next request, by lease id.
+        self._waiting: dict[int, _LeaseWaiters] = {}
+        # The callers of the in-flight request, by lease id. A lease may also be in `_waiting`.
+        self._sent: dict[int, _LeaseWaiters] = {}
+        # The (leader, term) of the in-flight request.
+        self._sent_to: tuple[NodeId, int] = (0, 0)
+        # The tick at which the in-flight request was sent.
+        self._sent_tick = 0
+        # The waiters of timed-out requests, by request id and then by lease id. The oldest request is first.
+        self._timed_out: dict[int, dict[int, list[object]]] = {}
 
     def __len__(self) -> int:
         """Return the number of waiters, including abandoned waiters that are not purged yet."""
@@ -105,7 +111,8 @@ class PendingLeaseRequests:
         queued_callers = self._waiting.get(lease)
         if queued_callers is None:
             queued_callers = self._waiting[lease] = _LeaseWaiters()
-        queued_callers.renew |= renew  # if any caller renews the lease, callers that only query it see the renewed TTL
+        # If any caller renews the lease, callers that only query it see the renewed TTL.
+        queued_callers.renew |= renew
         queued_callers.waiters.append(waiter)
 
     def next_request(self, leader: NodeId, term: int, tick: int) -> LeaseRequest | None:

@@ -1,7 +1,7 @@
-"""Finds the sessions that the leader should end before their time.
+"""Finds the client sessions that the leader should end before their TTL has elapsed.
 
-Ending a session early is safe: its client opens a new one, and at worst cannot learn the outcome of a call whose answer
-it has lost.
+Ending a session early is safe. Its client opens a new session, and at worst cannot learn the outcome of a call whose
+response was lost.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ SESSIONS_PER_PROPOSAL = 1_000
 
 
 class UnwantedSessions:
-    """Call `take` on the leader, and propose the expiry of what it returns."""
+    """Selects the sessions to end early. Call `take` on the leader, and propose the expiry of the returned sessions."""
 
     def __init__(self, stored_bytes_max: int) -> None:
         self._stored_bytes_max = stored_bytes_max
@@ -22,16 +22,17 @@ class UnwantedSessions:
         self._orphans: list[int] = []
 
     def forget(self) -> None:
-        """Look at all sessions again, because a proposal may have been lost."""
+        """Make the next `take` check all sessions again, because a proposal to end some of them may have been lost."""
         self._checked_auth_revision = 0
 
     def take(self, machine: StateMachine) -> list[int]:
-        """Return the next sessions that have no user, or whose stored results take too much space."""
+        """Return the next sessions to end, because they have no user or their stored results are too large."""
         auth = machine.auth
         owners = machine.session_owners
         if auth.revision != self._checked_auth_revision:
             self._checked_auth_revision = auth.revision
-            # While authentication is on, a session without an owner is from before that.
+            # While authentication is enabled, a session without an owner dates from before it was enabled, and is ended
+            # too.
             candidates = machine.sessions if auth.enabled else owners
             self._orphans = [session for session in candidates if owners.get(session) not in auth.users_by_id]
         sessions = self._orphans[-SESSIONS_PER_PROPOSAL:]
