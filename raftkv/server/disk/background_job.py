@@ -1,4 +1,4 @@
-"""Runs the upkeep of a node's disk in background tasks."""
+"""Runs the maintenance work for a node's disk in background tasks."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ P = ParamSpec("P")
 
 
 class BackgroundJob:
-    """One kind of background work. Use it only on the event loop.
+    """Starts and tracks the background tasks for one kind of work. Use it only on the event loop.
 
-    The work catches the errors that it expects, and any other exception ends the node.
+    The work must catch the errors that it expects, because any other exception stops the node.
     """
 
     def __init__(self, name: str, spawn: Spawn, *, exit_fatal: Callable[[BaseException], None] | None = None) -> None:

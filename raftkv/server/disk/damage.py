@@ -1,4 +1,7 @@
-"""Recognizes damage. Marking a replica as damaged raises the alert, and lets the corruption check repair it."""
+"""Recognizes errors that show damage to a node's files, and marks the replica as damaged.
+
+The mark raises an alert, and lets the corruption check repair the replica.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from raftkv.storage.state_store import StateStore
 
 
 def damage_in(error: BaseException) -> str:
-    """Return the damage to the node's files that `error` shows, or "" if it may have another cause."""
+    """Describe the damage to the node's files that `error` shows. Return "" if the error may have another cause."""
     if isinstance(error, CorruptRecord) and quotes_io_error(error.fault):
         return f"{error.path}: {error.fault}" if names_unreadable_table(error.path, error.fault) else ""
     if isinstance(error, StoreDamaged | CorruptRecord):
@@ -38,7 +41,7 @@ def note_damage(machine: StateMachine, problem: str) -> None:
 
 
 def report_failed_reads(state: StateStore, machine: StateMachine) -> None:
-    """Mark `machine` as damaged once a read of its `state` fails, or now if one has."""
+    """Arrange for `machine` to be marked as damaged when a read of `state` fails, or now if one has failed already."""
 
     def on_found(fault: str) -> None:
         note_damage(machine, f"a part of {state.path.name} cannot be read ({fault})")

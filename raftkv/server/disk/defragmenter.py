@@ -18,15 +18,21 @@ from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY, COMPACTION_EDGES_BYTE
 
 PART_BYTES_MAX: Final = 64 << 20
 PART_BYTES_MIN: Final = 4 << 20
-"""A defragmentation rewrites the state in parts, which are as large as the free space allows."""
+"""A defragmentation rewrites the state in parts, which are as large as the free space allows, within these limits."""
 LIVE_MARGIN_BYTES: Final = 8 << 20
-"""A LevelDB compaction writes only live records, except for tombstones and for the tables at the ends of its range."""
+"""The amount by which the output of a LevelDB compaction may exceed the size of the live data.
+
+It writes only live records, except for tombstones and for the tables at the ends of its range.
+"""
 RETURN_PAUSE_S: Final = 1.0
-"""How long the space of a rewritten part may take to return, because a reader or `FilePins` has its old tables open."""
+"""How long it may take until the tables that a defragmentation has just replaced are freed.
+
+A reader or `FilePins` may still have them open.
+"""
 
 
 class Defragmenter:
-    """Reclaims the dead space of one node's state. Use it only on the event loop.
+    """Reclaims the disk space of deleted and overwritten records in one node's state. Use it only on the event loop.
 
     Attributes:
         bytes_left: an estimate of what the running defragmentation has yet to rewrite, or 0 if none runs.
@@ -41,9 +47,10 @@ class Defragmenter:
         self.bytes_left = 0
 
     async def defragment(self, *, is_urgent: bool = True) -> None:
-        """Rewrite the state's LevelDB tables to reclaim their dead space. As in etcd, this outlasts its caller.
+        """Rewrite the state's LevelDB tables to reclaim the space of deleted and overwritten records.
 
-        Unless `is_urgent`, a running scrub goes on, and the space returns when it ends.
+        As in etcd, the work continues if the caller is cancelled. If `is_urgent` is set, a running scrub is
+        interrupted. Otherwise the scrub continues, and the space is freed when it ends.
 
         Raises:
             NoRoom: even the smallest part does not fit. The space of the parts before it was reclaimed.
@@ -76,17 +83,18 @@ class Defragmenter:
         """
         state = self._storage.state
         prefixes = (LIVE_KEY_PREFIX, KEYS_BY_LEASE_PREFIX)
-        # Without room for this, LevelDB drops the tombstones in its own time.
+        # If the disk lacks the space for this LevelDB compaction, LevelDB drops the tombstones later by itself.
         with contextlib.suppress(NoRoom):
             async with self._reserve_for_compaction(state.prefix_compaction_bytes(prefixes)):
                 await to_thread_uncancellable(state.compact_prefixes, prefixes)
 
     async def remove_replaced_tables(self) -> None:
-        """Delete the tables that were kept for readers that are now closed, if the disk has room for a flush."""
+        """Delete the tables that were kept for now closed readers, if the disk has space for a memtable flush."""
         state = self._storage.state
-        # If the directory has disappeared, the next write will report it.
+        # If the data directory has disappeared, the next write will report that error.
         with contextlib.suppress(OSError):
-            # This makes no reservation, which would hold back the alarm for as long as reads keep ending.
+            # This does not call `budget.reserve`. Each reservation postpones the NOSPACE alarm, which would then be
+            # held back for as long as reads keep ending.
             if self._storage.budget.room(makes_room=True) >= state.flush_bytes():
                 state.forget_closed_readers()
                 await to_thread_uncancellable(state.remove_replaced)
@@ -103,7 +111,7 @@ class Defragmenter:
         while start != AFTER_EVERY_KEY:
             if is_urgent and storage.budget.long_reads.has_scrub:
                 storage.budget.long_reads.end_scrub()
-                # The scrub's view closes a moment later.
+                # The scrub's view of the state closes only a moment later, so allow a retry after `NoRoom`.
                 may_wait = True
             state = storage.state
             room = storage.budget.room(makes_room=True)
@@ -111,7 +119,7 @@ class Defragmenter:
             stop, compaction_bytes = await to_thread_uncancellable(state.next_part, start, part_bytes)
             try:
                 async with self._reserve_for_compaction(compaction_bytes):
-                    # This is a compaction in LevelDB's sense, which drops no history.
+                    # This is a LevelDB compaction, which does not drop the history of keys.
                     await to_thread_uncancellable(state.compact, start, stop)
                 start = stop
                 may_wait = True
@@ -127,6 +135,7 @@ class Defragmenter:
         storage = self._storage
         compaction_bytes = min(compaction_bytes, storage.snapshot_bytes() + LIVE_MARGIN_BYTES)
         if storage.state.has_readers and storage.budget.is_full:
-            # The input of one level stays while the next is compacted, and no reserve is left for that.
+            # With open readers, the input tables of one level stay on disk while the next level is compacted. A full
+            # disk has no reserve left for those tables.
             compaction_bytes *= 2
         return storage.budget.reserve("defragmenting", compaction_bytes, makes_room=True)

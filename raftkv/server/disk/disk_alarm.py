@@ -1,8 +1,10 @@
-"""Raises the NOSPACE alarm when the cluster's disks lack room (`raftkv.raft.room`), and ends it when they have room.
+"""Raises the NOSPACE alarm when the cluster's disks lack free space, and ends it when they have enough again.
 
-The replicated alarm does not say why it was raised, and that of the quota must last until somebody disarms it. Only the
-command says so. Each node that applies it remembers this in an empty file, and ends the alarm if the node that raised
-it does not.
+`raftkv.raft.room` decides whether the disks have enough space.
+
+An exceeded quota raises the same alarm, and that alarm must last until somebody disarms it. The replicated alarm does
+not record its cause. Only the command that raises it does. So each node that applies the command remembers the cause in
+an empty file, and ends an alarm for the disks if the node that raised it does not.
 """
 
 from __future__ import annotations
@@ -29,9 +31,15 @@ from raftkv.state.results import Result
 
 FILE_NAME: Final = "disk-alarm"
 SETTLE_S: Final = 2.0
-"""How long the disks must have had room before the alarm ends, so that one LevelDB compaction does not end it."""
+"""How long the disks must have had enough free space before the alarm ends.
+
+Without this delay, a brief rise in free space after one LevelDB compaction could end the alarm.
+"""
 TAKE_OVER_S: Final = 3.0
-"""The same for another member's alarm, which that member normally ends first."""
+"""How long the disks must have had enough free space before this node ends another member's alarm.
+
+This is longer than `SETTLE_S`, so that member normally ends its alarm first.
+"""
 RETRY_S: Final = 10.0
 VERDICT_POLL_S: Final = 0.01
 
@@ -40,7 +48,7 @@ ReadBarrier = Callable[[float | None], Awaitable[object]]
 
 
 class DiskAlarm:
-    """One node's part in the alarm. Use it only on the event loop."""
+    """Raises and ends the NOSPACE alarm on behalf of one node. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -59,18 +67,21 @@ class DiskAlarm:
         self._read_barrier = read_barrier
         self._path = storage.directory / FILE_NAME
         self._has_raised = is_plain_file(self._path)
-        self._raises = 0  # tells `_end` whether the alarm was raised again meanwhile
+        # The number of times that this process has raised the alarm. With it, `_end` detects that the alarm was raised
+        # again meanwhile.
+        self._raises = 0
         self._end_at = math.inf
         self._is_ending = False
         self._machine = storage.machine
         names = (re.fullmatch(rf"{FILE_NAME}-([0-9a-f]+)", each.name) for each in storage.directory.glob("*"))
-        self._others = {int(name[1], 16) for name in names if name}  # the other members with an alarm for the disks
+        # The other members that have a NOSPACE alarm because of full disks, and not because of the quota.
+        self._others = {int(name[1], 16) for name in names if name}
         self._take_over_at = math.inf
         self.may_refuse = False
-        """Whether a write that needs space must call `check` first."""
+        """Whether disk space may be short, so that a write that needs space must call `check` first."""
 
     def update(self, now: float, file_bytes: int) -> None:
-        """Tell Raft what the budget's last check has found, and start ending the alarm if that is due.
+        """Report this disk's last measured free space to Raft, and start ending the alarm if that is due.
 
         `file_bytes` is the size of the state's files.
         """
@@ -104,7 +115,9 @@ class DiskAlarm:
     def _note_others(self) -> None:
         machine = self._storage.machine
         changes, machine.nospace_changes = machine.nospace_changes, {}
-        if machine is not self._machine:  # an alarm in a snapshot may have been raised again, for another reason
+        if machine is not self._machine:
+            # A snapshot has replaced the state. Its alarms may have been raised again for another reason, so forget
+            # which of them were for the disks.
             self._machine = machine
             changes = dict.fromkeys(self._others, False) | changes
         for member, for_disks in changes.items():
@@ -123,25 +136,33 @@ class DiskAlarm:
             self._spawn(self._end_others(), "end-disk-alarm")
 
     async def _end_others(self) -> None:
-        with contextlib.suppress(RequestError):  # `update` tries again
-            await self._read_barrier(None)  # a node that lags may not know that the quota has raised the alarm since
+        # After a failure, `update` tries again.
+        with contextlib.suppress(RequestError):
+            # Catch up first. A node that lags may not know that the alarm has since been raised because of the quota.
+            await self._read_barrier(None)
             self._note_others()
             for member in sorted(self._others):
                 await self._set(AlarmRequest.DEACTIVATE, member)
-                self._storage.machine.nospace_changes.setdefault(member, False)  # in case it had ended already
+                # Make `_note_others` forget the member, even if its alarm had ended already.
+                self._storage.machine.nospace_changes.setdefault(member, False)
                 structlog.get_logger().info("disk_alarm_ended", detail="enough disks have room again")
         self._is_ending = False
 
     @property
     def _is_full_in_secret(self) -> bool:
-        """The fault `full-disk` keeps its shortage from Raft, because it is meant to raise the alarm."""
+        """Whether the disk counts as full although Raft does not know that.
+
+        The injected fault `full-disk` hides its shortage from Raft, because it is meant to raise the alarm.
+        """
         return self._storage.budget.is_full and self._room.own < Space.SHORT
 
     async def check(self) -> None:
-        """Return if the disks have room for a write through this node. This may wait for the leader's verdict.
+        """Check that the cluster's disks have enough free space for a write through this node.
+
+        This may wait until the leader has decided whether enough disks have space.
 
         Raises:
-            OutOfService: only this node lacks room.
+            OutOfService: only this node lacks space.
             NoSpace: this call has raised the alarm.
         """
         room = self._room
@@ -154,11 +175,15 @@ class DiskAlarm:
         await self.raise_and_refuse(for_disks=True)
 
     async def raise_and_refuse(self, *, for_disks: bool) -> None:
-        """Raise the alarm, for the disks or for the quota, and then raise `NoSpace`."""
+        """Activate the NOSPACE alarm, and then raise `NoSpace`.
+
+        `for_disks` is True if the cause is full disks, and False if it is the quota.
+        """
         self._remember(for_disks)
         self._raises = self._raises + 1
         self._end_at = math.inf
-        # Without that verdict, the others do not know of the shortage, and would end the alarm at once.
+        # Tell the other nodes that the alarm is for the disks only if the leader has reported the shortage (`LACKING`).
+        # Otherwise they do not know of the shortage, and would end the alarm at once.
         is_known = self._room.verdict == Verdict.LACKING and not self._is_full_in_secret
         await self._set(AlarmRequest.ACTIVATE, for_disks=for_disks and is_known)
         raise NoSpace
@@ -166,8 +191,10 @@ class DiskAlarm:
     async def _end(self) -> None:
         raises = self._raises
         was_active = (self._storage.identity.node_id, NOSPACE) in self._storage.machine.alarms
-        with contextlib.suppress(RequestError):  # `update` tries again
-            await self._set(AlarmRequest.DEACTIVATE)  # in any case, because this node's state may lag
+        # After a failure, `update` tries again.
+        with contextlib.suppress(RequestError):
+            # Deactivate the alarm even if it does not seem to be active, because this node's state may lag.
+            await self._set(AlarmRequest.DEACTIVATE)
             if raises == self._raises:
                 self._remember(for_disks=False)
             if was_active:
@@ -187,7 +214,8 @@ class DiskAlarm:
 
 
 def _set_note(path: Path, exists: bool) -> None:
-    with contextlib.suppress(OSError):  # after a restart, the alarm then waits for another node or an operator
+    # If the file cannot be written, then after a restart the alarm lasts until another node or an operator ends it.
+    with contextlib.suppress(OSError):
         if exists:
             write_own_file(path, b"")
         else:

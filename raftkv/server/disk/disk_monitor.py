@@ -1,4 +1,4 @@
-"""Watches the free space of a node's disk, and keeps the ballast file at its size."""
+"""Watches the free space of a node's disk, and keeps the ballast file, which reserves space, at the right size."""
 
 from __future__ import annotations
 
@@ -18,9 +18,15 @@ from raftkv.storage import ballast
 LOW_BYTES: Final = 1 << 30
 """Free disk space counts as low below this amount or a third of the disk, whichever is smaller."""
 LOW_SNAPSHOTS: Final = 2.25
-"""It also counts as low if it has no room for this many snapshots. Receiving one takes twice its size."""
+"""Free disk space also counts as low if it cannot hold this many snapshots beyond the reserve for writes.
+
+Receiving a snapshot takes twice its size.
+"""
 CHECK_BYTES: Final = 2 << 20
-"""A low disk is also checked after writes of this size, because a tenth of a second is enough to use up the reserve."""
+"""While free space is low, the disk is also checked each time that this many bytes have been written.
+
+The regular checks are a tenth of a second apart, which is enough time to use up the reserve.
+"""
 
 
 class DiskMonitor:
@@ -39,17 +45,18 @@ class DiskMonitor:
         self._alarm = alarm
         self._clock = clock
         self._ballast_job = BackgroundJob("ballast", spawn)
-        self._unchecked_bytes = 0  # written since the last check
+        # The size of the entries that were applied since the last `check`.
+        self._unchecked_bytes = 0
         self.is_full = False
         self.is_low = False
         self.free_bytes = 0
         self.wanted_bytes = 0
 
     def on_written(self, byte_count: int) -> None:
-        """Record that entries of this size were applied, and check a low disk if enough have been."""
+        """Count `byte_count` bytes of applied entries. If free space is low, check the disk every `CHECK_BYTES`."""
         self._unchecked_bytes += byte_count
         if self.is_low and self._unchecked_bytes >= CHECK_BYTES:
-            # If the directory has disappeared, the next write will report it.
+            # If the data directory has disappeared, the next write will report that error.
             with contextlib.suppress(OSError):
                 self.check(self._clock())
 
@@ -90,6 +97,6 @@ class DiskMonitor:
             self._ballast_job.start(self._resize_ballast, wanted_bytes)
 
     async def _resize_ballast(self, size_bytes: int) -> None:
-        # After a failure, the next check tries again.
+        # If the resizing fails, the next `check_ballast` tries again.
         with contextlib.suppress(OSError):
             await to_thread_uncancellable(ballast.resize, self._storage.directory, size_bytes)

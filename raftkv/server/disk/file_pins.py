@@ -64,7 +64,8 @@ class FilePins:
                 await to_thread_uncancellable(self._pin_newest_files, self._get_directories())
                 await asyncio.sleep(REFRESH_S)
         finally:
-            await to_thread_uncancellable(self._pin_exactly, set())  # release all pins
+            # The empty set releases all pins.
+            await to_thread_uncancellable(self._pin_exactly, set())
         self._is_running = False
         self._written_bytes = 0
 
@@ -74,10 +75,12 @@ class FilePins:
 
     def _pin_exactly(self, paths: set[str]) -> None:
         for path in self._descriptors.keys() - paths:
-            with contextlib.suppress(OSError):  # a failed close loses no data, because the descriptor is read-only
+            # A failed close loses no data, because the descriptor is read-only.
+            with contextlib.suppress(OSError):
                 os.close(self._descriptors.pop(path))
         for path in paths - self._descriptors.keys():
-            with contextlib.suppress(OSError):  # LevelDB may have deleted the file already
+            # LevelDB may have deleted the file already.
+            with contextlib.suppress(OSError):
                 self._descriptors[path] = os.open(path, os.O_RDONLY)
 
 
@@ -88,7 +91,8 @@ def _list_newest_files(directory: Path, count: int) -> list[str]:
     """
     try:
         names = os.listdir(directory)  # noqa: PTH208 - creating a `Path` for each of many files is slow
-    except OSError:  # the directory is gone, because a received Raft snapshot has replaced the database
+    except OSError:
+        # The directory is gone, because a received Raft snapshot has replaced the database.
         return []
     numbered_names = [(int(match[1]), name) for name in names if (match := _DATA_FILE.fullmatch(name))]
     return [f"{directory}/{name}" for _, name in sorted(numbered_names, reverse=True)[:count]]

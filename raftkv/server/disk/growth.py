@@ -1,8 +1,8 @@
 """Forecasts when the data that compaction cannot free will reach the storage quota. This module does no I/O.
 
-The recent past is divided into equal parts, and the pace is that of the slowest part. An import falls into one or two
-parts, so it does not count. Several lengths are tried: short parts notice new growth soon, and long ones bridge nights
-and weekends.
+The recent past is divided into equal periods, and the growth rate is that of the period with the slowest growth. A bulk
+import falls into only one or two periods, so it does not count. Several lengths are tried: short periods detect new
+growth soon, and long periods bridge nights and weekends.
 """
 
 from __future__ import annotations
@@ -16,41 +16,50 @@ from typing import Final, NamedTuple
 from raftkv.server.settings.retention import Retention
 
 DAY_S = 86_400.0
-"""Every period is a multiple of this, so that a test can scale them together."""
+"""The length of a day. Every period in the forecast derives from it, so that a test can scale them together."""
 SAMPLES_PER_DAY: Final = 24
 WARNING_DAYS: Final = 14
-"""Twice the notice that an operator needs, because the slowest part understates an uneven pace."""
+"""The node warns if the quota is forecast to be full within this many days.
+
+This is twice the notice that an operator needs, because the forecast underestimates uneven growth.
+"""
 NEARLY_FULL: Final = 0.8
-"""Beyond this fraction of the quota, there may be no time to see whether growth is steady."""
+"""Beyond this fraction of the quota, the forecast also uses the latest growth rate.
+
+There may then be no time to see whether the growth is steady.
+"""
 _EVEN_RATIO: Final = 1.5
 _KEPT_DAYS: Final = 24
 _WEEK_DAYS: Final = 7
 
 
 class Sample(NamedTuple):
-    """One measurement."""
+    """One measurement of the size of a node's data."""
 
-    time: float  # by the wall clock, which alone outlasts a restart
+    # The wall-clock time, because monotonic times cannot be compared across a restart.
+    time: float
     revision: int
-    live_bytes: int  # the current keys, and the leases and sessions
-    history_bytes: int  # only the history that the retention setting protects
+    # The size of the current keys, the leases and the sessions.
+    live_bytes: int
+    # The size of the history that the retention setting protects from compaction.
+    history_bytes: int
 
     @property
     def kept_bytes(self) -> int:
-        """What compaction cannot free."""
+        """The size of the data that compaction cannot free."""
         return self.live_bytes + self.history_bytes
 
 
 class Forecast(NamedTuple):
-    """What follows from the samples."""
+    """The estimated growth rate of the data, and the time at which it will reach the quota."""
 
     kept_bytes: int
     bytes_per_s: float = 0.0
     full_at: float | None = None
-    """By the wall clock; None without growth."""
+    """The wall-clock time at which the quota will be full; None if it is not expected to fill up."""
 
     def is_due(self, now: float) -> bool:
-        """Return whether it is time for a warning."""
+        """Return whether the quota is forecast to be full within `WARNING_DAYS`, so that a warning is due."""
         return self.full_at is not None and self.full_at - now <= WARNING_DAYS * DAY_S
 
 
@@ -58,7 +67,7 @@ _Size = Callable[[Sample], int]
 
 
 class Growth:
-    """The samples of the last weeks, one an hour, and the latest measurement."""
+    """Forecasts the data's growth from the hourly size samples of the last weeks, and from the latest measurement."""
 
     def __init__(self, quota_bytes: int, retention: Retention | None, samples: Iterable[Sample] = ()) -> None:
         self._quota_bytes = quota_bytes
@@ -67,11 +76,11 @@ class Growth:
         self._latest = self.samples[-1] if self.samples else None
 
     def wants_sample(self, now: float) -> bool:
-        """Return whether `add` would keep a measurement of this time."""
+        """Return whether `add` would keep a measurement taken at `now` as one of the hourly `samples`."""
         return not self.samples or not 0 <= now - self.samples[-1].time < DAY_S / SAMPLES_PER_DAY
 
     def add(self, sample: Sample) -> bool:
-        """Take a measurement, and return whether `samples` has changed."""
+        """Record `sample` as the latest measurement. Return whether it was also added to the hourly `samples`."""
         self._latest = sample
         if not self.wants_sample(sample.time):
             return False
@@ -100,7 +109,8 @@ class Growth:
             return math.inf
         wait_s = room_bytes / (live_pace + history_pace)
         if history_pace and (retention_s := self._retention_s(latest)) < math.inf:
-            # History grows for one period of retention at most. Then it is dropped as fast as it is written.
+            # The history grows for at most one retention period. After that, compaction drops it as fast as it is
+            # written.
             before = self._at(latest.time - retention_s)
             final_bytes = (before.history_bytes if before else 0) + history_pace * retention_s
             if (growth_bytes := max(0, final_bytes - latest.history_bytes)) < history_pace * wait_s:
@@ -120,7 +130,8 @@ class Growth:
         return _slowest([(each.time, size(each)) for each in (latest, earlier)]) if earlier.time < latest.time else 0.0
 
     def _steady_pace(self, latest: Sample, size: _Size) -> float:
-        # Chance hardly gives eight rises in a row, and a daily cycle never does.
+        # The first estimate requires growth in each eighth of the last day. Random variation hardly ever gives eight
+        # rises in a row, and a daily cycle never does.
         paces = [_slowest([(each.time, size(each)) for each in self._ends(latest, 8, DAY_S / 8)])]
         for days in range(1, _WEEK_DAYS + 1):
             ends = self._ends(latest, 3, days * DAY_S)
@@ -131,7 +142,7 @@ class Growth:
         return 0.0 if is_weekly_cycle else pace
 
     def _peak_bytes(self, latest: Sample) -> int:
-        """Return the size at the top of a daily cycle, which reaches the quota first."""
+        """Return the size of the data at the peak of its daily cycle, because the peak reaches the quota first."""
 
         def fall(end: Sample) -> int:
             sizes = [each.kept_bytes for each in self._day_until(end)]
@@ -141,7 +152,10 @@ class Growth:
         return max(latest.kept_bytes, min(each.kept_bytes for each in self._day_until(latest)) + daily_fall)
 
     def _ends(self, latest: Sample, parts: int, part_s: float) -> list[Sample]:
-        """Return the samples that bound the parts, the latest first, or none. A gap lengthens its part."""
+        """Return the samples at the boundaries of the last `parts` periods of `part_s` seconds, the latest first.
+
+        A gap in the samples lengthens its period. The list is empty if the samples do not go back far enough.
+        """
         ends = [latest]
         for _ in range(parts):
             if (end := self._at(ends[-1].time - part_s)) is None:
@@ -162,9 +176,9 @@ class Growth:
 
 
 def _slowest(points: list[tuple[float, int]]) -> float:
-    """Return the least growth per second between two neighbours in a list of (time, bytes), or 0.
+    """Return the lowest growth per second between two adjacent (time, bytes) points, or 0 if any pair does not grow.
 
-    If the overall pace is nearly the same, return that, because it is more exact.
+    If the overall growth rate is nearly the same, return that rate instead, because it is more exact.
     """
 
     def pace(one: tuple[float, int], other: tuple[float, int]) -> float:
@@ -183,7 +197,7 @@ def encode(samples: Iterable[Sample]) -> str:
 
 
 def decode(text: str) -> list[Sample]:
-    """Reverse `encode`, and skip what is damaged."""
+    """Parse the samples that `encode` has written, and skip damaged lines."""
     rows = (line.split() for line in text.split("\n")[:-1])
     numbers = (map(int, row) for row in rows if len(row) == 4 and all(n.isdecimal() and len(n) < 20 for n in row))
     return [Sample(time_ms / 1000, revision, live, history) for time_ms, revision, live, history in numbers]

@@ -1,7 +1,7 @@
-"""Measures the current keys in the background, for the forecast of `growth` and to name the largest folders.
+"""Measures the size of the current keys in the background.
 
-The state knows only its total size. To count the current keys as they change, every put would have to read the value
-that it replaces.
+The results feed the forecast in `growth`, and show which key prefixes (*folders*) are the largest. The state knows only
+its total size. To count the current keys as they change, every put would have to read the value that it replaces.
 """
 
 from __future__ import annotations
@@ -26,17 +26,24 @@ from raftkv.state.store import KeyValueView
 from raftkv.state.usage import Folder, LargestFolders, Position, scan_part
 
 STEP_COST: Final = 500
-"""A few milliseconds."""
+"""The amount of work in one step of the scan over the keys. A step takes a few milliseconds."""
 PAUSE_FACTOR: Final = 20
-"""Each pause lasts this many times the processor time of its step."""
+"""After each step, the scan over the keys pauses for this many times the processor time that the step took."""
 UNPAUSED_S: Final = 0.25
-"""The processor time that needs no pauses after a rest, so that a small state is measured at once."""
+"""The processor time that a scan over the keys may use without pausing, after an idle period.
+
+This lets a small state be measured at once.
+"""
 NOTABLE_CHANGE: Final = 1 / 32
-"""Near the quota, writes of this fraction of it are measured at once. So are deletions of this fraction of the keys."""
+"""The fraction of the data that must change to trigger a measurement before the next hourly one.
+
+Near the quota, writes of this fraction of the quota trigger it. While the forecast warns, deleting this fraction of the
+keys, or compacting away this fraction of the size, does too.
+"""
 
 
 class _Counters(NamedTuple):
-    """Where a state stood when a measurement began."""
+    """The state machine and its counters at the time when a measurement began."""
 
     machine: StateMachine
     revision: int
@@ -45,7 +52,7 @@ class _Counters(NamedTuple):
 
 
 class GrowthMeter:
-    """The growth of one node's data. Call `close` before the node's storage is closed."""
+    """Measures one node's data and forecasts its growth. Call `close` before the node's storage is closed."""
 
     def __init__(
         self,
@@ -74,17 +81,17 @@ class GrowthMeter:
         self._rested_at = -math.inf
         self.forecast = self._growth.forecast()
         self.keys: LargestFolders | None = None
-        """The totals of the last measurement since the node started."""
+        """The totals from the last scan over the current keys; None if there was none since the node started."""
         self.largest: list[Folder] = []
         self.protected_bytes = 0
-        """The history that the retention setting kept from compaction at that time."""
+        """The size of the history that the retention setting protected from compaction at the last measurement."""
 
     def close(self) -> None:
-        """Wait for the thread. Call this after the node's tasks have ended."""
+        """Wait for the measuring thread to finish. Call this after the node's tasks have ended."""
         self._executor.shutdown(wait=True)
 
     def warning(self) -> str:
-        """Say when the quota will be full, or return "" if that is not soon."""
+        """Return a warning that says when the quota will be full, or "" if that is not soon."""
         forecast = self.forecast
         now = self._wall_clock()
         if forecast is None or forecast.full_at is None or not forecast.is_due(now):
@@ -114,7 +121,8 @@ class GrowthMeter:
         most_bytes = min(machine.size.bytes, forecast.kept_bytes + written_bytes) + machine.bookkeeping_bytes
         if written_bytes >= NOTABLE_CHANGE * self._quota_bytes and most_bytes >= NEARLY_FULL * self._quota_bytes:
             return True
-        # An operator who follows the advice should not have to wait an hour for the result.
+        # Measure again if data was deleted or compacted during a warning. An operator who frees space should not have
+        # to wait an hour for the warning to end.
         has_deleted = machine.deleted_keys - measured.deleted_keys > NOTABLE_CHANGE * self.keys.count
         has_compacted = machine.size.bytes + machine.bookkeeping_bytes < (1 - NOTABLE_CHANGE) * forecast.kept_bytes
         return forecast.is_due(now) and (has_deleted or (has_compacted and not machine.sweeping))
@@ -135,10 +143,12 @@ class GrowthMeter:
             self.forecast = self._growth.forecast()
             if is_kept and machine.size.bytes:
                 text = growth.encode(self._growth.samples)
-                with contextlib.suppress(OSError):  # the next sample tries again
+                # If the samples cannot be saved now, they are saved with the next sample.
+                with contextlib.suppress(OSError):
                     await asyncio.wrap_future(self._executor.submit(self._storage.write_growth, text))
         except Unreadable:
-            pass  # `work` leaves a damaged state alone
+            # The state is damaged, so `work` starts no further measurement of it.
+            pass
 
     async def _scan(self, machine: StateMachine) -> LargestFolders:
         keys = LargestFolders()

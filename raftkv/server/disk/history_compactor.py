@@ -73,7 +73,8 @@ class HistoryCompactor:
             ages = revision_ages.load(storage.directory, storage.store.id, storage.machine.revision)
             self._auto_compaction = AutoCompaction(retention, self._clock(), ages)
         self._compaction_lock = asyncio.Lock()  # held by `make_room`
-        # The lock keeps the runs of this job apart, from each other and from the compactions that writes wait for.
+        # `_compaction_lock` keeps the runs of this job from overlapping with each other, and with the compactions that
+        # writes wait for.
         self._early_compaction_job = BackgroundJob("make-room", spawn)
         # The leader compacts early again when the state has reached this size.
         self._next_early_compaction_bytes = 0
@@ -91,7 +92,7 @@ class HistoryCompactor:
             self._executor.submit(revision_ages.save, self._storage.directory, self._storage.store.id, ages)
 
     def check_quota(self, *, is_leader: bool) -> None:
-        """Start an early compaction if one is due."""
+        """On the leader, start compacting old history if the state is approaching its quota."""
         size = self._storage.machine.size
         if size.bytes < NEAR_QUOTA * self._quota_bytes:
             self._next_early_compaction_bytes = 0
@@ -126,7 +127,9 @@ class HistoryCompactor:
                 await self._finish_sweep()
                 machine = self._storage.machine
                 if machine.is_sweep_stuck or (machine.damage and not machine.size.known):
-                    break  # this node would see no gain, and drop the whole cluster's history
+                    # Because of damage, this node would see no space being freed. It would keep compacting until the
+                    # whole cluster's history is gone.
+                    break
                 if not machine.size.known:
                     await asyncio.sleep(SIZE_POLL_S)
                     continue
@@ -171,7 +174,8 @@ class HistoryCompactor:
         try:
             await self.make_room(int(self._quota_bytes * NEAR_QUOTA) - step_bytes, REVISIONS_KEPT)
         except RequestError:
-            return  # `check_quota` tries again
+            # `check_quota` will try again.
+            return
         self._next_early_compaction_bytes = self._meter.used_bytes() + step_bytes
 
     def _start_auto_compaction(self, schedule: AutoCompaction, revision: int) -> None:

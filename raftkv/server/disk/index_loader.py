@@ -15,14 +15,14 @@ from raftkv.state.machine import StateMachine
 
 
 class IndexLoader:
-    """Runs the loads of one node, one at a time."""
+    """Loads keys from the database into a node's in-memory index of live keys, one load at a time."""
 
     def __init__(self, storage: NodeStorage, spawn: Spawn) -> None:
         self._storage = storage
         self._job = BackgroundJob("index", spawn, exit_fatal=storage.exit_fatal)
 
     def work(self) -> None:
-        """Start the loads that the index wants. Call this often, also right after a batch of entries."""
+        """Start loading the keys that the index asks for. Call this often, and right after applying entries."""
         machine = self._storage.machine
         if machine.index.wants_load and not self._job.is_running and not machine.is_applying:
             self._job.start(self._load, machine)

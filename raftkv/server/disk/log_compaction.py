@@ -44,7 +44,8 @@ class _Mark(NamedTuple):
     """A sampled position in the log. Marks are used to estimate how many bytes of log follow an index."""
 
     log_index: Index
-    applied_bytes: int  # the total size of the entries applied up to `log_index`
+    # The total size of the entries applied up to `log_index`.
+    applied_bytes: int
 
 
 class LogCompaction:
@@ -75,11 +76,13 @@ class LogCompaction:
         self._compactable_to = compactable_to
         self._write_log = write_log
         self._spawn = spawn
-        self._applied_bytes = 0  # the total size of the entries applied since the node started
+        # The total size of the entries applied since the node started.
+        self._applied_bytes = 0
         self._marks: deque[_Mark] = deque([_Mark(log_index=0, applied_bytes=0)])
         self._target_index = storage.log.first_index() - 1
         """The index that the last compaction aimed for. It may have stopped earlier to keep entries for followers."""
-        self._target_bytes = 0  # the approximate value of `_applied_bytes` at `_target_index`
+        # The approximate value of `_applied_bytes` at `_target_index`.
+        self._target_bytes = 0
         self._is_running = False
         self._removed_bytes_at_last_reclaim: int | None = None
         """How many bytes of entries had been removed when disk space was last reclaimed. None if unknown."""
@@ -116,7 +119,8 @@ class LogCompaction:
             applied_index = storage.machine.applied_index
             state_bytes = await asyncio.to_thread(self._sync_state)
             if storage.machine is not machine:
-                return  # a received snapshot has compacted the log meanwhile
+                # A received snapshot has compacted the log meanwhile.
+                return
             # Keep the last `snapshot_catchup_entries` entries. Keep fewer if they exceed `snapshot_log_bytes / 2`.
             mark_index, self._target_bytes = self._oldest_mark_within(config.snapshot_log_bytes // 2)
             self._target_index = target = max(
@@ -162,7 +166,8 @@ class LogCompaction:
         state.sync()
         try:
             return state.size_bytes()
-        except FileNotFoundError:  # a snapshot has replaced the state directory
+        except FileNotFoundError:
+            # A snapshot has replaced the state directory.
             return 0
 
     def _oldest_mark_within(self, bytes_max: int) -> _Mark:

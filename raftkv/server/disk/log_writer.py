@@ -93,11 +93,14 @@ class RaftLogWriter:
         self._loop = loop
         self._on_persisted = on_persisted
         self._on_fatal = on_fatal
-        self._unfinished_jobs = 0  # queued jobs whose completion has not yet been reported to the loop
+        # The number of queued jobs whose completion has not yet been reported to the loop.
+        self._unfinished_jobs = 0
         # The average write duration. The initial value does not count as fast, so the first write uses the thread.
         self._average_s = FAST_WRITE_S
-        self._thread_only_until = 0.0  # see `AFTER_STALL_S`
-        self._slowest_s = 0.0  # the duration of the slowest write since the last `pop_slowest_write_s`
+        # After a stall, all writes go through the thread until this time; see `AFTER_STALL_S`.
+        self._thread_only_until = 0.0
+        # The duration of the slowest write since the last `pop_slowest_write_s`.
+        self._slowest_s = 0.0
         self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._process_jobs, name="raftkv-disk", daemon=True)
         self.busy_since: float | None = None
@@ -190,7 +193,8 @@ class RaftLogWriter:
                     if job is None:
                         return
                     if isinstance(job, Persist):
-                        continue  # this job was written with the batch
+                        # This job was already written with the batch.
+                        continue
                     self.busy_since = self._clock()
                 if isinstance(job, _InstallJob):
                     self._install(job)
@@ -257,5 +261,6 @@ class RaftLogWriter:
     def _complete_job(self, on_completed: Callable[[], object]) -> None:
         """Run `on_completed` on the loop. Mark the thread as idle first, because the loop may start a write at once."""
         self.busy_since = None
-        with contextlib.suppress(RuntimeError):  # the loop is closed because the process is stopping
+        # A `RuntimeError` means that the loop is closed, because the process is stopping.
+        with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(on_completed)

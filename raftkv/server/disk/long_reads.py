@@ -1,13 +1,14 @@
-"""The reads of the state that last as long as a client likes, and that must be preempted before they cost too much.
+"""Tracks the reads of the state that a client can prolong at will, and preempts them before they cost too much.
 
-Such a read holds a view. A view keeps the tables that LevelDB has replaced since on disk, and the memtables of its
-moment in memory. Views that were taken during the same memtable share it.
+Such a read holds a view of the state. A view keeps on disk the tables that LevelDB has since replaced, and keeps in
+memory the memtables that were current when it was taken. Views that were taken during the same memtable share that
+memtable.
 
 A read fails with RESOURCE_EXHAUSTED in three cases, the first two only once it has lasted `LONG_S`:
 
 - Replaced tables take the free space below the reserve (see `budget`). On a disk that is full even without them, they
   may take a third of what is left.
-- A snapshot for a follower lacks no more room than the replaced tables take.
+- A snapshot for a follower does not fit on the disk, but would fit without the replaced tables.
 - Newer reads of the same purpose keep `MEMTABLES_MAX` other memtables.
 """
 
@@ -23,45 +24,56 @@ from raftkv.common import time_limits
 from raftkv.server.errors import NoRoom
 
 MEMTABLES_MAX: Final = 8
-"""The reads of one purpose may have begun during this many different memtables, of 8 MiB each."""
+"""The most memtables, of 8 MiB each, during which the open reads of one purpose may have begun.
+
+Each read keeps its memtable in memory. Beyond this limit, the oldest reads are preempted.
+"""
 LONG_S: Final = 1.0
-"""A younger read is left alone when the disk runs short, because it is likely to end by itself."""
+"""A read that is younger than this is not preempted when disk space runs short, because it will probably end soon."""
 SCRUBBING: Final = "scrubbing"
-"""The purpose of the one long read that nobody waits for."""
+"""The `LongRead.purpose` of the scrub, which is the only long read that no client waits for."""
 
 
 @dataclass(eq=False)
 class LongRead:
-    """A read counts until it is passed to `LongReads.remove`, or until nothing refers to this object any more."""
+    """A handle for one long read.
+
+    The read is tracked until the handle is passed to `LongReads.remove`, or until nothing refers to the handle any
+    more.
+    """
 
     purpose: str
     preempt: Callable[[NoRoom], None]
-    seen_at: float | None = None  # the time of the first `check`
-    memtable: int = 0  # as of that time
+    # The time at which `LongReads.check` first saw this read.
+    seen_at: float | None = None
+    # The number of the memtable that was current at `seen_at`.
+    memtable: int = 0
 
 
 class LongReads:
-    """The long reads of one node. Use it only on the event loop."""
+    """Tracks and preempts one node's long-running reads, such as backups. Use it only on the event loop."""
 
     def __init__(self) -> None:
         self._reads: weakref.WeakKeyDictionary[LongRead, None] = weakref.WeakKeyDictionary()  # oldest first
 
     def add(self, purpose: str, preempt: Callable[[NoRoom], None]) -> LongRead:
-        """Note a long read. `preempt` is called once at most, with the client's error, and must release the view.
+        """Start tracking a long read, and return its handle.
 
         Args:
-            purpose: what the read is for, as the subject of a sentence.
+            purpose: what the read is for, as the subject of the sentence in an error message.
+            preempt: is called at most once, with the error for the client. It must release the read's view of the
+                state.
         """
         self._reads[read := LongRead(purpose, preempt)] = None
         return read
 
     def remove(self, read: LongRead) -> None:
-        """Forget a read, if it has not been ended already."""
+        """Stop tracking `read`. Do nothing if it has already been removed or preempted."""
         self._reads.pop(read, None)
 
     @contextlib.asynccontextmanager
     async def interruptible(self, purpose: str) -> AsyncIterator[None]:
-        """Note a long read for the duration of the block, which is cancelled to preempt it.
+        """Track the block as a long read. To preempt the read, the block is cancelled.
 
         Raises:
             NoRoom: the read was preempted.
@@ -70,7 +82,8 @@ class LongReads:
 
         def preempt(error: NoRoom) -> None:
             errors.append(error)
-            interrupt.reschedule(0.0)  # a deadline in the past fires immediately
+            # A deadline in the past fires immediately.
+            interrupt.reschedule(0.0)
 
         try:
             async with time_limits.timeout(None) as interrupt:
@@ -85,7 +98,7 @@ class LongReads:
             raise errors.pop() from None
 
     def check(self, now: float, memtable_number: Callable[[], int]) -> None:
-        """End the oldest reads if too many memtables are kept. Call this about ten times a second."""
+        """Preempt the oldest reads if they keep too many memtables in memory. Call this about ten times a second."""
         if new_reads := [read for read in self._reads if read.seen_at is None]:
             memtable = memtable_number()
             for read in new_reads:
@@ -100,7 +113,7 @@ class LongReads:
                 self._end(read, "too many slow reads keep old data in the node's memory")
 
     def has_old(self, now: float) -> bool:
-        """Return whether `end_old` would end a read."""
+        """Return whether any read other than the scrub has lasted `LONG_S`, so that `end_old` would end it."""
         return bool(self._old(now))
 
     def end_old(self, now: float) -> None:
@@ -114,7 +127,7 @@ class LongReads:
         return any(read.purpose == SCRUBBING for read in self._reads)
 
     def end_scrub(self) -> None:
-        """End a pass of the scrub, to free the tables that it keeps."""
+        """Interrupt the running scrub pass, to free the replaced tables that it keeps on disk."""
         for read in [read for read in self._reads if read.purpose == SCRUBBING]:
             self._end(read, "other work needs the disk space that it keeps")
 

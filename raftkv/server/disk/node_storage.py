@@ -76,20 +76,21 @@ class JoinInfo:
 
     @classmethod
     def from_facts(cls, facts: Mapping[str, Any]) -> JoinInfo | None:
-        """Read what `NodeStorage.describe_membership` has added to the facts of data that was set aside."""
+        """Read the ids and members that `NodeStorage.describe_membership` saved when the data was set aside."""
         if "members" not in facts:
-            return None  # the cluster is not formed yet, so the node takes part in that as at its first start
+            # The cluster is not formed yet, so the node takes part in the bootstrap, as at its first start.
+            return None
         members = {int(node, 16): (name, address) for node, (name, address) in facts["members"].items()}
         return cls(int(facts["cluster"], 16), int(facts["node"], 16), members)
 
 
 def interrupted_join(data_dir: Path) -> JoinInfo | None:
-    """If the node has set its data aside and has received no state since, return how it joins again.
+    """Return the `JoinInfo` of a node that has set its data aside and has received no state since, or else None.
 
     Such a node must not follow its settings, with which it would bootstrap an empty cluster.
 
     Raises:
-        StoreUnusable: the log cannot be read, or the facts that the node needs to join.
+        StoreUnusable: the log, or the saved facts that the node needs to join, cannot be read.
     """
     log = data_dir / "log"
     owner = Watermark.owner(watermark_path(log))
@@ -97,10 +98,13 @@ def interrupted_join(data_dir: Path) -> JoinInfo | None:
         join_info = JoinInfo.from_facts(newest_facts(data_dir))
     except (OSError, ValueError) as error:
         if log_has_members(log) or (owner is None and not (data_dir / REJOINING_FILE).exists()):
-            return None  # old evidence must not keep a node from starting
+            # The node is not rejoining, so unreadable data that was set aside earlier must not keep it from starting.
+            return None
         fault = f"cannot read how to rejoin from the data that was set aside: {error}"
         raise StoreDamaged(data_dir, fault, DAMAGED_STORE_ADVICE) from error
-    if owner is None:  # without the file, an operator has emptied the directory except for what was set aside
+    if owner is None:
+        # If `REJOINING_FILE` is missing too, an operator has emptied the directory except for the data that was set
+        # aside.
         return join_info if (data_dir / REJOINING_FILE).exists() else None
     if join_info is None or owner != (join_info.cluster_id, join_info.node_id):
         return None
@@ -113,9 +117,11 @@ def must_join(config: NodeConfig) -> bool:
     Raises:
         StoreUnusable: the node's data directory cannot be opened.
     """
-    check_reachable(config.data_dir)  # before the node asks the cluster to add it
+    # Check the data directory before the node asks the cluster to add it as a member.
+    check_reachable(config.data_dir)
     log = config.data_dir / "log"
-    if not has_database(log) and readable_owner(log) is None:  # a new log would take the state for a leftover
+    if not has_database(log) and readable_owner(log) is None:
+        # The log is missing. If a new log were created, an existing state would be deleted as a leftover.
         for state in state_directories(config.data_dir):
             if has_database(state):
                 raise StoreDamaged(log, f"is missing, but {state.name} exists", DAMAGED_STORE_ADVICE)
@@ -154,14 +160,16 @@ class NodeStorage:
             detail = "until the next start, damage to the index of an open table can go unnoticed"
             structlog.get_logger().warning("tables_mapped", reason=mapping_failure, detail=detail)
         self.identity = self.log.identity
-        self._replaced_states: list[StateStore] = []  # replaced states that are still open
+        # The states that snapshots have replaced, and that are still open.
+        self._replaced_states: list[StateStore] = []
         self._noted_peers: list[str] = []
         self._damaged_copies = set_aside.damaged_copies(self.directory)
         try:
             self._claim_directory(is_founder=join_info is None)
             self._load_state()
         except BaseException:
-            self.log.close()  # so that damaged data can be set aside
+            # Close the log, so that damaged data can be set aside.
+            self.log.close()
             raise
 
     def _claim_directory(self, *, is_founder: bool) -> None:
@@ -171,7 +179,8 @@ class NodeStorage:
             self.log.bootstrap(founding_conf(config.initial_cluster, config.initial_cluster_token))
         # The watermark is a file next to the log. It names the log's owner, and shows whether the log was truncated.
         watermark = watermark_path(self.directory / "log")
-        is_new = self.log.boot_count == 1  # the log is open for the first time
+        # A boot count of 1 means that the log is open for the first time.
+        is_new = self.log.boot_count == 1
         # This reads or creates the directory's id.
         claim = store_identity.claim(self.directory, watermark, new=is_new, batch=self.log.batch_at_open)
         self.log.start_marking()
@@ -180,13 +189,14 @@ class NodeStorage:
         )
         self._identity_repaired = claim.repaired
         self.store = claim.store
-        """The id of this node's store, by which the cluster detects a replaced disk."""
+        """The id of this node's data directory, by which the cluster detects a replaced disk."""
         self.is_copy = claim.copied
         """True if the directory turned out to be a copy of another one and was therefore given a new id."""
-        remove_leftovers(self.directory, self.log.state_name)  # deletes all state directories but the current one
+        # This deletes all state directories but the current one.
+        remove_leftovers(self.directory, self.log.state_name)
 
     def _load_state(self) -> None:
-        """Open the state, and check that the log continues it."""
+        """Open the state, and check that the log has all entries after the state's applied index."""
         path = self.directory / self.log.state_name
         uncut = self.directory / UNCUT_NAME
         was_cut = False
@@ -214,10 +224,11 @@ class NodeStorage:
         uncut_state.drop(self.directory)
 
     def _expect(self, join_info: JoinInfo | None) -> Identity:
-        """Note the members with which this node was started, and return the ids that it has among them."""
+        """Set `_startup_members` from `join_info` or the settings, and return the expected cluster and node ids."""
         config = self._config
         if join_info is not None:
-            self._startup_members = dict(join_info.members)  # id to (name, peer address)
+            # This maps each member's id to its (name, peer address).
+            self._startup_members = dict(join_info.members)
             return Identity(cluster_id=join_info.cluster_id, node_id=join_info.node_id, name=config.name)
         self._startup_members = {
             member_id(name, address, config.initial_cluster_token): (name, address)
@@ -236,19 +247,22 @@ class NodeStorage:
             has_just_joined: whether the node has just joined a running cluster.
         """
         path = self.directory / "log"
-        owner = readable_owner(path)  # the log's cluster and node; None on the first start
+        # `owner` is the log's cluster id and node id, or None on the first start.
+        owner = readable_owner(path)
         if owner is None:
             return LogStore.open(path, expected_identity, create=True)
         cluster_id, node_id = owner
         log = LogStore.open(path, replace(expected_identity, cluster_id=cluster_id, node_id=node_id), create=True)
-        snapshot = log.snapshot()  # the index and the membership just before the log's first entry
+        # The snapshot has the index and the membership just before the log's first entry.
+        snapshot = log.snapshot()
         # `founders`, the members that a new cluster needs for bootstrapping, is empty once bootstrapping has finished.
         # So the log's cluster has bootstrapped if the log has entries, or has a snapshot that lists no founders.
         has_bootstrapped = log.last_index() > snapshot.index or (snapshot.index > 0 and not snapshot.conf.founders)
         if (
             owner == (expected_identity.cluster_id, expected_identity.node_id)
             or has_bootstrapped
-            or (has_just_joined and snapshot.conf.voters)  # a join never discards a log that records a membership
+            # A join never discards a log that records a membership.
+            or (has_just_joined and snapshot.conf.voters)
         ):
             return log
         log.close()
@@ -272,11 +286,15 @@ class NodeStorage:
 
     @property
     def awaits_readmission(self) -> bool:
-        """Whether this very store has taken the place of data that was set aside, and has not been on record yet."""
+        """Whether this data directory has replaced data that was set aside, and has not been registered yet."""
         return self._awaiting_store == self.store.id
 
     def note_readmission(self) -> None:
-        """Call this once the store is on record. If it is ever replaced, only an operator may bring it back."""
+        """Record that the cluster has registered this data directory.
+
+        If the directory is ever replaced after that, the node does not ask to be readmitted unless an operator allows
+        it.
+        """
         self._awaiting_store = 0
         set_aside.forget_successor(self.directory, self.store.id)
 
@@ -317,8 +335,10 @@ class NodeStorage:
         and the members find each other through their startup settings.
         """
         startup_address_by_name = dict(self._startup_members.values())
-        members = conf.members() or tuple(self._startup_members)  # `conf` is still empty on a node that has just joined
-        attributes_by_node = self.machine.members  # each member's published name and URLs
+        # `conf` is still empty on a node that has just joined.
+        members = conf.members() or tuple(self._startup_members)
+        # The attributes are each member's published name and URLs.
+        attributes_by_node = self.machine.members
         addresses_by_node = {}
         for node in members:
             addresses = []
@@ -337,10 +357,10 @@ class NodeStorage:
     def describe_membership(
         self, conf: ConfState, cluster_id: int = 0, further_members: Mapping[NodeId, tuple[str, str]] | None = None
     ) -> dict[str, object]:
-        """Return the facts from which the node makes its `JoinInfo` after it has set its data aside.
+        """Return the ids and members from which the node builds its `JoinInfo` after it has set its data aside.
 
         Args:
-            cluster_id: that of the cluster to join, if it is another one.
+            cluster_id: the id of the cluster to join, if that is not the node's present cluster.
         """
         members = {
             node: (self.name_of(node), addresses[0])
@@ -383,7 +403,8 @@ class NodeStorage:
         """Open the state of a snapshot that was just installed. `close_replaced_states` closes the old state.
 
         Args:
-            name: the state's directory. The log may already name that of a later snapshot.
+            name: the state's directory. It is passed in because the log may already name the directory of a later
+                snapshot.
         """
         self._replaced_states.append(self.state)
         self.state = self._open_installed_state(name)
@@ -394,7 +415,8 @@ class NodeStorage:
     def close_replaced_states(self) -> None:
         """Close the states that snapshots have replaced. A state stays open until its last reader has finished."""
         for state in self._replaced_states:
-            state.retire()  # also deletes the directory, after the last reader
+            # `retire` also deletes the state's directory, after its last reader has finished.
+            state.retire()
         self._replaced_states.clear()
 
     def remove_unused_state(self, name: str) -> None:
@@ -410,21 +432,21 @@ class NodeStorage:
         return {path: facts for path, facts in self._damaged_copies.items() if os.path.lexists(path)}
 
     def note_peers(self, addresses_by_node: Mapping[NodeId, Sequence[str]]) -> None:
-        """Keep the other members' addresses outside the databases."""
+        """Save the other members' addresses in a separate file, which is readable even if the databases are damaged."""
         others = [each for node, known in addresses_by_node.items() if node != self.identity.node_id for each in known]
         if others and others != self._noted_peers:
             self._noted_peers = others
             write_peers(self.directory, others)
 
     def read_growth(self) -> str:
-        """Return what `write_growth` has written last, or "" if that is lost."""
+        """Return the size samples that `write_growth` has last saved, or "" if the file cannot be read."""
         try:
             return (self.directory / GROWTH_NAME).read_text("ascii", "replace")
         except OSError:
             return ""
 
     def write_growth(self, text: str) -> None:
-        """Keep the samples of the data's growth for the next start. Callable from any thread."""
+        """Save the samples of the data's size for the growth forecast after a restart. Callable from any thread."""
         unfinished_file = self.directory / f"{GROWTH_NAME}.tmp"
         write_own_file(unfinished_file, text.encode())
         unfinished_file.replace(self.directory / GROWTH_NAME)
@@ -440,25 +462,26 @@ class NodeStorage:
 
     @cached_property
     def budget(self) -> DiskBudget:
-        """Where all that writes to this disk, besides the log and the state, reserves its space."""
+        """The disk space budget for all work that writes to this disk, other than to the log and the state."""
         return DiskBudget(lambda: self.disk_space())
 
     def snapshot_bytes(self) -> int:
-        """Return a generous estimate of the size of a snapshot, and of the state without its dead space."""
+        """Return a generous estimate of the size of a snapshot, and thus of the state without obsolete records."""
         machine = self.machine
         if not machine.size.known:
             return self.state.size_bytes()
-        # An eighth more for the headers of the records.
+        # Add an eighth for the headers of the records.
         return (machine.size.bytes + machine.bookkeeping_bytes + machine.stored_result_bytes) * 9 // 8
 
     def ballast_bytes(self, state_bytes: int) -> tuple[int, int]:
-        """Return the size of the ballast, and the size that it should have beside a state of this size."""
+        """Return the size of the ballast file, and the size that it should have for a state of `state_bytes`."""
         database_bytes = max(state_bytes, self.log.size_bytes())
         return ballast.size_bytes(self.directory), ballast.wanted_bytes(database_bytes, self.disk_space()[1])
 
     def close(self) -> None:
         """Close the states. `RaftLogWriter` closes the log."""
-        unfinished.undo(self.state)  # the next process may be of a version that cannot
+        # Undo a partly written batch now, because the next process may run a version that cannot undo it.
+        unfinished.undo(self.state)
         for state in (*self._replaced_states, self.state):
             state.close()
 
@@ -471,9 +494,10 @@ class NodeStorage:
 
 
 def _restored_settings_advice(config: NodeConfig, conf: ConfState) -> str:
-    """Say how to start a restored or recovered directory with the membership `conf`, which `config` does not match."""
+    """Return advice on starting a restored or recovered directory whose membership does not match `config`."""
     address = config.initial_cluster.get(config.name, "")
-    if conf.voters == (member_id(config.name, address, config.initial_cluster_token),):  # the default of `recover`
+    if conf.voters == (member_id(config.name, address, config.initial_cluster_token),):
+        # By default, `raftkv recover` makes this node the only voter.
         return f"keep the directory, and start the node with `--initial-cluster {config.name}={address}`"
     return (
         "keep the directory, and start the node with the --initial-cluster and --initial-cluster-token that "
@@ -487,9 +511,14 @@ def fill_in_node_name(text: str, name: str) -> str:
 
 
 def last_words(error: BaseException, text: str, config: NodeConfig) -> str:
-    """Complete the message `text` about the error that ends the process. If that is damage, tell the next start."""
+    """Return `text`, the message about the error that ends the process, completed with advice for the operator.
+
+    If the error shows damage, this may also leave a note in the data directory for the next start.
+    """
     if damage := damage_in(error):
-        if is_locked(config.data_dir / "log"):  # the log has opened, so the next start may get as far
+        if is_locked(config.data_dir / "log"):
+            # This process was able to open the log, so the next start may get just as far. Leave it a note about the
+            # damage.
             note_damage_for_next_start(config.data_dir, damage)
         start = "start the node again" if config.rejoin else "start the node with --rejoin"
         text += f"; or {start}, and it replaces its data by itself if a majority runs without it"
@@ -502,8 +531,10 @@ def exit_fatal(error: BaseException, config: NodeConfig) -> None:
     kind = "storage failed" if isinstance(error, NodeFatal) else "unexpected error"
     location = "" if isinstance(error, NodeFatal) else f" at {location_of(error)}"
     try:
-        text = last_words(error, safe_message_of(error), config)  # the message is withheld unless it is safe to log
+        # `safe_message_of` withholds the error's message unless it is safe to log.
+        text = last_words(error, safe_message_of(error), config)
         line = f"raftkv: fatal: {kind}: {type(error).__name__}{location}: {text}\n"
         os.write(sys.stderr.fileno(), journal.as_error(line).encode())
-    finally:  # the write may fail too, if stderr is a file on the failing disk
+    finally:
+        # Exit even if the write fails too, as it may if stderr is a file on the failing disk.
         os._exit(EXIT_FATAL)

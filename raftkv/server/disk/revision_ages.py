@@ -1,4 +1,7 @@
-"""Keeps the samples of `AutoCompaction` across restarts, in a file whose loss only postpones a compaction."""
+"""Saves the ages of revisions across restarts, so that `AutoCompaction` knows which revisions are old enough.
+
+Losing the file only postpones a compaction.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +20,13 @@ _AGE = struct.Struct(">dq")
 
 
 def load(data_dir: Path, store_id: int, revision: int) -> list[RevisionAge]:
-    """Return the saved ages, unless they are damaged or were saved for other data, as before a restore.
+    """Return the saved ages of revisions.
+
+    The list is empty if the file is damaged, or was saved for another data directory id, for example before a restore.
 
     Args:
-        revision: that of the state. A power cut may have set it back, and no result exceeds it.
+        revision: the state's current revision. No returned revision exceeds it, even if a power cut has set the state
+            back.
     """
     with contextlib.suppress(OSError, struct.error):
         data = (data_dir / _NAME).read_bytes()
@@ -30,7 +36,7 @@ def load(data_dir: Path, store_id: int, revision: int) -> list[RevisionAge]:
 
 
 def save(data_dir: Path, store_id: int, ages: Sequence[RevisionAge]) -> None:
-    """Replace the saved ages. On a full disk, the earlier ones stay, and understate the ages."""
+    """Replace the saved ages of revisions. On a full disk, the old file stays, and makes the revisions seem younger."""
     body = b"".join(_AGE.pack(*each) for each in ages)
     unfinished = data_dir / f"{_NAME}.tmp"
     with contextlib.suppress(OSError):

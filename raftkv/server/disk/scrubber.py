@@ -1,4 +1,4 @@
-"""Runs the passes of the scrub (`raftkv.replica.scrub`) in a thread, slowly enough that nobody notices.
+"""Runs the passes of the scrub (`raftkv.replica.scrub`) in a thread, slowly enough not to delay requests.
 
 A step takes about 1 ms, but cannot run on the event loop: LevelDB may step over a million deleted keys in one call.
 """
@@ -19,11 +19,14 @@ from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.tasks import Clock, NewExecutor, Spawn
 
 PAUSE_FACTOR: Final = 80
-"""Each pause lasts this many times the processor time of its step. With the wake-ups, that is 2% of a core."""
+"""After each step, the scrub pauses for this many times the processor time that the step took.
+
+Including the cost of waking up, the scrub then uses 2% of a core.
+"""
 
 
 class Scrubber:
-    """Does the work of one node's scrub. Call `close` before the node's storage is closed."""
+    """Runs one node's scrub passes in a thread. Call `close` before the node's storage is closed."""
 
     def __init__(self, storage: NodeStorage, spawn: Spawn, executor: NewExecutor, thread_clock: Clock) -> None:
         self._storage = storage
@@ -35,12 +38,12 @@ class Scrubber:
         self._postponements = RateLimitedLog(self._log, "scrub_postponed")
 
     def start(self, scrub: Scrub, scrub_pass: ScrubPass) -> None:
-        """Run the pass that `scrub` has just begun."""
+        """Start running `scrub_pass`, which `scrub` has just created, in the background."""
         self._unclosed = scrub_pass
         self._spawn(self._run(scrub, scrub_pass), "scrub")
 
     def close(self) -> None:
-        """Wait for the thread. Call this after the node's tasks have ended."""
+        """Wait for the scrub's thread, and close an unfinished pass. Call this after the node's tasks have ended."""
         self._executor.shutdown(wait=True)
         if self._unclosed is not None:
             self._unclosed.close()
@@ -56,7 +59,8 @@ class Scrubber:
             self._postponements.add(reason=str(error))
         except Exception as error:  # noqa: BLE001 - the state could not be read
             self._storage.exit_fatal(error)
-        await asyncio.wrap_future(self._executor.submit(scrub_pass.close))  # after a step that was interrupted
+        # Close the pass in the scrub's thread, so that an interrupted step finishes first.
+        await asyncio.wrap_future(self._executor.submit(scrub_pass.close))
         self._unclosed = None
         if scrub_pass.problem:
             note_damage(scrub_pass.machine, scrub_pass.problem)

@@ -57,7 +57,7 @@ class SpaceManager:
         Args:
             config: provides the quota and the retention settings.
             storage: the node's state and data directory.
-            room: is told how much of the disk is free.
+            room: the part of Raft that tracks the cluster's free disk space. It is notified of this disk's free space.
             is_leader: returns whether this node is the leader.
             propose: takes (kind, payload, deadline), proposes that command, and waits until it is applied.
             read_barrier: takes a deadline, and waits until this node's state is current.
@@ -100,7 +100,7 @@ class SpaceManager:
         self.history.check_schedule(now, is_leader=is_leader)
         self.tables.check_tombstones()
         self.history.check_quota(is_leader=is_leader)
-        # If the directory has disappeared, the next write will report it.
+        # If the data directory has disappeared, the next write will report that error.
         with contextlib.suppress(OSError):
             self.disk.check(now)
             if now >= self._next_table_check_at:
@@ -109,6 +109,6 @@ class SpaceManager:
                 self.disk.check_ballast()
 
     def on_written(self, byte_count: int) -> None:
-        """Record that entries of this size were applied."""
+        """Record that entries with a total size of `byte_count` were applied."""
         self.meter.on_written(byte_count)
         self.disk.on_written(byte_count)

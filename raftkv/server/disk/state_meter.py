@@ -18,13 +18,13 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.size import count_steps
 
 REMEASURE_SHARE: Final = 0.001
-"""The reported size of the state's files is measured again once this share of it has been written."""
+"""The state's files are measured again once this fraction of their size has been written."""
 COUNT_PAUSE_S: Final = 0.002
 """The thread that counts the state's bytes pauses this long between steps, to let the event loop run."""
 
 
 class StateMeter:
-    """The sizes of one node's state. Use it only on the event loop.
+    """Measures the logical size of one node's state, and the size of its files. Use it only on the event loop.
 
     Attributes:
         measured_bytes: the size of the state's files when they were last measured.
@@ -51,16 +51,17 @@ class StateMeter:
     def file_bytes(self) -> int:
         """Return the size of the state's files, as of at most a second ago.
 
-        Measuring takes a system call for each table, and every client that connects asks for the status.
+        The value is cached, because measuring takes a system call for each table, and every client that connects asks
+        for the status.
         """
         return self.measured_bytes if self._bytes_until_remeasure > 0 else self._measure_files()
 
     def update_disk_bytes(self, replaced_bytes: int) -> None:
-        """Measure the state's files, of which `replaced_bytes` are tables that are kept only for readers."""
+        """Set `disk_bytes` to the size of the state's files, minus the `replaced_bytes` kept only for readers."""
         self.disk_bytes = self._measure_files() - replaced_bytes
 
     def on_written(self, byte_count: int) -> None:
-        """Record that entries of this size were applied."""
+        """Record that entries with a total size of `byte_count` were applied."""
         self._bytes_until_remeasure -= byte_count
 
     def on_defragmented(self) -> None:
@@ -78,7 +79,7 @@ class StateMeter:
             self._start_counting(machine)
 
     def stop_counting(self) -> None:
-        """Make a running count end after its current step, because the node is closing."""
+        """Make the thread that counts the state's bytes stop after its current step, because the node is closing."""
         self._closing.set()
 
     def _measure_files(self) -> int:
@@ -87,9 +88,10 @@ class StateMeter:
         return self.measured_bytes
 
     def _overhead_bytes(self) -> int:
-        """Return what sessions, their stored results and leases add to the size of the keys."""
+        """Return the bytes that sessions, their stored results and leases add to the size of the keys."""
         machine = self._storage.machine
-        # The leader soon ends sessions whose results exceed their share. Until then they must not raise the alarm.
+        # The stored results count only up to their limit, so that an excess does not raise the NOSPACE alarm. The
+        # leader soon ends the sessions that cause the excess.
         return machine.bookkeeping_bytes + min(machine.stored_result_bytes, stored_results_max(self._quota_bytes))
 
     def _start_counting(self, machine: StateMachine) -> None:

@@ -23,13 +23,13 @@ DEAD_MIN_BYTES: Final = 32 << 20
 """Dead space below this size is ignored, because the estimate of dead space can be too high by about this much. The
 estimate includes the files in which LevelDB keeps its recent writes."""
 NO_ROOM_PAUSE_S: Final = 60.0
-"""The longest pause after an automatic defragmentation has found no room."""
+"""The longest pause before the next attempt, after an automatic defragmentation has failed for lack of disk space."""
 TOMBSTONES_MAX: Final = 20_000
-"""When this many keys are deleted at once, LevelDB compacts their tables."""
+"""If this many keys are deleted between two checks, LevelDB is made to compact their tables to drop tombstones."""
 
 
 class TableUpkeep:
-    """Starts the jobs that keep one node's tables small. Use it only on the event loop."""
+    """Starts the jobs that reclaim space in one node's LevelDB tables. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -50,21 +50,24 @@ class TableUpkeep:
         self._tombstone_job = BackgroundJob("drop-tombstones", spawn, exit_fatal=storage.exit_fatal)
         self._removal_job = BackgroundJob("remove-replaced-tables", spawn, exit_fatal=storage.exit_fatal)
         self._rewrite_job = BackgroundJob("rewrite-tables", spawn, exit_fatal=storage.exit_fatal)
-        self._deleted_keys = 0  # at the last `check_tombstones`
-        self._replaced_bytes = 0  # at the last `check`
-        # The last rewrite could not reclaim this much dead space, so it is no reason for another one.
+        # The value of `machine.deleted_keys` at the last `check_tombstones`.
+        self._deleted_keys = 0
+        # The size of the tables that were kept only for readers at the last `check`.
+        self._replaced_bytes = 0
+        # The dead space that the last defragmentation could not reclaim. It does not count towards starting another
+        # one.
         self._dead_bytes_after_rewrite = 0
 
     def check_tombstones(self) -> None:
         """Start dropping tombstones if many keys have been deleted since the last call."""
         deleted_keys = self._storage.machine.deleted_keys
         if deleted_keys - self._deleted_keys >= TOMBSTONES_MAX:
-            # A run that is under way may have missed these keys, so it is no reason to skip this one.
+            # Start a new run even if one is under way, because that run may have missed these keys.
             self._tombstone_job.start(self._defragmenter.drop_tombstones)
         self._deleted_keys = deleted_keys
 
     def check(self) -> None:
-        """Start removing the tables that readers have left, and rewriting the others if they have enough dead space.
+        """Start removing the tables that were kept for closed readers, and defragmenting the state, if either is due.
 
         Raises:
             OSError: the state's directory cannot be read.
@@ -73,17 +76,19 @@ class TableUpkeep:
         self._check_dead_space()
 
     def _check_replaced_tables(self) -> None:
-        """Measure the tables, and start removing the replaced ones if a reader that kept them has been closed."""
+        """Measure the state's tables, and start removing the replaced tables that were kept for a closed reader."""
         state = self._storage.state
         has_closed_reader = state.has_closed_reader
-        # Without a reader now or since the last removal, there can only be the tables of a running LevelDB compaction.
+        # Skip the measurement if no reader has been open since the last removal. The only extra tables can then be
+        # those of a running LevelDB compaction.
         replaced_bytes = state.replaced_bytes() if state.has_readers or has_closed_reader else 0
         is_settled = replaced_bytes == self._replaced_bytes
         self._replaced_bytes = replaced_bytes
         self._meter.update_disk_bytes(replaced_bytes)
         if not has_closed_reader:
             return
-        # A removal flushes the memtable early. While writes go on, LevelDB's own next flush does the job for free.
+        # Removing the replaced tables flushes the memtable early. While writes continue, LevelDB's own next flush
+        # removes them for free. So wait until their size stops changing, unless disk space is low.
         is_due = self._disk.is_low or (is_settled and state.has_closed_oldest_reader)
         if not replaced_bytes:
             state.forget_closed_readers()
@@ -111,7 +116,7 @@ class TableUpkeep:
             structlog.get_logger().warning("defragmentation_postponed", reason=str(error))
             await self._wait_for_more_room()
         except Unreadable:
-            # A snapshot may replace the damaged state meanwhile.
+            # Pause before the next attempt. A snapshot may replace the damaged state meanwhile.
             await asyncio.sleep(NO_ROOM_PAUSE_S)
         except Stopping:
             pass
@@ -123,7 +128,7 @@ class TableUpkeep:
         """
         budget = self._storage.budget
         retry_at = self._clock() + NO_ROOM_PAUSE_S
-        # If the directory has disappeared, the next write will report it.
+        # If the data directory has disappeared, the next write will report that error.
         with contextlib.suppress(OSError):
             least_bytes = budget.room(makes_room=True)
             while (
