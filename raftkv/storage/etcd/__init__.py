@@ -1,1 +1,1 @@
-"""etcd's files: its snapshots and its data directory."""
+"""Reads and writes etcd's snapshot files, and recognizes etcd's data directory."""

@@ -27,24 +27,32 @@ Entry = tuple[bytes, bytes]
 
 _MAGIC = b"\xed\xda\x0c\xed"
 _FORMAT = 2
-_PAGE = struct.Struct("<QHHI")  # its own number, kind, element count, number of further pages
+# A page header holds the page's number, its kind, its element count, and the number of overflow pages that follow.
+_PAGE = struct.Struct("<QHHI")
 _BRANCH = 1
 _LEAF = 2
 _META_KIND = 4
-# Magic, format, page size, flags, root page, sequence, free list's page, page count, transaction.
+# A meta page holds the magic, the format, the page size, flags, the root page, a sequence number, the page of the free
+# list, the page count, and the transaction id.
 _META = struct.Struct("<4sIIIQQQQQ")
-_META_END = _PAGE.size + _META.size + 8  # with the checksum
+_META_END = _PAGE.size + _META.size + 8  # includes the checksum
 _NO_FREE_LIST = (1 << 64) - 1
-_LEAF_ELEMENT = struct.Struct("<IIII")  # flags, key's offset from this element, key length, value length
-_BRANCH_ELEMENT = struct.Struct("<IIQ")  # key's offset from this element, key length, child page
+# A leaf element holds flags, the offset of the key from this element, the key's length, and the value's length.
+_LEAF_ELEMENT = struct.Struct("<IIII")
+# A branch element holds the offset of the key from this element, the key's length, and the child's page number.
+_BRANCH_ELEMENT = struct.Struct("<IIQ")
 _ELEMENT_BYTES = 16
 _IS_BUCKET = 1
-_BUCKET = struct.Struct("<QQ")  # root page, sequence; if the root is 0, a leaf follows inline
-PAGE_BYTES = 4096  # of the files that we write
-_TRANSACTIONS = (2, 3)  # in the meta pages that we write; bbolt expects an even number in page 0
+# A bucket header holds the root page and a sequence number. If the root page is 0, a leaf follows inline.
+_BUCKET = struct.Struct("<QQ")
+# The page size of the files that raftkv writes.
+PAGE_BYTES = 4096
+# The transaction ids in the two meta pages that raftkv writes. bbolt expects an even id in page 0.
+_TRANSACTIONS = (2, 3)
 _CHUNK_BYTES = 1 << 20
 _DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"PK\3\4": "funzip", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
-_HASH_SHARE = 8  # verifying the hash counts as an eighth of the progress
+# In progress reports, verifying the hash counts as an eighth of the work.
+_HASH_SHARE = 8
 
 
 def is_etcd_snapshot(path: Path) -> bool:
@@ -68,7 +76,7 @@ def is_etcd_snapshot(path: Path) -> bool:
 def open_etcd_snapshot(
     path: Path, skip_hash_check: bool = False, show_progress: ShowProgress | None = None
 ) -> Iterator[BoltReader]:
-    """Open a snapshot, and put the file's name into each `SnapshotFailed` until it is closed.
+    """Open an etcd snapshot. Each `SnapshotFailed` that is raised while it is open gets the file's name as a prefix.
 
     Args:
         skip_hash_check: accept a file without a hash. A wrong hash is never accepted.
@@ -84,7 +92,7 @@ def open_etcd_snapshot(
 
 
 class BoltReader:
-    """An open snapshot whose hash has been verified. It holds one node of each tree level in memory.
+    """An open etcd snapshot whose hash, if it has one, has been verified. It reads one B+ tree node at a time.
 
     Raises:
         SnapshotFailed: from any method, if the file is damaged or of a kind that cannot be read.
@@ -101,10 +109,11 @@ class BoltReader:
         except BlockingIOError:
             raise SnapshotFailed("is in use by a running etcd; take a snapshot with `etcdctl snapshot save`") from None
         except OSError:
-            pass  # a file system without locks
+            # The file system does not support locks.
+            pass
         self._page_bytes, root, page_count, transaction = self._read_meta()
         self.is_as_written = transaction == _TRANSACTIONS[-1]
-        """False if bbolt has changed the database since `BoltWriter` wrote it."""
+        """Whether the database is as `BoltWriter` wrote it. False if bbolt has changed it since."""
         if self.size < (expected := page_count * self._page_bytes):
             raise SnapshotFailed(f"is truncated: it has {self.size} bytes, but its database needs {expected}")
         if not self.has_hash and self.size % self._page_bytes:
@@ -123,7 +132,7 @@ class BoltReader:
         return bucket in self._buckets
 
     def entries(self, bucket: bytes) -> Iterator[Entry]:
-        """Yield a bucket's entries in key order; none if there is no such bucket. Each bucket can be read once."""
+        """Yield a bucket's entries in key order, or nothing if it is missing. A bucket can be read only once."""
         if (value := self._buckets.get(bucket)) is None:
             return
         root = int.from_bytes(value[:8], "little")
@@ -133,7 +142,7 @@ class BoltReader:
             yield key, data
 
     def after_end(self, offset: int, length: int) -> SequentialReader:
-        """Return a reader of a part of the file. `offset` counts from the end of the database's last page."""
+        """Return a reader for `length` bytes that begin `offset` bytes after the database's last page."""
         return SequentialReader(self._descriptor, len(self._is_visited) * self._page_bytes + offset, length)
 
     def _read_meta(self) -> tuple[int, int, int, int]:
@@ -208,7 +217,7 @@ class BoltReader:
 
 
 class BoltPages:
-    """Writes the pages of a database in order, except for the two meta pages at its start."""
+    """Writes the pages of a bbolt database in order, except for the two meta pages, which `complete` returns."""
 
     def __init__(self, file: Writable) -> None:
         self._file = file
@@ -257,7 +266,7 @@ class BoltPages:
 
 
 class BoltWriter(BoltPages):
-    """Writes a database into an empty, seekable scratch file, and then copies it out with its hash."""
+    """Writes a bbolt database into an empty, seekable scratch file. `finish` outputs it with its SHA-256."""
 
     def __init__(self, scratch: IO[bytes]) -> None:
         super().__init__(scratch)
@@ -276,7 +285,10 @@ class BoltWriter(BoltPages):
 
 
 def _nodes(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
-    """Split entries into nodes that fill their pages. Like bbolt's, each has two or more, unless it is the only one."""
+    """Split entries into B+ tree nodes that fill their pages.
+
+    As in bbolt, each node has at least two entries, unless it is the only node.
+    """
     previous: list[Entry] = []
     node: list[Entry] = []
     size = _PAGE.size

@@ -12,23 +12,25 @@ from raftkv.storage.errors import StoreForeign
 from raftkv.storage.set_aside import REJOINING_FILE
 
 _OWN_FILES: Final = ("log/CURRENT", "log.watermark", "store", REJOINING_FILE)
-"""Any of these shows that a node has run in a directory."""
+"""Any of these files shows that a raftkv node has run in a directory."""
 
 
 def find_etcd_dir(data_dir: Path) -> Path | None:
     """Return the etcd data directory that `data_dir` is, contains or lies in. Return None if there is none."""
     data_dir = Path(os.path.realpath(data_dir))
     candidates = [data_dir, data_dir.parent, *(path.parent for path in data_dir.parents if path.name == "member")]
-    with contextlib.suppress(OSError):  # whoever opens the directory reports that
-        candidates += sorted(data_dir.iterdir())  # Debian keeps the data in /var/lib/etcd/default
+    # An unreadable directory is ignored here, because the code that opens it reports the error.
+    with contextlib.suppress(OSError):
+        # Check the subdirectories too, because Debian keeps etcd's data in /var/lib/etcd/default.
+        candidates += sorted(data_dir.iterdir())
     return next(filter(_is_etcd_dir, candidates), None)
 
 
 def refuse_etcd_dir(data_dir: Path) -> Path | None:
-    """Raise `StoreForeign` if `data_dir` has etcd's data in or around it, and none of raftkv's.
+    """Raise `StoreForeign` if `data_dir` is, contains or lies in an etcd data directory, and has no raftkv data.
 
-    If it has both, return etcd's directory. Earlier versions started empty beside etcd's data, and what they have
-    stored there must still open.
+    If there is data of both etcd and raftkv, return etcd's directory. Earlier versions of raftkv started empty beside
+    etcd's data, and the data that they have stored there must still open.
     """
     etcd_dir = find_etcd_dir(data_dir)
     if etcd_dir is None or any(os.path.lexists(data_dir / name) for name in _OWN_FILES):
@@ -50,7 +52,8 @@ def import_advice(etcd_dir: Path) -> str:
 
 def _is_etcd_dir(path: Path) -> bool:
     member = path / "member"
-    # etcd's files are private to its user, and the node may run as another. `os.path` never raises.
+    # Only etcd's user can read etcd's files, and the node may run as another user. So a `member` directory that cannot
+    # be entered counts as etcd's. Unlike `Path`, `os.path` raises no error in that case.
     return os.path.isdir(member) and (  # noqa: PTH112
         not os.access(member, os.X_OK) or any(os.path.lexists(member / name) for name in ("snap", "wal"))
     )
