@@ -1,1 +1,1 @@
-"""LevelDB: its binding, options and files."""
+"""Access to LevelDB: the Python binding, a wrapper for open databases, and code that reads and repairs its files."""

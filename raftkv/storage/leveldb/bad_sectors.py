@@ -1,4 +1,4 @@
-"""Tells a file that the disk cannot read from a failed write, and from an error that has passed.
+"""Distinguishes a file that the disk cannot read from a failed write, and from a transient error.
 
 A bad sector gives EIO, and so does a flipped bit on ZFS or Btrfs. But so does a failed write or sync, and LevelDB's
 message does not say which operation has failed. An I/O error therefore counts as damage only if the database needs the
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from raftkv.storage.leveldb.files import Manifest, log_files, read_manifest
 
-# ext4 and XFS give the last two if their own record of a file is damaged.
+# ext4 and XFS return EBADMSG or EUCLEAN if their own metadata for a file is damaged.
 _IO_ERRORS = [code for code, name in errno.errorcode.items() if name in ("EIO", "EBADMSG", "EUCLEAN")]
 _READ_BYTES = 1 << 20
 
@@ -37,16 +37,17 @@ def is_unreadable(file: Path) -> bool:
 
 
 def names_unreadable_table(database: Path, message: str) -> bool:
-    """Return whether LevelDB's `message` is about a table that is in the manifest and still cannot be read.
+    """Return whether LevelDB's error `message` names a table that is in the manifest and still cannot be read.
 
-    A table that LevelDB has failed to write is not in the manifest. The database may be open.
+    A table that LevelDB has failed to write is not in the manifest. The database may be open during this call.
     """
     if not quotes_io_error(message) or not (named := re.search(r"/(\d+\.ldb): ", message)):
         return False
     try:
         manifest = read_manifest(database)
     except OSError:
-        return False  # the next start reads the manifest again
+        # Do not report damage now. The next start reads the manifest again.
+        return False
     table = database / named[1]
     return manifest is not None and table in _tables(database, manifest) and is_unreadable(table)
 

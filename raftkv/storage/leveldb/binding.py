@@ -26,7 +26,9 @@ else:
             import plyvel as leveldb
         except ImportError:
             leveldb = None
-    if leveldb is None:  # outside the handlers, so that its error does not appear to be caused by theirs
+    # This import is outside the `except` blocks, so that its error does not appear to be caused by the failed imports
+    # of plyvel.
+    if leveldb is None:
         from raftkv.storage.leveldb import c_api as leveldb
 
 __all__ = ["leveldb"]

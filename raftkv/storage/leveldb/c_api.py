@@ -22,14 +22,18 @@ from typing import Any
 from raftkv.storage.leveldb import library
 
 _LIBRARY = library.load()
-_Buffer = POINTER(c_char)  # unlike `c_char_p`, it may contain zero bytes
+# Unlike `c_char_p`, this pointer type can refer to data that contains zero bytes.
+_Buffer = POINTER(c_char)
 _SizeOut = POINTER(c_size_t)
 _ErrorOut = POINTER(c_char_p)
 _SLICE = (c_char_p, c_size_t)
 
 
 def _function(name: str, result: Any, *parameters: Any, blocks: bool = False) -> Any:
-    """Declare a function. Only one that `blocks` releases the GIL, because getting it back can take milliseconds."""
+    """Return a ctypes wrapper for the C function `leveldb_<name>`.
+
+    The wrapper releases the GIL only if `blocks` is set, because getting the GIL back can take milliseconds.
+    """
     prototype = ctypes.CFUNCTYPE if blocks else ctypes.PYFUNCTYPE
     return prototype(result, *parameters)((f"leveldb_{name}", _LIBRARY))
 
@@ -68,7 +72,7 @@ _destroy_filter = _function("filterpolicy_destroy", None, c_void_p)
 
 
 class _Options:
-    """One of LevelDB's three kinds of options, with the C type of each setting."""
+    """Creates LevelDB's open, read or write options. `settings` gives the C type of each setting."""
 
     def __init__(self, kind: str, **settings: Any) -> None:
         self._create = _function(f"{kind}_create", c_void_p)
@@ -76,7 +80,7 @@ class _Options:
         self.destroy = _function(f"{kind}_destroy", None, c_void_p)
 
     def create(self, **values: int | None) -> int:
-        """Return a pointer to new options. None keeps LevelDB's default."""
+        """Return a pointer to new LevelDB options with these values. A value of None keeps LevelDB's default."""
         pointer: int = self._create()
         for name, value in values.items():
             if value is not None:
@@ -124,7 +128,7 @@ class IteratorInvalidError(Error):
 
 
 def _take_error(error: c_char_p) -> Error:
-    """Free a message that LevelDB has allocated, and return its exception."""
+    """Free an error message that LevelDB has allocated, and return the matching exception."""
     message = error.value or b""
     _free(error)
     error.value = None
@@ -141,12 +145,14 @@ class _Handle:
         self.closed = False
         self._process = os.getpid()
         self._releases: dict[int, Callable[[int], None]] = {pointer: lambda _: close()}  # oldest first
-        self._calls: list[None] = []  # an item for each running call; a lock would make reads wait for writes
+        # This list has one item for each running call. A lock in its place would make reads wait for writes.
+        self._calls: list[None] = []
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call a function, and keep the database open until it returns."""
         try:
-            self._calls.append(None)  # inside the `try`, because a signal's handler may raise right after it
+            # The append is inside the `try`, because a signal handler may raise an exception right after it.
+            self._calls.append(None)
             if self.closed:
                 raise RuntimeError("the database is closed")
             return function(*arguments)
@@ -154,12 +160,12 @@ class _Handle:
             self._calls.pop()
 
     def own(self, pointer: int, release: Callable[[int], None]) -> int:
-        """Release `pointer` before the database, at the latest. Use this within a `call`."""
+        """Register `pointer`, so that it is released before the database closes. Use this only inside `call`."""
         self._releases[pointer] = release
         return pointer
 
     def release(self, pointer: int) -> None:
-        """Release a pointer, unless `close` is responsible for it."""
+        """Release a pointer that `own` has registered, unless `close` has begun, which releases all pointers."""
         try:
             self._calls.append(None)
             if not self.closed and self._is_usable():
@@ -168,7 +174,7 @@ class _Handle:
             self._calls.pop()
 
     def close(self) -> None:
-        """Wait for the calls of other threads, and release everything."""
+        """Wait for the running calls of other threads, and then release all registered pointers and the database."""
         was_closed, self.closed = self.closed, True
         if was_closed or not self._is_usable():
             return
@@ -181,7 +187,11 @@ class _Handle:
     __del__ = close
 
     def _is_usable(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> bool:
-        """In a forked child and during the interpreter's last cleanup, LevelDB could wait for a thread that is gone."""
+        """Return whether it is safe to release LevelDB's objects.
+
+        It is unsafe in a forked child and during interpreter shutdown, where LevelDB could wait for a thread that is
+        gone.
+        """
         return not is_finalizing() and self._process == os.getpid()
 
 
@@ -205,17 +215,19 @@ class WriteBatch:
         if error.value is not None:
             raise _take_error(error)
 
-    def __del__(self, destroy: Any = _batch_destroy) -> None:  # at exit, the module's names may be gone already
+    # `destroy` is bound as a default argument, because the module's globals may already be gone at exit.
+    def __del__(self, destroy: Any = _batch_destroy) -> None:
         destroy(self._pointer)
 
 
 class RawIterator:
-    """A cursor. Every move raises the error of a block that LevelDB could not read, and has therefore skipped."""
+    """A database cursor. If LevelDB has skipped a block that it could not read, every move raises that error."""
 
     def __init__(self, handle: _Handle, options: int) -> None:
         self._handle = handle
         self._pointer = 0  # 0 if closed
-        self._key: bytes | None = None  # None if not at a record
+        # The current key, or None if the iterator is not at a record.
+        self._key: bytes | None = None
         self._size = c_size_t()
         self._error = c_char_p()
         handle.call(self._create, options)
@@ -230,7 +242,8 @@ class RawIterator:
         self._handle.call(self._move, _iter_seek_to_last)
 
     def next(self) -> None:
-        self.key()  # LevelDB would crash if not at a record
+        # This call raises an exception if the iterator is not at a record. LevelDB would crash in that case.
+        self.key()
         self._handle.call(self._move, _iter_next)
 
     def prev(self) -> None:
@@ -258,7 +271,8 @@ class RawIterator:
 
     def _create(self, options: int) -> None:
         self._pointer = self._handle.own(_create_iterator(self._handle.pointer, options), _iter_destroy)
-        self._move(lambda _: None)  # raises if a table cannot be opened
+        # This move does nothing but raise LevelDB's error if a table cannot be opened.
+        self._move(lambda _: None)
 
     def _move(self, move: Callable[..., None], *arguments: object) -> None:
         pointer = self._pointer

@@ -47,8 +47,9 @@ AFTER_EVERY_KEY = b"\xff" * 256
 """Sorts after every key, because no key begins with this many 0xff bytes."""
 
 COMPACTION_EDGES_BYTES = 44 << 20
-"""How far a compaction can reach beyond its range. The table at each end has 2 MiB, and overlaps up to ten in the next
-level."""
+"""The amount of data outside its key range that a LevelDB compaction can rewrite. The table at each end of the range
+has 2 MiB, and overlaps up to ten tables in the next level.
+"""
 
 _is_database_file = re.compile(DATABASE.files).fullmatch
 
@@ -87,7 +88,8 @@ class Engine:
     def __init__(self, path: Path, handle: leveldb.DB) -> None:
         self.path = path
         self.handle = handle
-        self._failure: NodeFatal | None = None  # the error of the first failed write
+        # The error of the first failed write.
+        self._failure: NodeFatal | None = None
         _open_paths.add(path.resolve())
 
     @classmethod
@@ -122,9 +124,11 @@ class Engine:
         try:
             path.mkdir(parents=True, exist_ok=True)
             if not is_new:
-                sync_directory(path)  # a killed process may have left its rename to CURRENT unsynced
+                # A killed process may have left LevelDB's rename of the file CURRENT unsynced.
+                sync_directory(path)
             elif not is_locked(path):
-                (path / "CURRENT").unlink(missing_ok=True)  # so that LevelDB repeats an interrupted creation
+                # Without the file CURRENT, LevelDB starts an interrupted creation of the database again.
+                (path / "CURRENT").unlink(missing_ok=True)
             handle = leveldb.DB(
                 str(path),
                 create_if_missing=create,
@@ -244,16 +248,18 @@ class Engine:
         return int(self.handle.approximate_size(start, stop))
 
     def split_key(self, start: bytes, bytes_max: int) -> bytes:
-        """Return the end of a range from `start` that takes about `bytes_max` in the tables, or `AFTER_EVERY_KEY`.
+        """Return the end of a key range that begins at `start` and takes about `bytes_max` in the tables.
 
-        The key is a valid bound for `rewrite`, because it ends with random bytes.
+        Return `AFTER_EVERY_KEY` if the rest of the database is no larger than that. Any other result ends with random
+        bytes, which makes it a valid bound for `rewrite`.
         """
         if self.size_between(start, AFTER_EVERY_KEY) <= bytes_max:
             return AFTER_EVERY_KEY
         width = len(AFTER_EVERY_KEY)
         low = int.from_bytes(start[:width].ljust(width, b"\0"))
         high = int.from_bytes(AFTER_EVERY_KEY)
-        while high - low > 1:  # bisects the keys as numbers
+        # This is a binary search that treats the keys as numbers.
+        while high - low > 1:
             middle = (low + high) // 2
             size = self.size_between(start, middle.to_bytes(width))
             if size < bytes_max * 3 // 4:
@@ -265,20 +271,24 @@ class Engine:
         return min(high.to_bytes(width) + os.urandom(16), AFTER_EVERY_KEY)
 
     def compaction_bytes(self, start: bytes, stop: bytes) -> int:
-        """Return the most that compacting a range adds to the disk before LevelDB deletes the old tables."""
+        """Return the most extra disk space that compacting a key range takes before LevelDB deletes the old tables."""
         total_bytes = self.size_bytes() - self.unused_bytes()
         return min(total_bytes, max(self.recent_bytes(), self.size_between(start, stop) + COMPACTION_EDGES_BYTES))
 
     def recent_bytes(self) -> int:
-        """Return the size of the logs and of levels 0 and 1. They span all keys, so one compaction may take in all."""
+        """Return the size of the write-ahead logs and of the tables in levels 0 and 1.
+
+        These files span all keys, so a single LevelDB compaction may rewrite all of them.
+        """
         # LevelDB rounds the sizes, so half a MiB more per level keeps the result an upper bound.
         table_bytes = sum((mib << 20) + (1 << 19) for level, count, mib in self._levels() if level < 2 and count)
         return self.size_bytes(".log") + table_bytes
 
     def version(self) -> Version:
-        """Return what identifies the current tables in the manifest. The newest records may not be in any table yet."""
+        """Return a `Version` that identifies the current tables. The newest records may not be in any table yet."""
         manifest = current_manifest(self.path)
-        while True:  # retry if LevelDB's background thread writes an edit in between
+        # Retry if LevelDB's background thread appends to the manifest while the tables are counted.
+        while True:
             manifest_bytes = manifest.stat().st_size
             table_counts = [0] * LEVELS
             for level, table_count, _ in self._levels():
@@ -287,12 +297,13 @@ class Engine:
                 return Version(table_counts, manifest.name, manifest_bytes)
 
     def unused_bytes(self) -> int:
-        """Return the size of the tables that the database has replaced, and of those that a compaction is writing."""
+        """Return the size of the obsolete tables still on disk, and of the tables that a compaction is writing."""
         return max(0, self.size_bytes(".ldb") - self.size_between(b"", AFTER_EVERY_KEY))
 
     def _levels(self) -> list[tuple[int, int, int]]:
-        """Return the number, the count of tables, and the size in MiB (to the nearest) of each level in use."""
-        # Not `leveldb.sstables`: it prints two whole keys per table, and blocks all reads and writes while it does.
+        """Return (level number, table count, size rounded to MiB) for each level that is in use."""
+        # The property `leveldb.sstables` is avoided, because it prints two whole keys per table and blocks all reads
+        # and writes meanwhile.
         rows = re.findall(rb"^ *(\d) +(\d+) +(\d+) ", self.handle.get_property(b"leveldb.stats") or b"", re.MULTILINE)
         return [(int(level), int(table_count), int(mib)) for level, table_count, mib in rows]
 
@@ -302,7 +313,8 @@ class Engine:
         for file in list(os.scandir(self.path)):
             try:
                 total += file.stat().st_size if file.name.endswith(suffix) and _is_database_file(file.name) else 0
-            except FileNotFoundError:  # LevelDB's own thread removes merged tables
+            except FileNotFoundError:
+                # LevelDB's own thread removes tables after a compaction.
                 continue
         return total
 
@@ -318,7 +330,8 @@ def verified_records(
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over the records in [start, stop) as they are at this call. A damaged block raises `leveldb.Error`.
 
-    plyvel's ordinary iterator will not do: if no readable record follows a damaged block, it ends without an error.
+    This uses a raw iterator, because plyvel's ordinary iterator ends without an error if no readable record follows a
+    damaged block.
     """
     cursor = source.raw_iterator(verify_checksums=True, fill_cache=fill_cache)
     return _backwards(cursor, start, stop) if reverse else _forwards(cursor, start, stop)
@@ -335,7 +348,7 @@ def _forwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) -> 
 
 
 def seek_before(cursor: leveldb.RawIterator, stop: bytes | None) -> None:
-    """Move to the last key before `stop`. None is after every key."""
+    """Move the cursor to the last key before `stop`, or to the last key of the database if `stop` is None."""
     if stop is not None:
         cursor.seek(stop)
     if stop is not None and cursor.valid():
@@ -354,7 +367,8 @@ def _backwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) ->
 def has_database(path: Path) -> bool:
     """Return whether LevelDB has finished creating a database in `path`.
 
-    LevelDB begins with a manifest that it never syncs, and replaces it before it accepts the first write.
+    LevelDB begins with MANIFEST-000001, which it never syncs, and replaces that manifest before it accepts the first
+    write.
     """
     try:
         return (path / "CURRENT").read_bytes() != b"MANIFEST-000001\n"
@@ -372,7 +386,9 @@ def is_locked(path: Path) -> bool:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except FileNotFoundError:
         return False
-    except (BlockingIOError, PermissionError):  # other errors must not make a caller skip its repairs
+    except (BlockingIOError, PermissionError):
+        # Only these two errors count as a held lock. Other errors are raised, because callers skip their repairs for a
+        # locked database.
         return True
     return False
 
@@ -383,14 +399,15 @@ def error_text(error: BaseException) -> str:
         text = error.args[0].decode("utf-8", "replace")
     else:
         text = str(error) or type(error).__name__
-    # Only this one of LevelDB's errors quotes a key, which is the rest of its message.
+    # "Corrupted key" is the only LevelDB error that quotes a key, and keys must not be logged.
     return "Corruption: corrupted key" if "Corruption: corrupted key for " in text else text
 
 
 def _database_files(path: Path) -> Iterator[Path]:
     """Yield the files that show that `path` has held data: tables, later manifests, and logs that are not empty."""
     for file in path.iterdir() if path.is_dir() else ():
-        if file.name in ("MANIFEST-000001", "MANIFEST-000002"):  # an interrupted creation leaves these
+        # An interrupted creation leaves these manifests, so they do not show that there was data.
+        if file.name in ("MANIFEST-000001", "MANIFEST-000002"):
             continue
         is_log = re.fullmatch(r"\d+\.log", file.name)
         if re.fullmatch(r"\d+\.(ldb|sst)|MANIFEST-\d+", file.name) or (is_log and file.stat().st_size > 0):
@@ -414,7 +431,8 @@ def explain_open_failure(path: Path, error: BaseException) -> Exception:
         return StoreDamaged(path, text, "give the node's user read and write access to this directory")
     if has_other_cause(text):
         return StoreDamaged(path, text, OTHER_CAUSE_ADVICE)
-    if quotes_io_error(text):  # opening a database also writes to it
+    # Opening a database also writes to it, so an I/O error counts as damage only if a file cannot be read.
+    if quotes_io_error(text):
         file = find_unreadable_file(path)
         return StoreDamaged(file, text, DAMAGED_STORE_ADVICE) if file else DiskFailed(path, text, FAILING_DISK_ADVICE)
     return StoreDamaged(_file_named_in(path, text), text, DAMAGED_STORE_ADVICE)

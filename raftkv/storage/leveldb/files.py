@@ -31,7 +31,8 @@ from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged
 from raftkv.storage.leveldb.log_format import DELETION, file_of_record, read_log, read_string, read_varint, varint
 
 LEVELS = 7
-_LAST_LEVEL = LEVELS - 1  # LevelDB starts no compaction from this level
+# LevelDB starts no compaction from the last level.
+_LAST_LEVEL = LEVELS - 1
 # The tags of the fields in an edit of the manifest.
 _EDIT_COMPARATOR = 1
 _EDIT_LOG_NUMBER = 2
@@ -47,19 +48,20 @@ _SINGLE_NUMBER_TAGS = (_EDIT_LOG_NUMBER, _EDIT_NEXT_FILE, _EDIT_LAST_SEQUENCE, _
 class Version(NamedTuple):
     """Identifies a set of tables of an open database.
 
-    LevelDB writes an edit to the manifest before it applies it, so the manifest's size alone may be one edit ahead. The
-    counts tell the two apart, because every edit that changes the tables changes them.
+    LevelDB writes an edit to the manifest before it applies the edit, so `manifest_bytes` may be one edit ahead of the
+    tables. `table_counts` shows whether that is the case, because every edit that changes the tables changes the
+    counts.
     """
 
     table_counts: list[int]
-    """For each level."""
+    """The number of tables in each level."""
     manifest: str
     """The name of the manifest."""
     manifest_bytes: int
 
 
 class InternalKey(NamedTuple):
-    """One version of a key."""
+    """One version of a key in a LevelDB table: the key, its sequence number, and whether it is a deletion."""
 
     key: bytes
     sequence: int
@@ -79,11 +81,11 @@ class Table(NamedTuple):
 
 
 class Manifest(NamedTuple):
-    """The result of all edits of a manifest."""
+    """The tables and counters of a database that result from applying all edits in its manifest."""
 
     levels: list[list[Table]]
     log_number: int
-    """That of the oldest log that LevelDB would replay."""
+    """The number of the oldest write-ahead log that LevelDB would replay."""
     next_file_number: int
     last_sequence: int
 
@@ -118,24 +120,26 @@ def current_manifest(path: Path) -> Path:
 def oldest_needed_log(path: Path) -> int | None:
     """Return the number of the oldest log file that LevelDB would replay, or 0 if the manifest does not name a log.
 
-    Return None if CURRENT or the manifest is missing or damaged. A read error is raised, because it may pass: LevelDB
-    would then open a database that has not been repaired.
+    Return None if CURRENT or the manifest is missing or damaged. A read error is raised instead, because it may be
+    transient, and LevelDB would then open a database that has not been repaired.
     """
     try:
         manifest = current_manifest(path)
         content = read_log(manifest)
         if content.fault is not None:
-            return None  # the edits after the fault may name a newer log
+            # The edits after the fault may name a newer log.
+            return None
         number = 0
         for record in content.records:
             number = _log_number(record.payload) or number
     except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
-        return None  # LevelDB will report the error
+        # LevelDB will report the error.
+        return None
     return number
 
 
 def read_manifest(path: Path) -> Manifest | None:
-    """Return what the current manifest says. Return None, or raise, as `oldest_needed_log` does."""
+    """Read the current manifest. Return None if it or CURRENT is missing or damaged, but raise other read errors."""
     levels: list[dict[int, Table]] = [{} for _ in range(LEVELS)]
     numbers = dict.fromkeys(_SINGLE_NUMBER_TAGS, 0)
     try:
@@ -176,12 +180,14 @@ def cut_manifest(manifest: Path, version: Version) -> set[int]:
 
 
 def manifest_of_tables(keys: Mapping[int, bytes], table_bytes: int) -> bytes:
-    """Return a manifest that lists one table for each key, by table number."""
-    # No log is needed, the next file number is free, and the last sequence number is 0.
+    """Return a manifest that lists one table for each item of `keys`, which maps a table's number to its only key."""
+    # The edit says that no write-ahead log is needed, that new files are numbered after the tables, and that the last
+    # sequence number is 0.
     numbers = [_EDIT_LOG_NUMBER, 0, _EDIT_NEXT_FILE, max(keys) + 1, _EDIT_LAST_SEQUENCE, 0]
     edit = b"".join(map(varint, numbers))
     for number, key in keys.items():
-        bound = varint(len(key) + 8) + key + bytes(8)  # a key is followed by its sequence number and type
+        # A key is followed by 8 bytes for its sequence number and type.
+        bound = varint(len(key) + 8) + key + bytes(8)
         edit += b"".join(map(varint, (_EDIT_NEW_TABLE, _LAST_LEVEL, number, table_bytes))) + bound + bound
     return file_of_record(edit)
 
@@ -193,7 +199,7 @@ def empty_manifest(log_number: int) -> bytes:
 
 
 def _apply_edit(levels: list[set[int]], edit: bytes, *, undo: bool = False) -> None:
-    """Update the numbers of the live tables in each level."""
+    """Apply a manifest edit to `levels`, which holds the table numbers of each level. With `undo`, revert the edit."""
     for level, number, is_new in _edited_tables(edit):
         if is_new != undo:
             levels[level].add(number)
@@ -212,11 +218,15 @@ def _edited_tables(edit: bytes) -> Iterator[tuple[int, int, bool]]:
 
 
 def _edit_fields(edit: bytes) -> Iterator[tuple[int, int, Table | None]]:
-    """Yield (tag, value, None) for each number, and (tag, level, table) for each table. A removed one has no keys."""
+    """Yield the fields of a manifest edit: (tag, value, None) for a number, and (tag, level, table) for a table.
+
+    For a table that the edit removes, `smallest` and `largest` are empty.
+    """
     offset = 0
     while offset < len(edit):
         tag, offset = read_varint(edit, offset)
-        number, offset = read_varint(edit, offset)  # a length, a level or a value, depending on the tag
+        # This number is a length, a level or a value, depending on the tag.
+        number, offset = read_varint(edit, offset)
         if tag == _EDIT_COMPARATOR:
             offset += number  # skip the comparator's name
         elif tag == _EDIT_COMPACT_POINTER:
@@ -228,7 +238,8 @@ def _edit_fields(edit: bytes) -> Iterator[tuple[int, int, Table | None]]:
                 _, offset = read_varint(edit, offset)  # the table's size
                 smallest, offset = read_string(edit, offset)
                 largest, offset = read_string(edit, offset)
-            yield tag, number, Table(table_number, smallest[:-8], largest[:-8])  # without sequence number and type
+            # The last 8 bytes of each key, which hold its sequence number and type, are dropped.
+            yield tag, number, Table(table_number, smallest[:-8], largest[:-8])
         elif tag in _SINGLE_NUMBER_TAGS:
             yield tag, number, None
         else:
@@ -242,7 +253,8 @@ def _log_number(edit: bytes) -> int | None:
         tag, offset = read_varint(edit, offset)
         if tag == _EDIT_LOG_NUMBER:
             return read_varint(edit, offset)[0]
-        if tag != _EDIT_COMPARATOR:  # LevelDB writes nothing else before the log number
+        # LevelDB writes nothing but the comparator before the log number.
+        if tag != _EDIT_COMPARATOR:
             return None
         _, offset = read_string(edit, offset)
     return None
@@ -285,14 +297,16 @@ def repair_manifest(path: Path) -> None:
             log_number = _log_number(record.payload) or log_number
     except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
         return
-    if log_number and {log_number}.union(*levels) <= existing_file_numbers:  # a manifest is in use once it names a log
+    # LevelDB uses a manifest only once it names a log, so the remaining edits must name a log.
+    if log_number and {log_number}.union(*levels) <= existing_file_numbers:
         _truncate(manifest, records[-1].end, fault)
 
 
 def lacks_edits(path: Path) -> bool:
-    """Return whether the manifest has lost edits that were durable. Opening it would delete the tables that they added.
+    """Return whether the manifest has lost edits that were durable.
 
-    LevelDB deletes a log only after an edit has added the table with its content, and has named a newer log.
+    Opening the database would then delete the tables that those edits added. The loss can be detected because LevelDB
+    deletes a log only after an edit has added a table with the log's content and has named a newer log.
     """
     if (manifest := read_manifest(path)) is None or not manifest.log_number:
         return False
@@ -313,13 +327,14 @@ def repair_unsynced_tail(path: Path, before_loss: Callable[[], None] = lambda: N
     the gap is damage.
 
     Args:
-        before_loss: called while the files are unchanged, if this function or LevelDB is about to discard anything.
+        before_loss: called before any file changes, if this function or LevelDB is about to discard anything.
     Returns:
         A description of what was discarded, or None.
     """
     manifest = read_manifest(path)
     if manifest is None or not manifest.table_numbers <= _existing_tables(path):
-        return None  # LevelDB rejects the database, and a cut would only add to the damage
+        # LevelDB will reject this database, and truncating its logs would only add to the damage.
+        return None
     oldest_log_number = manifest.log_number
     files = [file for file in log_files(path) if int(file.stem) >= oldest_log_number]
 
@@ -344,7 +359,8 @@ def repair_unsynced_tail(path: Path, before_loss: Callable[[], None] = lambda: N
         if not content.records and index + 1 < len(files):
             return cut(index + 1, 0, f"{file.name} before it is empty")
         has_partial_record |= content.end < file.stat().st_size
-    if has_partial_record:  # damage can look the same
+    # LevelDB will drop an incomplete last record, which may be damage that only looks like an unfinished write.
+    if has_partial_record:
         before_loss()
     return None
 
@@ -355,7 +371,9 @@ class TornWrite:
 
     file: Path
     offset: int  # where the record begins
-    fault: str  # why LevelDB would reject the record; empty if it is only incomplete, and LevelDB would drop it
+    # The reason why LevelDB would reject the record. It is empty if the record is only incomplete, in which case
+    # LevelDB would drop it.
+    fault: str
 
     def cut(self) -> str:
         """Truncate the file before the record, and return a description of the repair."""
@@ -374,7 +392,7 @@ def find_torn_write(path: Path) -> TornWrite | None:
     """
     if (oldest_log_number := oldest_needed_log(path)) is None:
         return None
-    # An interrupted start adds an empty file.
+    # Skip empty log files, because an interrupted start adds an empty file after the newest log.
     files = [file for file in log_files(path) if int(file.stem) >= oldest_log_number and file.stat().st_size]
     for file in files:
         content = read_log(file)

@@ -18,7 +18,9 @@ from raftkv.storage.leveldb.files import empty_manifest, link_or_copy
 
 DIAGNOSTIC_FILES = ("LOCK", "LOG", "LOG.old")
 """The files of a database that hold no data."""
-_LAST_MANIFEST = "MANIFEST-000002"  # also left by an interrupted creation, so it does not count as lost data
+# The manifest that `remove_database` writes. An interrupted creation leaves the same name, so this file is not taken as
+# a sign of lost data.
+_LAST_MANIFEST = "MANIFEST-000002"
 
 
 def database_files(path: Path) -> list[Path]:
@@ -29,7 +31,7 @@ def database_files(path: Path) -> list[Path]:
 def copy_database(source: Path, target: Path, *, without: Collection[str] = (), must_link: bool = False) -> None:
     """Copy a database into the existing folder `target`. Its tables never change, so they are hard-linked.
 
-    Where that is impossible, the tables are copied too, or with `must_link`, OSError is raised.
+    If hard links are impossible, the tables are copied instead. With `must_link`, `OSError` is raised in that case.
     """
     copy_table = os.link if must_link else link_or_copy
     for file in database_files(source):
@@ -41,8 +43,9 @@ def copy_database(source: Path, target: Path, *, without: Collection[str] = (), 
 def move_database(source: Path, target: Path) -> None:
     """Move a database, or the rest of one whose move was interrupted. The caller syncs both parent directories.
 
-    The folder is renamed if it is ours alone. Otherwise it stays, and the files are moved one by one. But if it is a
-    link to another disk, and this disk has no room for the files, the link is moved instead.
+    If the folder holds only LevelDB's files, it is renamed. Otherwise the folder stays, and the files are moved one by
+    one. But if the folder is a link to another disk, and the target's disk has too little free space for the files, the
+    link is moved instead.
     """
     if source.is_symlink() and (target.is_symlink() or not (target.exists() or _has_room(source, target.parent))):
         move_link(source, target)
@@ -59,13 +62,13 @@ def move_database(source: Path, target: Path) -> None:
 
 
 def _has_room(database: Path, destination: Path) -> bool:
-    """Return whether the files can be renamed, or copied with as much room left."""
+    """Return whether `destination` is on the database's file system, or has twice the database's size free."""
     size_bytes = sum(file.stat().st_size for file in database_files(database))
     return database.stat().st_dev == destination.stat().st_dev or shutil.disk_usage(destination).free > 2 * size_bytes
 
 
 def move_link(source: Path, target: Path) -> None:
-    """Move a link to another folder. A relative link would lead nowhere from there, so the new one is absolute."""
+    """Move a symbolic link into another folder. The new link is absolute, because a relative link would break."""
     if not target.is_symlink():
         target.symlink_to(source.resolve())
         sync_directory(target.parent)
@@ -76,9 +79,11 @@ def _move_file(source: Path, target: Path) -> None:
     try:
         source.rename(target)
     except OSError as error:
-        if error.errno != errno.EXDEV:  # the folder is on another disk
+        # EXDEV means that the source folder is on another disk.
+        if error.errno != errno.EXDEV:
             raise
-        if is_unreadable(source):  # it cannot be copied, so it stays, under a name that LevelDB ignores
+        # An unreadable file cannot be copied, so it stays in its folder, under a name that LevelDB ignores.
+        if is_unreadable(source):
             source.rename(source.with_name(f"unreadable-{secrets.token_hex(3)}-{source.name}"))
         else:
             _write_durably(target, source.read_bytes())
@@ -88,7 +93,7 @@ def _move_file(source: Path, target: Path) -> None:
 def remove_database(path: Path) -> None:
     """Remove a database so that an interruption leaves the whole database, an empty one, or none, but no damage.
 
-    The database first gets a manifest that needs no other file. Its files can then go in any order.
+    The database first gets a manifest that needs no other file. The other files can then be deleted in any order.
     """
     if files := database_files(path):
         numbers = [int(number) for file in files for number in re.findall("[0-9]+", file.name)]
@@ -107,7 +112,7 @@ def remove_database(path: Path) -> None:
 
 
 def _write_durably(path: Path, data: bytes, unfinished: Path | None = None) -> None:
-    """Write a file and sync it with its name. With a name for the `unfinished` file, the write is atomic."""
+    """Write a file, and sync it and its directory. If the temporary path `unfinished` is given, the write is atomic."""
     with open(unfinished or path, "wb", opener=own_file_opener) as file:
         file.write(data)
         file.flush()

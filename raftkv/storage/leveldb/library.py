@@ -1,7 +1,7 @@
 """Finds the system's LevelDB library, or says how to install it.
 
-`ctypes.util.find_library` will not do: it starts a compiler or a linker, which Alpine lacks, and overlooks Homebrew,
-MacPorts and conda.
+`ctypes.util.find_library` is not used, because it starts a compiler or a linker, which Alpine lacks, and because it
+overlooks Homebrew, MacPorts and conda.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ import sys
 from pathlib import Path
 
 VARIABLE = "RAFTKV_LEVELDB"
-"""The path of the library to use, or "system" to search for it."""
+"""The environment variable that holds the path of the library to use, or "system" to search for the library."""
 VERSION_MIN = (1, 22)
-"""Earlier versions do not flush the drive's cache on macOS."""
+"""The oldest supported LevelDB version. Earlier versions do not flush the drive's cache on macOS."""
 
-_INSTALL_COMMANDS = {  # by the IDs in /etc/os-release
+# The keys are the distribution IDs from /etc/os-release.
+_INSTALL_COMMANDS = {
     "debian": "apt install libleveldb1d",
     "alpine": "apk add leveldb",
     "rhel": "dnf install epel-release && dnf install leveldb",
@@ -60,14 +61,16 @@ def load() -> ctypes.CDLL:
 
 def _candidates() -> list[str]:
     """Return the paths to try. The dynamic loader searches its own directories for a bare name."""
-    own_prefixes = [sys.prefix, sys.base_prefix]  # conda's
+    # conda installs its libraries under Python's own prefix.
+    own_prefixes = [sys.prefix, sys.base_prefix]
     if sys.platform == "darwin":
         # Homebrew comes last, because its library replaces the process's allocator with tcmalloc.
         prefixes = [*own_prefixes, "/opt/local", "/opt/homebrew", "/usr/local", os.environ.get("HOMEBREW_PREFIX")]
         return [*(f"{prefix}/lib/libleveldb.1.dylib" for prefix in prefixes if prefix), "libleveldb.1.dylib"]
     else:
         paths = [f"{prefix}/lib/libleveldb.so.1" for prefix in own_prefixes]
-        return [*paths, "libleveldb.so.1d", "libleveldb.so.1"]  # "1d" is Debian's
+        # Debian's library has the suffix "1d".
+        return [*paths, "libleveldb.so.1d", "libleveldb.so.1"]
 
 
 def _install_command() -> str:

@@ -23,16 +23,21 @@ from pathlib import Path
 from raftkv.storage.checksum import crc32c
 
 _BLOCK_BYTES = 32768
-_HEADER = struct.Struct("<IHB")  # fragment header: checksum, payload length, type
-_TYPE_OFFSET = 6  # of the type byte in a fragment header
-_BATCH_HEADER = struct.Struct("<QI")  # sequence number, count of operations
+# A fragment header holds the checksum, the payload length, and the type.
+_HEADER = struct.Struct("<IHB")
+# The offset of the type byte in a fragment header.
+_TYPE_OFFSET = 6
+# A batch header holds the sequence number and the count of operations.
+_BATCH_HEADER = struct.Struct("<QI")
 # These are the types of fragments.
 _FULL = 1
 _FIRST = 2
 _MIDDLE = 3
 _LAST = 4
-DELETION = 0  # the type of an operation, and of a table's entry
-_OPERATION_BYTES_MIN = 8  # on average, in the batches that raftkv writes
+# The type code of a deletion, both in a batch and in a table.
+DELETION = 0
+# A lower bound for the average size of an operation in the batches that raftkv writes.
+_OPERATION_BYTES_MIN = 8
 _MASK_DELTA = 0xA282EAD8
 
 
@@ -81,7 +86,7 @@ class LogContent:
 
     @property
     def problem(self) -> str:
-        """Why the records stop before the file does."""
+        """A description of why the intact records end before the end of the file."""
         return self.fault or f"a damaged or incomplete record at offset {self.end}"
 
 
@@ -89,8 +94,10 @@ def read_log(path: Path) -> LogContent:
     """Read a log file up to the first damaged record."""
     data = path.read_bytes()
     records: list[LogRecord] = []
-    parts: list[bytes] = []  # the payloads of the current record's fragments so far
-    start = end = offset = 0  # `start` of the current record; `end` of the last complete record
+    # The payloads of the current record's fragments that have been read so far.
+    parts: list[bytes] = []
+    # `start` is the offset of the current record, and `end` is the offset after the last complete record.
+    start = end = offset = 0
     fault = None
     while True:
         offset = _skip_trailer(offset)
@@ -116,7 +123,8 @@ def read_log(path: Path) -> LogContent:
             end = offset
             records.append(LogRecord(start, end, b"".join(parts)))
             parts = []
-    if not parts and not any(data[offset:]):  # space that was allocated to the file and never written
+    # Zeros up to the end of the file are space that was allocated and never written.
+    if not parts and not any(data[offset:]):
         return LogContent(records, None, end, has_later_record=False)
     last_batch = records[-1] if records and path.suffix == ".log" else None
     later = [
@@ -166,7 +174,8 @@ def _read_fragment(data: bytes, offset: int) -> tuple[int, bytes] | str | None:
         return "a length that does not fit its block" if _block_end(offset) <= len(data) else None
     if kind not in (_FULL, _FIRST, _MIDDLE, _LAST):
         return f"an unknown record type {kind}"
-    if unmask(checksum) != crc32c(data[offset + _TYPE_OFFSET : end]):  # covers the type byte and the payload
+    # The checksum covers the type byte and the payload.
+    if unmask(checksum) != crc32c(data[offset + _TYPE_OFFSET : end]):
         return "a checksum that does not match"
     return kind, data[offset + _HEADER.size : end]
 
@@ -187,9 +196,10 @@ def _is_blank_in_last_block(data: bytes, offset: int) -> bool:
 
 
 def _may_follow(batch: LogRecord | None, fragment: bytes, offset: int) -> bool:
-    """Return whether the fragment at `offset` has a sequence number that fits its distance from an earlier batch.
+    """Return whether the fragment at `offset` could begin a later batch than `batch`, judging by its sequence number.
 
-    An intact fragment alone proves nothing, because a torn write may contain a user's value that looks like one.
+    The operations between the two sequence numbers must fit into the bytes between the two batches. A valid checksum
+    alone proves nothing, because a torn write may contain a user's value that looks like a fragment.
     """
     if batch is None or min(len(batch.payload), len(fragment) - _HEADER.size) < _BATCH_HEADER.size:
         return True
@@ -198,15 +208,20 @@ def _may_follow(batch: LogRecord | None, fragment: bytes, offset: int) -> bool:
 
 
 def _hides_records(data: bytes, offset: int, fragments: list[tuple[int, int]], *, are_in_sequence: bool) -> bool:
-    """Return whether `fragments` begin records, although LevelDB takes the header at `offset` for the file's end."""
+    """Return whether real records follow the header at `offset`, which LevelDB takes for the end of the file.
+
+    `fragments` has the start and end of each later intact fragment that might begin such a record.
+    """
     if not fragments:
         return False
     checksum, length, kind = _HEADER.unpack_from(data, offset)
     if any(unmask(checksum) == crc32c(data[offset + _TYPE_OFFSET : start]) for start, _ in fragments):
-        return True  # the record is whole, and only its length is wrong
+        # The record at `offset` is complete, and only its length field is wrong.
+        return True
     is_plausible = kind in (_FULL, _FIRST, _MIDDLE, _LAST) and offset + _HEADER.size + length <= _block_end(offset)
     signs = not is_plausible, are_in_sequence, fragments[-1][1] == len(data)
-    return sum(signs) >= 2  # a torn write with an unusual value can show any one of them
+    # Two signs are required, because a torn write that contains an unusual value can show any single sign.
+    return sum(signs) >= 2
 
 
 def _first_fragments(data: bytes, offset: int) -> Iterator[tuple[int, int]]:
@@ -224,12 +239,12 @@ def _first_fragments(data: bytes, offset: int) -> Iterator[tuple[int, int]]:
 
 
 def varint(number: int) -> bytes:
-    """Encode a number with seven bits in each byte, the lowest first."""
+    """Encode a number as a varint, which has seven bits in each byte, the lowest bits first."""
     return bytes((number,)) if number < 0x80 else bytes((number & 0x7F | 0x80,)) + varint(number >> 7)
 
 
 def read_varint(data: bytes, offset: int) -> tuple[int, int]:
-    """Return the number at `offset`, and the offset after it."""
+    """Return the varint at `offset`, and the offset after it."""
     number = shift = 0
     while True:
         byte = data[offset]
@@ -241,6 +256,6 @@ def read_varint(data: bytes, offset: int) -> tuple[int, int]:
 
 
 def read_string(data: bytes, offset: int) -> tuple[bytes, int]:
-    """Return the string whose length is at `offset`, and the offset after the string."""
+    """Return the length-prefixed string at `offset`, and the offset after the string."""
     length, offset = read_varint(data, offset)
     return data[offset : offset + length], offset + length

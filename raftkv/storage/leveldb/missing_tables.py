@@ -1,8 +1,9 @@
-"""Tells a key that does not exist from one whose table file has disappeared.
+"""Distinguishes a key that does not exist from a key whose table file has disappeared.
 
 LevelDB reports both as "not found", and neither plyvel nor the C API passes on the rest of the message. An iterator
 does report the missing file, but is too slow to confirm every miss: it skips the Bloom filters, and steps over all
-deleted keys that follow. So a miss is confirmed only if the failed `open` has left ENOENT in the thread's `errno`.
+deleted keys that follow. So a miss is checked with an iterator only if the thread's `errno` is ENOENT, as it is after a
+failed `open`.
 
 See: LevelDB util/env_posix.cc, db/c.cc.
 """
@@ -17,20 +18,25 @@ from errno import ENOENT
 from raftkv.storage.leveldb.binding import leveldb
 
 _LIBC = ctypes.PyDLL(None)
-_errno_location = getattr(_LIBC, "__errno_location", None) or _LIBC["__error"]  # Linux; macOS and FreeBSD
+# The function is named `__errno_location` on Linux, and `__error` on macOS and FreeBSD.
+_errno_location = getattr(_LIBC, "__errno_location", None) or _LIBC["__error"]
 _errno_location.restype = ctypes.POINTER(ctypes.c_int)
 
 
 class _Thread(threading.local):
     def __init__(self) -> None:
-        self.errno = _errno_location().contents  # `ctypes.get_errno` knows only the calls that ctypes has made
+        # Access the C library's `errno` directly, because `ctypes.get_errno` covers only the calls that ctypes has
+        # made.
+        self.errno = _errno_location().contents
 
 
 _thread = _Thread()
 
 
 def confirm_miss(database: leveldb.DB, key: bytes) -> bytes | None:
-    """Return the value of `key`, or None. Call this right after `database.get` has returned None for it.
+    """Check that a lookup has not missed `key` because of a missing table file. Return the key's value, or None.
+
+    Call this right after `database.get` has returned None for `key`.
 
     Raises:
         leveldb.Error: a table that may hold the key is missing.
@@ -38,7 +44,8 @@ def confirm_miss(database: leveldb.DB, key: bytes) -> bytes | None:
     errno = _thread.errno
     if errno.value != ENOENT:
         return None
-    errno.value = 0  # it may be left over from any earlier call
+    # Clear `errno` and repeat the lookup, because the ENOENT may be left over from any earlier call.
+    errno.value = 0
     value = database.get(key, verify_checksums=True)
     if value is not None or errno.value != ENOENT:
         return value

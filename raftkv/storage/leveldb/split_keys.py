@@ -4,9 +4,10 @@ A compaction can leave such a *split key* if a LevelDB snapshot is open, as it w
 1.22 and 1.23 may later merge the level above into the first table alone. If no deeper level has the key, they then drop
 the tombstone, and the older value in the second table counts again.
 
-The cure is a second tombstone above the two tables. It hides the old value until it is merged into their level, and
-that compaction takes in both tables, because both overlap it. For the same reason, a key is safe if its newest version
-is elsewhere. It is also safe if that version is a value, which a compaction drops only for a newer one.
+The fix is a second tombstone in a level above the two tables. This tombstone hides the old value until it is compacted
+into their level. That compaction includes both tables, because both overlap the tombstone. For the same reason, a key
+is safe if its newest version is in neither table. A key is also safe if its newest version is a value, because a
+compaction drops a value only in favor of a newer version.
 
 LevelDB may start a compaction as soon as it is open. So this module reads the files itself, and writes the tombstones
 into a new log file, which LevelDB turns into a table before any compaction. That file needs no sync: until the table is
@@ -28,9 +29,10 @@ from raftkv.storage.leveldb.tables import newest_entry
 
 
 def split_keys(manifest: Manifest) -> dict[bytes, set[Table]]:
-    """Return the keys that neighbouring tables share, each with those tables."""
+    """Return each key whose versions are split between neighbouring tables of one level, with those tables."""
     found: dict[bytes, set[Table]] = {}
-    for level in manifest.levels[1:]:  # the tables of level 0 may overlap, and LevelDB merges such tables together
+    # Level 0 is skipped. Its tables may overlap, and LevelDB compacts overlapping tables together.
+    for level in manifest.levels[1:]:
         for first, second in pairwise(sorted(level, key=lambda table: (table.smallest, table.largest))):
             if first.largest == second.smallest:
                 found.setdefault(first.largest, set()).update((first, second))
@@ -38,16 +40,17 @@ def split_keys(manifest: Manifest) -> dict[bytes, set[Table]]:
 
 
 def protect_split_keys(path: Path) -> int:
-    """Delete the endangered keys of a closed database once more, and return their number.
+    """Write another tombstone for each deleted key that a compaction could bring back. Return the number of these keys.
 
-    Call this after the repairs of its manifest and its logs.
+    The database must be closed. Call this after the repairs of its manifest and its logs.
 
     Raises:
         StoreDamaged: a table that may hold such a key is damaged.
         OSError: a file cannot be read or written.
     """
     manifest = read_manifest(path)
-    if manifest is None or not (splits := split_keys(manifest)):  # LevelDB reports a damaged manifest
+    # If the manifest is damaged, LevelDB reports that when it opens the database.
+    if manifest is None or not (splits := split_keys(manifest)):
         return 0
     keys = {key for key, tables in splits.items() if _ends_with_tombstone_in(tables, key, path, manifest)}
     if not keys:
@@ -58,7 +61,9 @@ def protect_split_keys(path: Path) -> int:
         for record in read_log(file).records:
             if any(key in record.payload for key in keys):
                 keys.difference_update(record.keys())
-            _, next_sequence = record.sequences  # the manifest may also count writes that a power loss has undone
+            # Continue from the last logged batch, because the manifest's `last_sequence` may also count writes that a
+            # power loss has undone.
+            _, next_sequence = record.sequences
     if keys:
         number = max([manifest.next_file_number, *(int(file.stem) + 1 for file in logs)])
         (path / f"{number:06}.log").write_bytes(log_of_deletes(next_sequence, sorted(keys)))
@@ -66,7 +71,7 @@ def protect_split_keys(path: Path) -> int:
 
 
 def _ends_with_tombstone_in(tables: set[Table], key: bytes, path: Path, manifest: Manifest) -> bool:
-    """Return whether the newest version of `key` in all tables is a tombstone in one of `tables`."""
+    """Return whether the newest version of `key` in any table of the database is a tombstone in one of `tables`."""
     versions = [
         (entry, table)
         for level in manifest.levels

@@ -1,12 +1,12 @@
 """Stops LevelDB from mapping its tables into memory, so that it uses only bytes that it has verified.
 
-LevelDB verifies a table's index and Bloom filter once, when it opens the table. If the table is mapped, it goes on
-reading both from the file. A bit that goes bad there later hides a key or brings back its old value, without an error.
-A table that is not mapped has both in the process's own memory. Its blocks are verified once too, on their way into
-LevelDB's cache, whereas a mapped block is verified at every read.
+LevelDB verifies a table's index and Bloom filter once, when it opens the table. If the table is mapped, LevelDB goes on
+reading both from the file. A later bit flip in the file can then hide a key or bring back its old value, without an
+error. If the table is not mapped, the index and the filter are in the process's own memory. The blocks of such a table
+are also verified only once, on their way into LevelDB's cache, whereas a mapped block is verified at every read.
 
-LevelDB has no setting for this, but it maps at most `_MAPPINGS_MAX` tables in a process. This module uses them up with
-a database of empty tables, which stays open after its files are removed.
+LevelDB has no setting to turn mapping off, but it maps at most `_MAPPINGS_MAX` tables in a process. This module uses up
+these mappings with a database of empty tables, which stays open after its files are removed.
 
 See: LevelDB util/env_posix.cc, doc/table_format.md.
 """
@@ -23,15 +23,20 @@ from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.files import link_or_copy, manifest_of_tables
 
 _MAPPINGS_MAX = 1000
-_DIRECTORY_NAME = "state-000.tmp"  # like an unfinished state, so that a start removes what a killed process has left
+# The directory is named like an unfinished state, so that the next start removes it if this process is killed.
+_DIRECTORY_NAME = "state-000.tmp"
 _EMPTY_BLOCK = struct.pack("<II5x", 0, 1)
-_FOOTER = struct.pack("<4B36xQ", 0, 8, 0, 8, 0xDB4775248B80FB57)  # (offset, size) of both indexes; the magic number
+# A table's footer holds the offset and size of the metaindex block and of the index block, and then the magic number.
+_FOOTER = struct.pack("<4B36xQ", 0, 8, 0, 8, 0xDB4775248B80FB57)
 
 _held: list[leveldb.DB] = []
 
 
 def use_up_mappings(data_dir: Path) -> str:
-    """Keep this process from mapping tables. Call it while no database is open. Return "", or why it has failed."""
+    """Keep LevelDB from memory-mapping tables in this process. Return "" on success, or else the error message.
+
+    Call this while no database is open.
+    """
     if _held:
         return ""
     directory = data_dir / _DIRECTORY_NAME
@@ -42,14 +47,16 @@ def use_up_mappings(data_dir: Path) -> str:
         original = f"{directory}/table"
         Path(original).write_bytes(table)
         for number in keys:
-            link_or_copy(original, f"{directory}/{number:06}.ldb")  # a `Path` for each would cost as much as its link
+            # The paths are strings, because creating a `Path` for each table would cost as much as creating its link.
+            link_or_copy(original, f"{directory}/{number:06}.ldb")
         (directory / "MANIFEST-0").write_bytes(manifest_of_tables(keys, len(table)))
         (directory / "CURRENT").write_text("MANIFEST-0\n")
         database = leveldb.DB(str(directory), create_if_missing=False, max_open_files=4 * _MAPPINGS_MAX)
         for key in keys.values():
             database.get(key)  # opens the key's table
         _held.append(database)
-        atexit.register(database.close)  # plyvel cannot close it during the interpreter's last cleanup
+        # Close the database in an exit handler, because plyvel cannot close it during the interpreter's final cleanup.
+        atexit.register(database.close)
     except (OSError, leveldb.Error) as error:
         return str(error)
     finally:
