@@ -24,7 +24,8 @@ from raftkv.raft.types import Compacted, Entry
 
 RECENT_BYTES_MAX = 2 << 20
 """If `_recent` grows beyond this size, its oldest entries are evicted until it is down to half this size."""
-_ENTRY_OVERHEAD_BYTES = 128  # approximate memory use of an entry, excluding its data
+# The approximate memory use of an entry, excluding its data.
+_ENTRY_OVERHEAD_BYTES = 128
 
 
 class LogIndex:
@@ -33,7 +34,8 @@ class LogIndex:
     def __init__(self, compacted_index: int, compacted_term: int) -> None:
         self.first = compacted_index + 1
         self.last = compacted_index
-        self._run_starts = [compacted_index]  # the first index of each run
+        # The first index of each run of entries with the same term.
+        self._run_starts = [compacted_index]
         self._run_terms = [compacted_term]
         self._recent: list[Entry] = []
         self._recent_bytes = 0

@@ -3,7 +3,7 @@
     key                       value
     "i"                       identity: format version, cluster id, node id, creation time, name
     "b"                       boot count: how many times this log has been opened
-    "h"                       the history that the entries belong to (`raftkv.replica.admission.history`); optional
+    "h"                       the lineage that the entries belong to (`raftkv.replica.admission.history`); optional
     "t"                       the `TermStart` of each of the latest terms that are compacted; optional
     "m"                       the compacted prefix: index and term of its last entry, and the conf state after it
     "s"                       name of the directory with the state machine's current database
@@ -52,7 +52,8 @@ PREVIOUS_FORMAT_VERSION = 2
 
 KEY_IDENTITY = b"i"
 KEY_BOOT_COUNT = b"b"
-KEY_SNAPSHOT_META = b"m"  # a `SnapshotMeta` of the compacted prefix
+# This key holds the `SnapshotMeta` of the compacted prefix.
+KEY_SNAPSHOT_META = b"m"
 KEY_STATE_NAME = b"s"
 KEY_HISTORY = b"h"
 KEY_TERM_STARTS = b"t"
@@ -67,9 +68,10 @@ CHECKSUM_BYTES = 4
 _pack_checksum = struct.Struct("<I").pack
 _U64 = struct.Struct(">Q")
 
-_TERM_START = struct.Struct(">QQIQ")  # the fields of a `TermStart`
+_TERM_START = struct.Struct(">QQIQ")  # a `TermStart`
 _ENTRY_KEY = struct.Struct(">cQ")
-_ENTRY_PREFIX = struct.Struct(">cQQQB")  # key, then previous term, term, kind
+# An entry's key, followed by the previous entry's term, the entry's own term, and its kind.
+_ENTRY_PREFIX = struct.Struct(">cQQQB")
 _ENTRY_HEADER = struct.Struct(">QQB")  # previous term, term, kind
 _ENTRY_KEY_BYTES = _ENTRY_KEY.size
 _ENTRY_HEADER_BYTES = _ENTRY_HEADER.size
@@ -79,10 +81,13 @@ _unpack_entry_header = _ENTRY_HEADER.unpack_from
 _pack_entry_prefix = _ENTRY_PREFIX.pack
 _KINDS = {int(kind): kind for kind in EntryKind}
 
-_IDENTITY = struct.Struct(">IQQQ")  # format version, cluster id, node id, time of creation; the name follows
+# The format version, the cluster id, the node id, and the time of creation. The node's name follows them.
+_IDENTITY = struct.Struct(">IQQQ")
 _TAIL = struct.Struct(">QQQQQQ")  # the fields of `Tail`
-_META = struct.Struct(">QQ?HHHH")  # index, term, auto_leave; lengths of voters, outgoing, learners, learners_next
-_META_EXTENSION = struct.Struct(">HHHH")  # format 3 only: lengths of joining, stores, founders; copies_needed
+# The index, the term and `auto_leave`, and then the lengths of `voters`, `outgoing`, `learners` and `learners_next`.
+_META = struct.Struct(">QQ?HHHH")
+# Only format 3 has this part. It holds the lengths of `joining`, `stores` and `founders`, and then `copies_needed`.
+_META_EXTENSION = struct.Struct(">HHHH")
 # An item of `stores`: the voter, the id of its data directory, and its last log index when the item was recorded.
 _STORE_RECORD = struct.Struct(">QQQ")
 
@@ -99,7 +104,8 @@ class Identity:
     node_id: NodeId
     name: str
     created_unix_s: int = 0  # informational only; never compared
-    format_version: int = PREVIOUS_FORMAT_VERSION  # a log is upgraded only once it must store a newer field
+    # A log keeps the previous format until it must store a field that only the newer format has.
+    format_version: int = PREVIOUS_FORMAT_VERSION
 
 
 @value_class

@@ -54,8 +54,11 @@ from raftkv.storage.log_marker import remove_markers
 from raftkv.storage.watermark import Watermark
 
 COUNTER_MAX = (1 << 63) - 1
-"""No log counts this far. A larger counter is damage, and could overflow at the next write."""
-FIRST_STATE_NAME = "state-1"  # the directory of a new node's state; each received snapshot gets a new directory
+"""The upper limit for the boot count and the batch number. No log counts this far, so a larger value is damage, and
+could overflow at the next write.
+"""
+# The directory of a new node's state. Each received snapshot gets a new directory.
+FIRST_STATE_NAME = "state-1"
 _COPY_NAME = "state-00.tmp"
 """The directory for a temporary copy of the log. It is named like an unfinished state directory, so that startup
 cleanup removes it if this process is killed.
@@ -67,12 +70,18 @@ class LoadedLog:
     """The content of a log that was verified."""
 
     tail: Tail
-    meta: SnapshotMeta  # the end of the compacted prefix
-    boot_count: int  # how many times the log has been opened before
-    state_name: str  # the directory that holds the current state
-    index: LogIndex  # the terms of all entries
-    history: bytes  # empty if none is stored
-    term_starts: list[TermStart]  # in the compacted prefix
+    # The end of the compacted prefix.
+    meta: SnapshotMeta
+    # The number of times that the log has been opened before.
+    boot_count: int
+    # The name of the directory that holds the current state.
+    state_name: str
+    # The terms of all entries.
+    index: LogIndex
+    # The encoded lineage of the cluster. It is empty if the log stores none.
+    history: bytes
+    # The first entry of each of the latest terms in the compacted prefix.
+    term_starts: list[TermStart]
 
 
 def watermark_path(path: Path) -> Path:
@@ -90,7 +99,8 @@ def log_has_members(path: Path) -> bool:
         StoreUnusable: see `LogStore.open`.
     """
     try:
-        value = _read_record(path, keys.KEY_SNAPSHOT_META)  # the compacted prefix and its conf state
+        # This record describes the compacted prefix and its conf state.
+        value = _read_record(path, keys.KEY_SNAPSHOT_META)
         if value is None and (batches := _durable_batches(path)):
             raise StoreDamaged(path, f"is incomplete, but had {batches} durable batches", DAMAGED_STORE_ADVICE)
         return value is not None and bool(keys.decode_meta(value).conf.members())
@@ -99,7 +109,7 @@ def log_has_members(path: Path) -> bool:
 
 
 def readable_owner(path: Path) -> tuple[int, int] | None:
-    """Return the cluster id and the node id of a log that may be damaged, or None if nothing readable has them."""
+    """Return (cluster id, node id) of a possibly damaged log, or None if neither its watermark nor the log has them."""
     if owner := Watermark.owner(watermark_path(path)):
         return owner
     with suppress(StoreUnusable, leveldb.Error, BadRecord, OSError):
@@ -110,7 +120,7 @@ def readable_owner(path: Path) -> tuple[int, int] | None:
 
 
 def readable_history(path: Path) -> bytes:
-    """Return the encoded history of a log that may be damaged, or nothing."""
+    """Return the encoded cluster lineage from a log that may be damaged, or b"" if it is missing or unreadable."""
     with suppress(StoreUnusable, leveldb.Error, BadRecord, OSError):
         if value := _read_record(path, keys.KEY_HISTORY):
             return keys.verify_checksum(keys.KEY_HISTORY, value)
@@ -132,27 +142,30 @@ def _read_record(path: Path, key: bytes) -> bytes | None:
 
 
 def _inspect_files(path: Path) -> TornWrite | None:
-    """Make LevelDB's files safe to open, except for a torn write, which is returned."""
+    """Repair and check LevelDB's files before they are opened. Return a torn last write for the caller to handle."""
     repair_manifest(path)
     if lacks_edits(path):
         raise StoreDamaged(current_manifest(path), "is truncated, and omits tables that exist", DAMAGED_STORE_ADVICE)
     torn_write = find_torn_write(path)
     if torn_write is None or torn_write.fault:
         return torn_write
-    # Damage can look like an incomplete write, which LevelDB would discard even if it was acknowledged.
+    # The last record is incomplete, so LevelDB would silently discard it. But damage to an acknowledged write can look
+    # the same, so check a copy without the record against the watermark.
     try:
         with _copy_without(torn_write, path) as engine:
             tail = _last_tail(engine)
     except (StoreUnusable, leveldb.Error, BadRecord, OSError) as error:
         if quotes_io_error(error_text(error)):
             raise _explain_failed_copy(path, error) from error
-        return None  # a full disk leaves incomplete writes and no room for a copy; `load` still notices a loss
+        # Skip the check, because a full disk leaves both incomplete writes and no space for a copy. `load` still
+        # detects lost batches.
+        return None
     _check_complete(path, tail, _durable_batches(path))
     return None
 
 
 def _durable_batches(path: Path) -> int:
-    """Return the number in the log's watermark, or 0 if it has none that is readable."""
+    """Return the number of the last durable batch from the log's watermark, or 0 if there is no readable watermark."""
     if (owner := Watermark.owner(watermark_path(path))) is None:
         return 0
     with closing(Watermark.open(watermark_path(path), *owner)) as watermark:
@@ -211,7 +224,7 @@ def discard_torn_write(path: Path, identity: Identity) -> str | None:
     Return a description of the repair, or None if nothing was discarded.
 
     Raises:
-        StoreDamaged: the damage may be more than such a write.
+        StoreDamaged: the damage may affect more than an unacknowledged last write.
     """
     try:
         if not has_database(path) or is_locked(path):
@@ -317,7 +330,8 @@ def open_watermark(path: Path, identity: Identity, *, new: bool) -> Watermark:
             raise StoreDamaged(
                 file, "the file is missing, so the log beside it cannot be verified as complete", DAMAGED_STORE_ADVICE
             ) from None
-        remove_markers(path.parent)  # those of an earlier log
+        # Any markers belong to an earlier log.
+        remove_markers(path.parent)
         return Watermark.create(file, identity.cluster_id, identity.node_id)
     if new and watermark.batch > 0:
         watermark.close()
@@ -330,7 +344,8 @@ def write_empty_log(engine: Engine, identity: Identity) -> Identity:
     # Start with the previous format, which older versions of raftkv can open. The format is upgraded when the log first
     # needs a newer field of the conf state, such as the ids of the members' data directories.
     stored = replace(identity, format_version=keys.PREVIOUS_FORMAT_VERSION)
-    sync_directory(engine.path.parent)  # first, because a log with records is refused without its watermark
+    # Make the watermark's name durable first, because a log with records is rejected if its watermark is missing.
+    sync_directory(engine.path.parent)
     batch = engine.batch(sync=True)
     batch.put(keys.KEY_IDENTITY, keys.encode_identity(stored))
     batch.put(keys.KEY_BOOT_COUNT, keys.encode_number(keys.KEY_BOOT_COUNT, 0))
@@ -402,7 +417,8 @@ def _verify_entries(engine: Engine, log_index: LogIndex, tail_key: bytes) -> Non
             among the keys of the compacted entries.
     """
     compacted_index = log_index.first - 1
-    delete_batch = engine.batch(sync=True)  # every log write is synced, so that only the last one can be torn
+    # Every log write is synced, so that only the last write can be torn.
+    delete_batch = engine.batch(sync=True)
     first_entry_key = keys.entry_key(log_index.first)
     delete_count = 0
     for key, _ in engine.iterate(keys.KEY_ENTRY, first_entry_key, fill_cache=False):

@@ -53,7 +53,8 @@ LOG_OPTIONS = EngineOptions(
 RECLAIM_STEP_BYTES = 16 << 20
 """The approximate limit on the disk space that one call of `reclaim_space` frees."""
 
-_PURGE_CHUNK = 16_384  # how many compacted entries are deleted in one batch, so that no batch gets large
+# The number of compacted entries that are deleted in one batch, so that no batch gets large.
+_PURGE_CHUNK = 16_384
 
 
 class LogStore:
@@ -67,27 +68,32 @@ class LogStore:
         loaded: LoadedLog,
         repaired: str | None,
     ) -> None:
-        self.identity = identity  # the cluster and node that own the log, and its format version
+        # The cluster and node that own the log, and its format version.
+        self.identity = identity
         self.boot_count = loaded.boot_count + 1
         """How many times this log has been opened, including this time. No two runs of the node get the same number."""
         self.repaired = repaired
         """A description of the torn last write that `open` discarded, or None if no repair was needed."""
         self.history = loaded.history
-        """What `save_history` was last given; empty if it was never called."""
+        """The encoded cluster lineage that `save_history` has last stored, or b"" if none was ever stored."""
         self.term_starts = loaded.term_starts
         """The first entry of each of the latest terms in the compacted prefix."""
         self.batch_at_open = loaded.tail.batch
-        """The number of the last batch that `open` found."""
+        """The number of the last write batch that the log had when it was opened."""
         self.path = engine.path
         self._engine = engine
         self._watermark = watermark
         self._marker: LogMarker | None = None
-        self._tail = loaded.tail  # the tail of the last batch
-        self._meta = loaded.meta  # the index, term and conf state at the end of the compacted prefix
+        # The tail of the last batch.
+        self._tail = loaded.tail
+        # The index, term and conf state at the end of the compacted prefix.
+        self._meta = loaded.meta
         self._state_name = loaded.state_name
-        self._index = loaded.index  # not a log index, but a cache of the newest entries and of every entry's term
+        # This is not a log position, but a cache of the newest entries and of every entry's term.
+        self._index = loaded.index
         self._directory_sync = _DirectorySync(engine.path)
-        self._reclaimed_index = 0  # the last index whose disk space `reclaim_space` has freed
+        # The last index whose disk space `reclaim_space` has freed.
+        self._reclaimed_index = 0
 
     @classmethod
     def open(cls, path: Path, identity: Identity, *, create: bool) -> LogStore:
@@ -110,7 +116,8 @@ class LogStore:
         engine = Engine.open(path, LOG_OPTIONS, create=create)
         watermark: Watermark | None = None
         try:
-            sync_directory(path)  # LevelDB does not sync its rename to CURRENT
+            # LevelDB does not sync the directory after it renames the file CURRENT into place.
+            sync_directory(path)
             stored_identity = log_opening.check_identity(engine, identity, create=create)
             watermark = log_opening.open_watermark(path, identity, new=stored_identity is None)
             if stored_identity is None:
@@ -158,7 +165,8 @@ class LogStore:
         """
         if high <= low:
             return []
-        cached_start, cached_entries = self._index.recent(low, high)  # the part of the range that is in memory
+        # Get the part of the range that is in memory.
+        cached_start, cached_entries = self._index.recent(low, high)
         if cached_start > low:
             result, bytes_left = self._read(low, cached_start, bytes_max)
             if bytes_left < 0:
@@ -203,7 +211,10 @@ class LogStore:
     # Writing: by one thread only.
 
     def start_marking(self) -> None:
-        """Keep a marker beside the log from now on. This destroys what the old markers show, so act on that first."""
+        """Start keeping the number of a recent durable batch in a `LogMarker` file beside the log.
+
+        This replaces the old markers, so the caller must first check them for a rollback of the data directory.
+        """
         self._marker = LogMarker(self.path.parent, self._tail.batch)
 
     def bootstrap(self, conf: ConfState) -> None:
@@ -216,14 +227,14 @@ class LogStore:
         self._meta = meta
 
     def save_history(self, history: bytes) -> None:
-        """Record to which history the entries belong."""
+        """Durably store the encoded cluster lineage to which the log's entries belong."""
         batch = self._engine.batch(sync=True)
         batch.put(keys.KEY_HISTORY, keys.append_checksum(keys.KEY_HISTORY, history))
         self._write_batch(batch, self._tail)
         self.history = history
 
     def save_term_starts(self, starts: Sequence[TermStart]) -> None:
-        """Replace `term_starts` with those of a snapshot."""
+        """Durably replace `term_starts` with the term starts that came with a snapshot."""
         self.term_starts = list(starts)
         batch = self._engine.batch(sync=True)
         batch.put(keys.KEY_TERM_STARTS, keys.encode_term_starts(starts))
@@ -298,8 +309,8 @@ class LogStore:
     def reclaim_space(self) -> bool:
         """Reclaim some of the disk space of compacted entries, and return whether there is more to reclaim.
 
-        LevelDB frees space only when it merges SSTables. It rarely merges those of the log, because entries arrive in
-        key order. This method forces a LevelDB compaction, which blocks writes, so each call is limited to
+        LevelDB frees space only when it compacts SSTables. It rarely compacts those of the log, because entries arrive
+        in key order. This method forces a LevelDB compaction, which blocks writes, so each call is limited to
         `RECLAIM_STEP_BYTES`.
 
         This method blocks. One thread may call it while other threads read and write.
@@ -386,7 +397,8 @@ class LogStore:
             put(*encode(entry, prev_term))
             prev_term = term
             next_index += 1
-        _delete_entries(batch, next_index, last)  # the rest of the replaced suffix
+        # Delete the rest of the replaced suffix.
+        _delete_entries(batch, next_index, last)
         assert prev_term <= tail.term, f"entry term {prev_term} is above the current term {tail.term}"
         return Tail(tail.batch, tail.term, tail.vote, tail.commit, next_index - 1, prev_term)
 
@@ -403,7 +415,8 @@ class LogStore:
             self._directory_sync.sync_if_changed()
             self._watermark.advance(tail.batch)
         except (OSError, NodeFatal) as error:
-            raise self._engine.poison(error, sync=True) from error  # the engine rejects all further writes
+            # After `poison`, the engine rejects all further writes.
+            raise self._engine.poison(error, sync=True) from error
         self._tail = tail
         if self._marker is not None:
             self._marker.advance(tail.batch)
@@ -443,7 +456,6 @@ class LogStore:
                 bytes_max -= len(value) - keys.ENTRY_OVERHEAD_BYTES
                 if bytes_max < 0 and result:
                     return result, bytes_max
-                # `append_verified_entry` adds the entry to `result` and returns the entry's term.
                 prev_term = append_verified_entry(result, path, key, value, low + len(result), prev_term)
             if len(result) < high - low:
                 missing_index = low + len(result)
@@ -451,7 +463,8 @@ class LogStore:
         except leveldb.Error as error:
             raise CorruptRecord(path, keys.entry_key(low), error_text(error), index=low + len(result)) from error
         except CorruptRecord:
-            if low < self._index.first:  # the entries were compacted while they were read
+            if low < self._index.first:
+                # The entries were compacted while they were being read.
                 raise Compacted(f"index {low} is compacted; the log starts at {self._index.first}") from None
             raise
         return result, bytes_max
@@ -473,7 +486,8 @@ class _DirectorySync:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._synced_mtime_ns = 0  # the directory's mtime when it was last synced
+        # The directory's mtime when it was last synced.
+        self._synced_mtime_ns = 0
 
     def sync_if_changed(self) -> None:
         mtime_ns = os.stat(self._path).st_mtime_ns  # noqa: PTH116, half the cost of Path.stat on every append
