@@ -45,7 +45,8 @@ COMPARE_STEP_BYTES = 4 << 20
 """How many bytes of the snapshot one call of `next_wants` compares with local data."""
 WANT_BYTES_MAX = 1 << 20
 """Adjacent ranges are merged into one request up to this size. A single block is never split, even if it is larger."""
-_UNKNOWN_SIZE = 1 << 62  # a placeholder for a snapshot size that is not known
+# A placeholder for a snapshot size that is not known.
+_UNKNOWN_SIZE = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +62,7 @@ class Want:
 
 
 class LocalRecords:
-    """Reads a state with a new view for each range, because a view does not read on after a damaged block."""
+    """Reads each key range of a state through a new view, because a view stays unusable after a damaged block."""
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
@@ -85,11 +86,14 @@ class AssembledSnapshot(ReceivedFile):
         first_block_offset, self._blocks = decode_block_list(block_list, total)
         self._state = state
         self._unsent_wants = [Want(offset=0, length=first_block_offset)]  # initially, the snapshot's header
-        self._requested_wants: deque[Want] = deque()  # in flight; responses arrive in this order
+        # The requests that are in flight. Their responses arrive in this order.
+        self._requested_wants: deque[Want] = deque()
         self._received_bytes = 0  # bytes received for `_requested_wants[0]`
-        self._checked_offset = first_block_offset  # the end of the last block that `next_wants` has checked
+        # The end of the last block that `next_wants` has checked.
+        self._checked_offset = first_block_offset
         self._all_checked = False
-        self._initial_file_bytes = 0  # size of the file when it was opened
+        # The size of the file when it was opened.
+        self._initial_file_bytes = 0
         self.requested_bytes = 0
         """Total length of the requested ranges that have not been received completely."""
 
@@ -172,7 +176,8 @@ class AssembledSnapshot(ReceivedFile):
             payload = want.pieces.build(recipe, data, want.length - BLOCK_HEADER.size)
             if block_digest(payload) == want.digest:
                 self.write_at(offset, pack_block(payload))
-            else:  # the digests of pieces are short, and two of them collided; request the whole block
+            else:
+                # The digests of pieces are short, and two of them have collided. Request the whole block.
                 self._unsent_wants.append(Want(offset, want.length))
         else:
             if offset != expected_offset or not 0 < len(data) <= want.length - self._received_bytes:
@@ -214,7 +219,8 @@ class AssembledSnapshot(ReceivedFile):
 
         Return None on success. Otherwise return a `Want` for the block.
         """
-        length = BLOCK_HEADER.size + block.length  # `block.length` counts only the payload, the encoded records
+        # `block.length` counts only the payload, which is the encoded records.
+        length = BLOCK_HEADER.size + block.length
         # This node may have far more data in the block's key range, so stop reading at twice the block's length.
         payload = pack_payload(_readable_records(self._state, block), 2 * block.length)
         if not payload:

@@ -92,7 +92,7 @@ class Backup:
         self.digest = self._snapshot_reader.digest()
 
     def preview(self) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Yield the blocks without consuming the backup, for a caller that stops early."""
+        """Yield the blocks from the start, without affecting the main iteration. The caller may stop early."""
         with self._file_name_in_errors():
             yield from SnapshotParser(SequentialReader(self._file.fileno(), 0, self.size - DIGEST_BYTES))
 

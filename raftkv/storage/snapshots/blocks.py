@@ -49,7 +49,8 @@ around each changed record.
 
 _U32 = struct.Struct(">I")
 _FIRST_BLOCK_OFFSET = struct.Struct(">Q")
-_LIST_ENTRY = struct.Struct(">I16sI")  # payload length, digest, key length; the key follows
+# An entry of the block list holds the payload length, the digest, and the key length. The key follows.
+_LIST_ENTRY = struct.Struct(">I16sI")
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,9 +82,11 @@ def list_blocks(file: Readable) -> bytes:
     (meta_length,) = _U32.unpack_from(header, len(MAGIC))
     if not header.startswith(MAGIC) or meta_length > META_BYTES_MAX:
         raise SnapshotFailed("the file does not begin with a valid snapshot header")
-    _read_exactly(file, meta_length + _U32.size)  # skip the snapshot's metadata and its checksum
+    # Skip the snapshot's metadata and its checksum.
+    _read_exactly(file, meta_length + _U32.size)
     parts = [_FIRST_BLOCK_OFFSET.pack(len(header) + meta_length + _U32.size)]
-    while length := _U32.unpack(_read_exactly(file, _U32.size))[0]:  # a length of 0 follows the last block
+    # A length of 0 follows the last block.
+    while length := _U32.unpack(_read_exactly(file, _U32.size))[0]:
         if not RECORD_HEADER.size <= length <= READ_BLOCK_BYTES_MAX:
             raise SnapshotFailed(f"the snapshot is damaged: no block can have {length} bytes")
         payload = _read_exactly(file, _U32.size + length)[_U32.size :]  # skip the checksum
@@ -111,7 +114,8 @@ def decode_block_list(block_list: bytes, total: int) -> tuple[int, Iterator[Snap
 
 
 def _blocks(block_list: bytes, offset: int, snapshot_size: int) -> Iterator[SnapshotBlock]:
-    position = _FIRST_BLOCK_OFFSET.size  # a position in `block_list`, whereas `offset` is in the snapshot file
+    # `position` is an offset in `block_list`, whereas `offset` is an offset in the snapshot file.
+    position = _FIRST_BLOCK_OFFSET.size
     # (offset, length, digest, first key) of the previous block, whose end key is not known yet.
     previous: tuple[int, int, bytes, bytes] | None = None
     while position < len(block_list):
@@ -148,7 +152,8 @@ class Pieces:
             SnapshotFailed: the payload is damaged.
         """
         self.payload = payload
-        self._bounds = [0, *_piece_ends(payload)]  # piece n is payload[_bounds[n] : _bounds[n + 1]]
+        # Piece n is `payload[_bounds[n] : _bounds[n + 1]]`.
+        self._bounds = [0, *_piece_ends(payload)]
         self.digests = b"".join(_piece_digests(payload, self._bounds))
         """The digests of all pieces, PIECE_DIGEST_BYTES each."""
 
@@ -185,7 +190,8 @@ def make_recipe(payload: bytes, digests: bytes) -> tuple[list[int], bytes]:
     Raises:
         SnapshotFailed: the payload is damaged.
     """
-    piece_by_digest = {  # digest -> number of the receiver's piece
+    # This maps a digest to the number of the receiver's piece.
+    piece_by_digest = {
         digests[position : position + PIECE_DIGEST_BYTES]: position // PIECE_DIGEST_BYTES
         for position in range(0, len(digests), PIECE_DIGEST_BYTES)
     }

@@ -83,7 +83,8 @@ class SnapshotFile:
         # closing it, to avoid disk stalls.
         self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self._close = weakref.finalize(self, close_gradually, self._descriptor)
-        self._blocks = b""  # the cached result of `blocks`
+        # The cached result of `blocks`.
+        self._blocks = b""
 
     def read(self, offset: int, length: int) -> Chunk:
         """Return the `length` bytes from `offset` on, or fewer at the end of the snapshot.
@@ -191,7 +192,8 @@ class SnapshotSpool:
         temp_path = path.with_suffix(".tmp")
         try:
             size, digest = write(temp_path)
-            temp_path.replace(path)  # not synced, because a restart deletes it
+            # The rename is not synced, because a restart deletes the snapshot anyway.
+            temp_path.replace(path)
             snapshot = SnapshotFile(path, meta, size, digest)
         except OSError as error:
             temp_path.unlink(missing_ok=True)
@@ -236,7 +238,8 @@ class IncomingSnapshot(ReceivedFile):
         self._progress_path = self._part_path.with_suffix(".offset")
         self.offset = self._load_progress()
         """How many bytes were received. The next chunk begins there."""
-        self._synced_offset = self.offset  # how many of the received bytes are synced
+        # The number of received bytes that are synced.
+        self._synced_offset = self.offset
         os.ftruncate(self._descriptor, self.offset)
 
     @classmethod
@@ -300,10 +303,12 @@ class IncomingSnapshot(ReceivedFile):
     def close(self) -> None:
         """Sync and close the file. The transfer can be resumed later."""
         try:
-            if self._close.alive and self.offset > self._synced_offset:  # `alive` means that the file is open
+            # `alive` means that the file is open.
+            if self._close.alive and self.offset > self._synced_offset:
                 self._sync()
         finally:
-            self.release()  # close the file, but keep it on disk
+            # Close the file, but keep it on disk.
+            self.release()
 
     def _load_progress(self) -> int:
         try:

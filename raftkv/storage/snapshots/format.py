@@ -34,10 +34,13 @@ from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.log.keys import BadRecord, pack_meta, unpack_meta
 
 MAGIC = b"rkvSNAP1"
-ALIGNMENT_BYTES = 512  # the length of a snapshot is a multiple of this
+# The length of a snapshot is a multiple of this.
+ALIGNMENT_BYTES = 512
 DIGEST_BYTES = 32
-BLOCK_BYTES_MIN = 32 << 10  # only the last block may be smaller
-BLOCK_BYTES_MAX = 256 << 10  # once a block has reached this size, no more records are added to it
+# Only the last block may be smaller than this.
+BLOCK_BYTES_MIN = 32 << 10
+# Once a block has reached this size, no more records are added to it.
+BLOCK_BYTES_MAX = 256 << 10
 READ_BLOCK_BYTES_MAX = 256 << 20
 """A larger block is treated as corrupt. The limit is far above BLOCK_BYTES_MAX, because a record is never split across
 blocks, however large it is.
@@ -50,7 +53,8 @@ BLOCK_HEADER = struct.Struct(">II")
 """The header of a block: length and checksum of the payload."""
 RECORD_HEADER = struct.Struct(">II")
 """The header of a record: length of the key, length of the value. Key and value follow."""
-_TRAILER = struct.Struct(">IQI")  # zero, number of records, length of the padding
+# The trailer begins with a zero, the number of records, and the length of the padding.
+_TRAILER = struct.Struct(">IQI")
 
 
 class Records(Protocol):
@@ -72,7 +76,7 @@ class Writable(Protocol):
 
 
 class ByteCount:
-    """A `Writable` that only counts."""
+    """A `Writable` that discards the data and only counts its bytes."""
 
     size_bytes = 0
 
@@ -227,7 +231,8 @@ def _parse_block(payload: bytes) -> list[tuple[bytes, bytes]]:
     header_bytes = RECORD_HEADER.size
     total = len(payload)
     offset = 0
-    with contextlib.suppress(struct.error):  # a truncated record header is reported after the loop
+    # A truncated record header is reported after the loop.
+    with contextlib.suppress(struct.error):
         while offset < total:
             key_length, value_length = unpack(payload, offset)
             key_start = offset + header_bytes

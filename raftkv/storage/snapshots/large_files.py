@@ -18,7 +18,7 @@ from typing import Any, Final
 SHRINK_BYTES: Final = 2 << 20
 """A file that is unlinked but still open is truncated by this much in each step."""
 SHRINK_PAUSE_S: Final = 0.02
-"""The pause after each step."""
+"""The pause after each step in truncating a deleted file."""
 
 
 def start_writeback(descriptor: int, offset: int, length: int) -> None:
@@ -44,7 +44,8 @@ def close_gradually(descriptor: int) -> None:
     The descriptor must be writable. No other descriptor may still be reading the file, because truncation destroys
     the data.
     """
-    with contextlib.suppress(OSError, RuntimeError):  # RuntimeError: no thread can start while Python exits
+    # `RuntimeError` is raised while Python exits, because no thread can start then.
+    with contextlib.suppress(OSError, RuntimeError):
         status = os.fstat(descriptor)
         if status.st_nlink == 0 and status.st_size > SHRINK_BYTES:
             threading.Thread(

@@ -28,7 +28,7 @@ from raftkv.storage.snapshots.sparse import punch_hole_at_start
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 
 DISK_RESERVE_BYTES = 64 << 20
-"""What a recovery leaves free on the disk, for the Raft log."""
+"""The disk space that a recovery leaves free for the Raft log."""
 
 FREE_STEP_BYTES = 2 << 20
 """`build_state` frees the consumed part of the received file in steps of this size."""
@@ -49,11 +49,13 @@ class ReceivedFile:
 
     def __init__(self, data_dir: Path, snapshot_id: str, meta: SnapshotMeta, total: int) -> None:
         self._data_dir = data_dir
-        self._meta = meta  # as announced by the sender
-        self._total_bytes = total  # size of the snapshot in bytes
+        # The metadata that the sender has announced.
+        self._meta = meta
+        self._total_bytes = total  # the snapshot's size
         self._part_path = data_dir / "incoming" / f"{snapshot_id}.part"
         self._descriptor = private_file_opener(self._part_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
-        self._close = weakref.finalize(self, os.close, self._descriptor)  # a second call does nothing
+        # A second call of `_close` does nothing.
+        self._close = weakref.finalize(self, os.close, self._descriptor)
 
     def build_state_dir(self, builder: BuildStateFunction) -> str:
         """Verify the snapshot and build a durable state directory from it.
@@ -100,7 +102,8 @@ class ReceivedFile:
     def release(self) -> None:
         """Close the file but keep it on disk, so that the transfer can be resumed."""
         self._close()
-        self._descriptor = -1  # the number may be reused for another file
+        # Forget the descriptor, because its number may be reused for another file.
+        self._descriptor = -1
 
     def write_at(self, offset: int, data: bytes) -> None:
         """Write bytes at `offset`.
@@ -140,7 +143,8 @@ def build_state(received_path: Path, directory: Path) -> tuple[SnapshotMeta, byt
         freed_bytes = 0
         try:
             for records in parser:
-                store.write(records, ())  # put the records, and delete nothing
+                # Put the records, and delete nothing.
+                store.write(records, ())
                 if file.tell() - freed_bytes >= FREE_STEP_BYTES:
                     freed_bytes = file.tell()
                     punch_hole_at_start(file.fileno(), freed_bytes)
@@ -161,7 +165,8 @@ def validated_snapshot_id(snapshot_id: bytes, meta: SnapshotMeta, total: int) ->
         raise SnapshotFailed(
             f"{snapshot_id[:80]!r} is not a valid id for a snapshot at index {meta.index}, term {meta.term}"
         )
-    if total < ALIGNMENT_BYTES or total % ALIGNMENT_BYTES:  # every snapshot is padded to such a multiple
+    # Every snapshot is padded to a multiple of `ALIGNMENT_BYTES`.
+    if total < ALIGNMENT_BYTES or total % ALIGNMENT_BYTES:
         raise SnapshotFailed(f"total of {total} bytes is not a positive multiple of {ALIGNMENT_BYTES}")
     return snapshot_id.decode()
 
@@ -172,14 +177,15 @@ def received_files(data_dir: Path) -> list[Path]:
 
 
 def received_bytes(data_dir: Path) -> int:
-    """Return the space that unfinished transfers take. Their files are sparse, so their sizes do not tell."""
+    """Return the disk space that unfinished transfers take. This counts blocks, because the files are sparse."""
     return sum(path.stat().st_blocks * 512 for path in received_files(data_dir))
 
 
 def remove_received(data_dir: Path) -> None:
     """Delete the files of unfinished transfers. Their space is freed in the background."""
     for path in received_files(data_dir):
-        with contextlib.suppress(OSError):  # the next transfer or start tries again
+        # If a file cannot be deleted, the next transfer or start tries again.
+        with contextlib.suppress(OSError):
             descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
             try:
                 path.unlink()

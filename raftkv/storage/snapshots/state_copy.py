@@ -35,7 +35,7 @@ prefix of it belongs to the copy.
 
 @dataclass(frozen=True, slots=True)
 class CopyContent:
-    """What a copy consists of."""
+    """The write-ahead logs and the set of tables that belong to a copy of the state."""
 
     logs: dict[str, int]
     """LevelDB's logs by file name, with the number of bytes that belong to the copy."""
@@ -67,14 +67,16 @@ class StateCopy:
                 link = directory / f"{path.name}{_LINK_SUFFIX}"
                 os.link(path, link)
                 logs[path.name] = link.stat().st_size
-        self._held_tables = state.hold_tables()  # LevelDB removes none of these tables before `close`
+        # LevelDB removes none of these tables before `close`.
+        self._held_tables = state.hold_tables()
         self.content = CopyContent(logs, self._held_tables.version)
 
     def close(self) -> None:
         """Remove the copy, and the old tables of the state that were kept for it. This may block."""
         self._held_tables.close()
         remove_folder(self.directory, COPY)
-        # The state's next write raises a `NodeFatal` again. After an `OSError`, the next flush removes the tables.
+        # Both errors can be ignored here. A `NodeFatal` is raised again by the state's next write. After an `OSError`,
+        # LevelDB's next flush removes the old tables.
         with contextlib.suppress(NodeFatal, OSError):
             self._state.remove_replaced()
 
@@ -108,8 +110,8 @@ def opened_copy(
     # database's table.
     for number in tables:
         os.link(source / f"{number:06}.ldb", directory / f"{number:06}.ldb")
-    # Bypass `StateStore.open`, which repairs damage from a power loss or an earlier release. The original has
-    # had these repairs.
+    # Bypass `StateStore.open`, which repairs damage from a power loss or an earlier release. The live database has
+    # already had these repairs.
     engine = Engine.open(directory, STATE_OPTIONS, create=False)
     try:
         copy = StateStore(engine, engine.handle)
