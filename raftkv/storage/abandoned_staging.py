@@ -1,6 +1,7 @@
 """Removes the staging directories DIR.restoring-… that killed restores and recoveries have left beside DIR.
 
-Each is a full copy of the data. A running command holds a lock on its staging directory, which ends with the process.
+Each staging directory is a full copy of the data. A running command holds a lock on its staging directory, and the lock
+is released when the process ends.
 """
 
 from __future__ import annotations
@@ -20,13 +21,17 @@ from raftkv.storage.log.opening import FIRST_STATE_NAME
 _CONTENT = Names(
     r"log\.watermark(\.tmp)?|recovered-from", {"log": DATABASE, FIRST_STATE_NAME: DATABASE, "copies": RECOVERY_COPIES}
 )
-"""All that a restore or recovery writes. A node adds other files, so a directory that a node has used is kept."""
+"""The names of all files that a restore or recovery writes. A node adds other files, so a directory that a node has
+used does not match and is kept.
+"""
 _SUFFIX = rf"(?!\d+$){RANDOM_SUFFIX}"
-"""Eight digits are far more likely to be a user's date than a random name."""
+"""The random end of a staging directory's name. An end with only digits is excluded, because eight digits are far more
+likely to be a date in the name of a user's directory.
+"""
 
 
 def staging_prefix(target: Path) -> str:
-    """Return how the names of the staging directories for `target` begin."""
+    """Return the prefix of the names of the staging directories for `target`."""
     return f"{target.name}.restoring-"
 
 
@@ -41,7 +46,7 @@ def locking(staging_dir: Path) -> Iterator[bool]:
 
 
 def remove_abandoned(target: Path, sources: Iterable[Path]) -> None:
-    """Remove the staging directories for `target` that hold only our files, and that nobody uses.
+    """Remove the staging directories for `target` that hold only raftkv's files and that no process is using.
 
     Args:
         sources: the directories that the caller is about to read. They are kept.
@@ -56,7 +61,7 @@ def remove_abandoned(target: Path, sources: Iterable[Path]) -> None:
 
 
 def _has_our_data(folder: Path) -> bool:
-    """Return whether a command has begun to fill the folder, which it does only after it has locked it.
+    """Return whether a restore or recovery has begun to fill the folder, which it does only after locking the folder.
 
     Names such as `log/20270103.log` prove nothing, because a user may have chosen them.
     """
@@ -66,7 +71,7 @@ def _has_our_data(folder: Path) -> bool:
 def _is_abandoned(folder: Path) -> bool:
     if any(foreign_paths(folder, _CONTENT)):
         return False
-    # Versions up to 0.9.0 do not lock the directory, but they have its databases open.
+    # Versions up to 0.9.0 do not lock the staging directory, so also check whether a database in it is open.
     return not any(is_locked(file.parent) for file in own_files(folder, _CONTENT) if file.name == "LOCK")
 
 

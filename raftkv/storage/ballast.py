@@ -1,7 +1,8 @@
 """The *ballast*: a file that only takes up space, so that a node can start again on a full disk.
 
 LevelDB cannot open a database without writing to it. A node that finds its disk full therefore deletes the ballast,
-which leaves room to open both databases, delete keys and defragment. It creates the file again once there is room.
+which frees enough space to open both databases, delete keys and defragment. The node creates the file again once there
+is enough free space.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ from raftkv.storage.leveldb.engine import has_database, is_locked
 
 
 def wanted_bytes(database_bytes: int, disk_bytes: int) -> int:
-    """Return the right size of the ballast. Opening or rewriting a database takes at most its own size again."""
+    """Return the size that the ballast should have.
+
+    The size follows `database_bytes`, because opening or rewriting a database needs at most that much extra space.
+    """
     steps = (database_bytes + BALLAST_STEP_BYTES // 4) // BALLAST_STEP_BYTES + 1
     return min(steps * BALLAST_STEP_BYTES, BALLAST_BYTES_MAX, disk_bytes // BALLAST_DISK_SHARE)
 
@@ -47,20 +51,22 @@ def remove(data_dir: Path) -> None:
 
 
 def resize(data_dir: Path, size: int) -> None:
-    """Give the ballast this size, in allocated blocks. Raises `OSError` if the disk has no room."""
+    """Grow or shrink the ballast to `size` bytes of allocated blocks. Raise `OSError` if the disk is too full."""
     with open(data_dir / BALLAST_NAME, "ab", buffering=0, opener=own_file_opener) as file:
         if file.tell() >= size:
             file.truncate(size)
             return
         if sys.platform == "linux":
-            with contextlib.suppress(OSError):  # not every file system supports it
+            # Not every file system supports `posix_fallocate`.
+            with contextlib.suppress(OSError):
                 os.posix_fallocate(file.fileno(), 0, size)
         while (missing := size - file.seek(0, os.SEEK_END)) > 0:
-            file.write(os.urandom(min(missing, 1 << 20)))  # zeros would be compressed away
+            # The bytes are random, because a compressing file system would store zeros in almost no space.
+            file.write(os.urandom(min(missing, 1 << 20)))
 
 
 def release_for(data_dir: Path, missing_bytes: int) -> bool:
-    """Delete the ballast and return True if bytes are missing and the ballast makes up for them."""
+    """Delete the ballast if `missing_bytes` is positive and the ballast has at least that size. Return True if so."""
     with contextlib.suppress(OSError):
         if 0 < missing_bytes <= size_bytes(data_dir):
             (data_dir / BALLAST_NAME).unlink()
@@ -69,8 +75,13 @@ def release_for(data_dir: Path, missing_bytes: int) -> bool:
 
 
 def make_room_to_start(data_dir: Path) -> bool:
-    """Delete the copies that a crash has left. If the disk is full, also delete the ballast, and return True."""
-    with contextlib.suppress(OSError):  # opening the directory reports what is wrong with it
+    """Free disk space before the node starts, and return whether the ballast was deleted.
+
+    This deletes the temporary copies that a crash has left. If less space is then free than the ballast takes, it also
+    deletes the ballast and any partly received snapshot.
+    """
+    # Errors are ignored here, because the node reports them when it opens the data directory.
+    with contextlib.suppress(OSError):
         if not has_database(data_dir / "log") or is_locked(data_dir / "log"):
             return False
         remove_own_files(data_dir, SCRATCH)

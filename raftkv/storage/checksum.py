@@ -2,5 +2,6 @@
 
 from fastcrc.crc32 import iscsi
 
-crc32c = iscsi  # not wrapped, because every record passes through it
+# This is an alias, because a wrapper function would add a call for every record.
+crc32c = iscsi
 """`crc32c(data)` returns the CRC32C (Castagnoli) of `data`. `crc32c(b, crc32c(a))` equals `crc32c(a + b)`."""

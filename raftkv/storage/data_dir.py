@@ -4,7 +4,7 @@ A *state directory* holds the state machine's database. The Raft log records whi
 state directory is an unfinished or obsolete *leftover*. Cleanup removes those and temporary copies. It keeps
 a partly received snapshot, so that the snapshot's transfer can resume.
 
-The directory may hold the user's files too. `raftkv.common.node_files` has the names by which ours are recognized.
+The directory may hold the user's files too. `raftkv.common.node_files` lists the names of the node's own files.
 """
 
 from __future__ import annotations
@@ -67,9 +67,9 @@ def umask_for(data_dir: Path) -> int:
 
 
 def check_reachable(data_dir: Path) -> None:
-    """Raise `StoreMissing` if `data_dir` is a link that leads nowhere, or lies behind one.
+    """Raise `StoreMissing` if `data_dir` or one of its parents is a dangling symbolic link.
 
-    Creating the link's target would put the data on the wrong disk if the right one is not mounted.
+    Creating the link's target would put the data on the wrong disk if the right disk is not mounted.
     """
     for path in (data_dir, *data_dir.parents):
         if os.path.islink(path) and not os.path.exists(path):  # noqa: PTH110, PTH114 - these never raise
@@ -118,18 +118,20 @@ def make_private(data_dir: Path) -> None:
     found = entries(data_dir, STORE | TRANSFERS)
     mask = umask_for(data_dir)
     for file in found.files:
-        with contextlib.suppress(FileNotFoundError):  # a node that still runs here has renamed its marker
+        # If a node is still running in this directory, it may have renamed its log marker since the listing.
+        with contextlib.suppress(FileNotFoundError):
             restrict_permissions(file, mask)
     for folder, names in found.folders.items():
         restrict_folder(folder, names, mask)
 
 
 def _make_path_durable(path: Path) -> None:
-    """Sync the directories above `path` on its file system. An interrupted start may have created any of them."""
+    """Sync the directories above `path` on its file system, because an interrupted start may have created them."""
     for directory in (path, *path.parents):
         if directory.is_mount():
             return
-        if os.access(directory.parent, os.R_OK | os.W_OK):  # not, for instance, in a container's read-only image
+        # Skip a parent that this user cannot read and write, such as one in a container's read-only image.
+        if os.access(directory.parent, os.R_OK | os.W_OK):
             sync_directory(directory.parent)
 
 
@@ -138,7 +140,7 @@ def remove_node(data_dir: Path) -> None:
 
     The log must have no entries. If the removal is interrupted, a node can start on what is left.
     """
-    # First remove all that would make a missing log look like damage.
+    # First remove all files that would make a missing log look like damage to the next start.
     log_marker.remove_markers(data_dir)
     remove_own_files(data_dir, SCRATCH | TRANSFERS)
     watermark = data_dir / "log.watermark"
@@ -155,7 +157,10 @@ def remove_node(data_dir: Path) -> None:
 
 
 def write_peers(data_dir: Path, addresses: Sequence[str]) -> None:
-    """Note whom the node can ask if its databases are ever damaged. The node runs without this note, too."""
+    """Save the addresses of the peers that the node can contact if its databases are ever damaged.
+
+    Write errors are ignored, because the node can run without this file.
+    """
     unfinished = data_dir / f"{PEERS_NAME}.tmp"
     line = " ".join(addresses).encode()
     with contextlib.suppress(OSError):
@@ -164,7 +169,7 @@ def write_peers(data_dir: Path, addresses: Sequence[str]) -> None:
 
 
 def read_peers(data_dir: Path) -> list[str]:
-    """Return what `write_peers` has noted, or nothing if that is lost or damaged."""
+    """Return the addresses that `write_peers` has saved, or an empty list if the file is lost or damaged."""
     try:
         line, _, checksum = (data_dir / PEERS_NAME).read_bytes().partition(b"\n")
     except OSError:
@@ -173,13 +178,16 @@ def read_peers(data_dir: Path) -> list[str]:
 
 
 def note_damage_for_next_start(data_dir: Path, fault: str) -> None:
-    """Note that the process ends because of damage. If the note is lost, the next process meets the damage again."""
+    """Write `fault` to a file that tells the next start that this process has exited because of damaged data.
+
+    Write errors are ignored. Without the file, the next process runs into the same damage again.
+    """
     with contextlib.suppress(OSError):
         write_own_file(data_dir / DAMAGE_NOTE_NAME, fault.encode(errors="replace"))
 
 
 def take_damage_note(data_dir: Path) -> str:
-    """Return the fault that has ended the previous process, or "". Only one start gets it."""
+    """Return the damage that ended the previous process, or "". Delete the note, so that only one start sees it."""
     if not is_plain_file(data_dir / DAMAGE_NOTE_NAME):
         return ""
     try:
@@ -187,32 +195,36 @@ def take_damage_note(data_dir: Path) -> str:
         (data_dir / DAMAGE_NOTE_NAME).unlink()
     except OSError:
         return ""
-    return fault or "the previous process exited because of damaged data"  # a full disk may leave the note empty
+    # The note may be empty if the disk was full when it was written.
+    return fault or "the previous process exited because of damaged data"
 
 
 def state_directories(data_dir: Path) -> list[Path]:
-    """Return the finished state directories that have any of LevelDB's files, the oldest first."""
+    """Return the finished state directories that contain any LevelDB file, the oldest first."""
     folders = entries(data_dir, Names(folders={STATE_NAME: DATABASE}, fixed=STORE.fixed)).folders
     states = {*filter(database_files, folders), *linked_states(data_dir)}
     return sorted(states, key=lambda path: (len(path.name), path.name))
 
 
 def linked_states(data_dir: Path) -> list[Path]:
-    """Return the links by which an operator has put a state elsewhere. They are read and moved, but never emptied."""
+    """Return the symbolic links with which an operator has put a state directory other than `state-1` elsewhere.
+
+    A node reads through these links and may move them, but never deletes the files behind them.
+    """
     links = [path for path in entries(data_dir, STORE).foreign if path.is_symlink()]
     return [link for link in links if re.fullmatch(STATE_NAME, link.name) and is_database(link)]
 
 
 def next_state_name(data_dir: Path) -> str:
     """Return a name for a new state directory, with a higher number than all existing ones."""
-    # The user's entries count too, because the new directory must not take the name of one.
+    # A user's file with a state directory's name counts too, because the new directory must not take that name.
     names = [path.name for path in data_dir.iterdir() if _STATES.inside(path.name)]
     numbers = [int(name.removeprefix("state-").removesuffix(".tmp")) for name in names]
     return f"state-{max(numbers, default=0) + 1}"
 
 
 def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
-    """Remove the other states, the temporary copies, and the note of a recovery. Return the removed folders' names.
+    """Remove the unused states, the temporary copies, and the file `recovered-from`. Return the removed folders' names.
 
     The caller must have the Raft log open, which locks `data_dir`. The directories to remove must not be in use.
 
@@ -222,7 +234,8 @@ def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
     """
     remove_own_file(data_dir / RECOVERED_FROM_NAME)
     leftovers = entries(data_dir, SCRATCH | Names(folders={STATE_NAME: DATABASE}, fixed=STORE.fixed)).folders
-    in_use = {os.path.realpath(data_dir / name) for name in ("log", state_name)}  # a link may give them a second name
+    # Compare real paths, because a symbolic link may give a database in use a second name.
+    in_use = {os.path.realpath(data_dir / name) for name in ("log", state_name)}
     leftovers = {folder: names for folder, names in leftovers.items() if os.path.realpath(folder) not in in_use}
     # A snapshot worker process from the node's previous run may briefly keep writing to a .tmp directory, which makes
     # the removal fail. The next startup finishes the cleanup.

@@ -4,7 +4,7 @@ There are three base classes, with different consequences:
 - `StoreUnusable` is raised while opening a data directory, or a database in it. The node has not started yet, so the
   command prints the error and exits.
 - `NodeFatal` is raised while the node is running. The process must exit immediately, with code 70, without responding
-  to any request. Clients never see this error. Only `CorruptState` may be survived.
+  to any request. Clients never see this error. The subclass `CorruptState` is the only one that a node may survive.
 - `SnapshotFailed` aborts the transfer or reading of one snapshot. The node keeps running.
 """
 
@@ -39,13 +39,13 @@ FAILING_DISK_ADVICE = "check whether the disk is full or failing, then restart t
 
 OTHER_CAUSE_ADVICE = "this is not a sign of damage; remove the cause, and start the node again"
 
-# What reading a missing, truncated or unreadable file fails with.
+# These are the errors that reading a missing, truncated or unreadable file can cause.
 _DAMAGE_ERRORS = ("ENOENT", "EINVAL", "EIO", "EBADMSG", "EUCLEAN")
 _OTHER_CAUSES = [os.strerror(code) for code, name in errno.errorcode.items() if name not in _DAMAGE_ERRORS]
 
 
 def has_other_cause(fault: str) -> bool:
-    """Return whether `fault` quotes an error of the system, such as a shortage, that says nothing about the files."""
+    """Return whether `fault` quotes an OS error that does not indicate damaged files, such as a lack of memory."""
     return any(text in fault for text in _OTHER_CAUSES)
 
 
@@ -66,27 +66,27 @@ class StoreUnusable(SafeToLog):
 
 
 class StoreMissing(StoreUnusable):
-    """It does not exist, and the caller did not ask for a new one."""
+    """The data directory or database does not exist, and the caller did not ask to create it."""
 
 
 class StoreLocked(StoreUnusable):
-    """It is already open, in another process or in this one."""
+    """The data directory or database is already open, in another process or in this one."""
 
 
 class StoreForeign(StoreUnusable):
-    """It belongs to another node, another cluster, or another program."""
+    """The data directory or database belongs to another node, another cluster, or another program."""
 
 
 class StoreOccupied(StoreUnusable):
-    """It cannot be created, because its path is already in use."""
+    """The data directory cannot be created, because its path or the path of one of its files is already in use."""
 
 
 class StoreFormatUnknown(StoreUnusable):
-    """It has an unknown format. It was written by a later version of raftkv, or by a pre-release version."""
+    """The database has an unknown format. It was written by a later version of raftkv, or by a pre-release version."""
 
 
 class StoreDamaged(StoreUnusable):
-    """It is corrupt, or cannot be opened because of missing permissions or a full disk."""
+    """The data directory or database is corrupt, or cannot be opened because of missing permissions or a full disk."""
 
 
 class DiskFailed(StoreDamaged):
@@ -118,14 +118,14 @@ class CorruptRecord(NodeFatal):
 
 
 class CorruptState(CorruptRecord, Unreadable):
-    """A corrupt record of the state, as opposed to the log."""
+    """A corrupt record in the state machine's database, as opposed to the Raft log."""
 
 
 class WriteFailed(NodeFatal):
     """A write to disk failed, or was rejected because an earlier write had failed."""
 
     is_damage = False
-    """Whether LevelDB refuses writes because a compaction has met a corrupt or unreadable table."""
+    """Whether LevelDB rejects writes because one of its compactions has found a corrupt or unreadable table."""
 
 
 class SyncFailed(WriteFailed):

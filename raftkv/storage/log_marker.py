@@ -1,7 +1,8 @@
 """The *marker*: an empty file whose name holds the number of a durable batch of the Raft log.
 
-An older copy that is put back in place, as by `cp -a copy/. data/`, overwrites every file and keeps its birth time. But
-it leaves newer names behind. A marker that is ahead of the log therefore shows that the directory was set back.
+When an older copy of the data directory is put back in place, as by `cp -a copy/. data/`, the files are overwritten but
+keep their birth (creation) times, which therefore do not reveal the copy. However, files with newer names remain. A
+marker that is ahead of the log thus shows that the directory was rolled back.
 
 The marker is renamed only after its batch is durable, so it needs no sync: a power cut can only make it lag.
 """
@@ -17,13 +18,15 @@ from raftkv.common.node_files import LOG_MARKERS
 from raftkv.common.own_files import entries, write_own_file
 
 INTERVAL_S = 0.1
-"""The time between two renames under steady load, which keeps their cost away from most writes."""
+"""The time between two renames of the marker under steady load. Most writes thus avoid the cost of a rename."""
 BURST = 50
-"""How many renames a quiet log saves up. Without them, the last of a few quick writes would stay unmarked."""
+"""The number of renames that may follow each other without waiting for `INTERVAL_S`, after the log has been idle.
+Without this allowance, the marker would miss the last of a few quick writes.
+"""
 
 
 def marked_batches(data_dir: Path) -> dict[Path, int]:
-    """Return the markers with their batch numbers. A copy that was put back has brought a second one."""
+    """Return the batch number of each marker file. There can be two markers if an older copy was put back."""
     return {path: int(path.name.rpartition("-")[2]) for path in entries(data_dir, LOG_MARKERS).files}
 
 
@@ -36,25 +39,26 @@ def remove_markers(data_dir: Path) -> None:
 
 
 class LogMarker:
-    """The marker of an open log."""
+    """Keeps the number of a recent durable batch of the open Raft log in the name of the file `log.reached-<n>`."""
 
     def __init__(self, data_dir: Path, batch: int) -> None:
-        """Replace all markers by one for the durable `batch`."""
+        """Replace all marker files by a single marker for `batch`, which must be durable."""
         remove_markers(data_dir)
         self._path = data_dir / f"log.reached-{batch}"
         self._due_at = float("-inf")
         self.move_to(batch)
 
     def advance(self, batch: int) -> None:
-        """Note that `batch` is durable, unless the marker has been moved too often lately."""
+        """Rename the marker to the durable `batch`, unless that would exceed the rate limit for renames."""
         if (now := time.monotonic()) >= self._due_at:
             self._due_at = max(self._due_at, now - BURST * INTERVAL_S) + INTERVAL_S
             self.move_to(batch)
 
     def move_to(self, batch: int) -> None:
-        """Note that `batch` is durable."""
+        """Rename the marker to the durable `batch`, regardless of the rate limit."""
         path = self._path.with_name(f"log.reached-{batch}")
-        with contextlib.suppress(OSError):  # a marker that lags is no reason to stop the node
+        # A failed rename only makes the marker lag behind the log, which is no reason to stop the node.
+        with contextlib.suppress(OSError):
             try:
                 self._path.replace(path)
             except FileNotFoundError:

@@ -1,7 +1,8 @@
 """Remembers, in bounded memory, which keys were written since each open view of the state was taken.
 
-Views are numbered in ascending order. A write notes the hash of each key with the number of the newest view. The notes
-are kept in two generations. When the older one is dropped, every key counts as written for the views that it concerned.
+Views are numbered in ascending order. A write records the hash of each key with the number of the newest open view. The
+hashes are kept in two generations. When the older generation is dropped, the views that depended on it must treat every
+key as written.
 """
 
 from __future__ import annotations
@@ -10,28 +11,34 @@ from collections.abc import Iterable
 from itertools import repeat
 
 GENERATION_KEYS = 80_000
-"""A generation of this many keys takes about 5 MB."""
+"""The number of key hashes at which a new generation begins. A full generation takes about 5 MB."""
 
 
 class RecentWrites:
-    """The notes of one state. One thread adds to them, and any thread may ask."""
+    """The hashes of the keys that were recently written to a state. One thread adds keys, and any thread may query."""
 
     __slots__ = ("_older_view", "forgotten_view", "newer", "older", "written_view")
 
     def __init__(self) -> None:
-        self.newer: dict[int, int] = {}  # the hash of a key -> the newest view at its last write
+        # This maps the hash of a key to the number of the newest open view at the time of the key's last write.
+        self.newer: dict[int, int] = {}
         self.older: dict[int, int] = {}
-        self._older_view = 0  # the highest number in `older`
+        # The highest view number in `older`.
+        self._older_view = 0
         self.written_view = 0
-        """The newest view at the last noted write. Nothing was written since any later one."""
+        """The number of the newest open view at the last recorded write. Views with higher numbers have missed no
+        write.
+        """
         self.forgotten_view = 0
-        """For this view and earlier ones, every key counts as written, so writes need not be noted."""
+        """Views with this number or a lower one treat every key as written, so writes need not be recorded for them."""
 
     def add_all(self, keys: Iterable[bytes], newest_view: int) -> None:
-        """Note keys that are about to be written."""
+        """Record the keys that are about to be written. `newest_view` is the number of the newest open view."""
         self.written_view = newest_view
         self.newer.update(zip(map(hash, keys), repeat(newest_view)))
-        if len(self.newer) >= GENERATION_KEYS:  # the order is the reverse of that in `may_have`
+        if len(self.newer) >= GENERATION_KEYS:
+            # Start a new generation. The fields are assigned in the reverse of the order in which `may_have` reads
+            # them, so that a concurrent reader misses no key.
             self.forgotten_view, self._older_view = self._older_view, newest_view
             self.older = self.newer
             self.newer = {}
@@ -42,6 +49,6 @@ class RecentWrites:
         return self.newer.get(key_hash, 0) >= view or self.older.get(key_hash, 0) >= view or view <= self.forgotten_view
 
     def clear(self) -> None:
-        """Free the notes. No view may be open."""
+        """Forget all recorded writes, to free their memory. No view may be open."""
         self.newer = {}
         self.older = {}

@@ -39,7 +39,7 @@ from raftkv.storage.state_store import StateStore
 
 
 class ConvertedState(Protocol):
-    """What a conversion of the state returns. The new log begins after this index and term."""
+    """The result of converting the state for a new cluster. The new log begins after this index and term."""
 
     @property
     def applied_index(self) -> Index: ...
@@ -87,7 +87,8 @@ def restore_data_dir(
     """
     with new_data_dir(data_dir, replace=replace) as new:
         with closing(StateStore.open(new.staging_dir / FIRST_STATE_NAME, create=True)) as state:
-            for key_value_pairs in backup:  # one block of the backup at a time
+            # Each item is one block of the backup.
+            for key_value_pairs in backup:
                 state.write(key_value_pairs, deletes=())
         converted = create_log(new.staging_dir, identity, conf, convert_state)
     return converted, new.replaced
@@ -119,22 +120,28 @@ def copy_owner(staging_dir: Path, original: Path) -> None:
 
 
 def _change_owner(directory: Path, user: int, group: int) -> None:
-    for path in (*directory.rglob("*"), directory):  # the new owner gets access last, so cannot swap files meanwhile
+    # The directory itself comes last, so that its new owner cannot swap the files in it while this loop runs.
+    for path in (*directory.rglob("*"), directory):
         os.chown(path, user, group)
 
 
 def _take_after(staging_dir: Path, prepared: Path) -> None:
-    """Give `staging_dir` the owner, group and mode of the empty directory that it will replace."""
+    """Give `staging_dir` the owner, group and mode of `prepared`, the existing target directory of the restore."""
     wanted = prepared.stat()
-    if not wanted.st_uid and wanted.st_gid and wanted.st_mode & 0o020:  # the node will write as a member of the group
+    if not wanted.st_uid and wanted.st_gid and wanted.st_mode & 0o020:
+        # The directory belongs to root and is writable by its group, so the node will write as a member of that group.
         for path in staging_dir.rglob("*"):
             path.chmod(0o770 if path.is_dir() else 0o660)
-    # A directory of root's does not say who will run the node, so it must not undo `copy_owner`.
+    # If root owns the prepared directory, that does not show who will run the node. The owner that `copy_owner` has set
+    # must then stay.
     if wanted.st_uid or wanted.st_gid:
-        with contextlib.suppress(PermissionError):  # only root can give files away
+        # Only root can give files to another user, or to a group of which it is not a member.
+        with contextlib.suppress(PermissionError):
             _change_owner(staging_dir, wanted.st_uid if wanted.st_uid and os.geteuid() == 0 else -1, wanted.st_gid)
-    if staging_dir.stat().st_gid == wanted.st_gid:  # or else the mode would let another group in
-        shutil.copystat(prepared, staging_dir)  # with its access control list and security label
+    # Copy the mode only if the groups match. Otherwise the mode would give access to the wrong group.
+    if staging_dir.stat().st_gid == wanted.st_gid:
+        # This also copies the access control list and the security label.
+        shutil.copystat(prepared, staging_dir)
 
 
 @contextlib.contextmanager
@@ -172,13 +179,15 @@ def new_data_dir(target: Path, *, replace: bool = False, sources: Iterable[Path]
             for path in (target, *missing_parents):
                 sync_directory(path.parent)
         except BaseException:
-            target.rename(staging_dir)  # undo the rename, so that the cleanup below removes the files
+            # Undo the rename, so that the cleanup below removes the files.
+            target.rename(staging_dir)
             raise
     except BaseException:
         if staging_dir is not None:
             remove_tree(staging_dir)
         for parent in missing_parents:
-            with contextlib.suppress(OSError):  # not created yet, or no longer empty
+            # The parent may not have been created yet, or may no longer be empty.
+            with contextlib.suppress(OSError):
                 parent.rmdir()
         raise
 
@@ -189,7 +198,8 @@ def _in_place(target: Path, *, replace: bool) -> Iterator[NewDataDir]:
         yield new
         _take_after(staging_dir, target)
         _sync_all(staging_dir)
-        _check_vacant(target, may_replace=replace)  # a node may have run there meanwhile
+        # Check again, because a node may have run in `target` while the new files were written.
+        _check_vacant(target, may_replace=replace)
         new.replaced = restoring_in_place.move_into(target, staging_dir)
 
 
@@ -210,8 +220,12 @@ def _check_vacant(target: Path, *, may_replace: bool) -> None:
 
 
 def _is_mount(directory: Path) -> bool:
-    """Unlike `Path.is_mount`, also recognize a bind mount within one file system, such as a container's volume."""
-    with contextlib.suppress(OSError):  # only Linux has the file
+    """Return whether `directory` is a mount point.
+
+    Unlike `Path.is_mount`, this also recognizes a bind mount within one file system, such as a container's volume.
+    """
+    # Only Linux has /proc/self/mountinfo.
+    with contextlib.suppress(OSError):
         escaped = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % found[0][0], bytes(directory))
         if any(line.split(b" ")[4] == escaped for line in Path("/proc/self/mountinfo").read_bytes().splitlines()):
             return True

@@ -1,4 +1,4 @@
-"""Puts restored files into a data directory that must itself stay, because it is a mount point or holds old data.
+"""Puts restored files into a data directory that must stay in place, because it is a mount point or holds old data.
 
     DIR/raftkv-restoring-…/       the new files, until they are complete and durable
     DIR/restore-unfinished        exists while files are moved; a node refuses to start beside it
@@ -6,7 +6,7 @@
     DIR/replaced-<time>-…/        all the old data, as a data directory of its own; never deleted
     DIR/recovered-from            which replaced-… directory the new files were recovered from, until a node runs
 
-The old data is not touched until the new files are complete. After an interruption, the same command runs again.
+The old data is not touched until the new files are complete. After an interruption, the same command can be run again.
 
 A user's file is moved only if it lies in the folder of an old database, or has the name of a new file.
 """
@@ -63,7 +63,8 @@ _OLD_DATA = (
     | TRANSFERS
     | Names(
         rf"differs|rejoining|{GROWTH_NAME}(\.tmp)?|{LAST_BACKUP_NAME}",
-        {EVIDENCE_NAME: SET_ASIDE, "preserved-.*": SET_ASIDE},  # `recover` also finds one that was renamed
+        # Any name that begins with "preserved-" matches, because `recover` also finds such a directory after a rename.
+        {EVIDENCE_NAME: SET_ASIDE, "preserved-.*": SET_ASIDE},
     )
 )
 _SIGNS_OF_USE = (
@@ -73,12 +74,15 @@ _SIGNS_OF_USE = (
 
 
 def is_ignored(path: Path) -> bool:
-    """Return whether a directory counts as empty in spite of this entry."""
+    """Return whether the entry `path` is ignored in the check that a directory is empty."""
     return path.name == "lost+found" or _STAGING.inside(path.name) is not None
 
 
 def has_node_data(target: Path) -> bool:
-    """Return whether a node or an earlier restore has used the directory. A name such as `log` proves nothing."""
+    """Return whether a node or an earlier restore has used the directory.
+
+    A common name such as `log` does not count, because a user may have chosen it.
+    """
     return any(any(target.glob(pattern)) for pattern in _SIGNS_OF_USE)
 
 
@@ -98,11 +102,14 @@ def staging_inside(target: Path) -> Iterator[Path]:
         except BlockingIOError:
             raise StoreLocked(target, "is being restored by another process", "wait for it to end") from None
         except OSError:
-            pass  # NFS cannot lock a directory
+            # NFS cannot lock a directory.
+            pass
         else:
-            for path in entries(target, _STAGING).folders:  # from a run that was killed
+            # Remove the staging directories that killed runs have left.
+            for path in entries(target, _STAGING).folders:
                 remove_folder(path, STAGING)
-        if (moved := target / _MOVED_NAME).is_dir() and not moved.is_symlink():  # `recover` needs its source whole
+        # Put back the old files that an interrupted run has moved, because `recover` needs its source to be complete.
+        if (moved := target / _MOVED_NAME).is_dir() and not moved.is_symlink():
             _move([path for path in moved.iterdir() if _is_old_data_name(path.name)], moved, target)
             remove_if_empty(moved)
         staging_dir = Path(tempfile.mkdtemp(prefix=_STAGING_PREFIX, dir=target))
@@ -111,7 +118,10 @@ def staging_inside(target: Path) -> Iterator[Path]:
 
 
 def move_into(target: Path, staging_dir: Path) -> Path | None:
-    """Durably replace the node's files in `target` with those of `staging_dir`. Return where the old ones are now."""
+    """Durably replace the node's files in `target` with those of `staging_dir`.
+
+    Return the replaced-… directory that now holds the old files, or None if there were none.
+    """
     _check_stopped(target)
     marker = target / UNFINISHED_RESTORE_NAME
     replaced = None
@@ -121,7 +131,8 @@ def move_into(target: Path, staging_dir: Path) -> Path | None:
     if old_data := _old_data(target, staging_dir):
         make_scratch_folder(moved := target / _MOVED_NAME, Names())
         owner = target.stat()
-        with contextlib.suppress(PermissionError):  # `recover` gives its result the owner of its source
+        # The old data keeps the owner of `target`, because a later `recover` gives its result the owner of its source.
+        with contextlib.suppress(PermissionError):
             os.chown(moved, owner.st_uid, owner.st_gid)
         sync_directory(target)
         _move(old_data, target, moved)
@@ -135,7 +146,10 @@ def move_into(target: Path, staging_dir: Path) -> Path | None:
 
 
 def note_sources(target: Path, staging_dir: Path, sources: Iterable[Path]) -> None:
-    """If a recovery into `target` reads that directory's own data, record for `original_source` where it will be."""
+    """Write the file `recovered-from` if a recovery into `target` reads that directory's own current or replaced data.
+
+    The file identifies the replaced-… directory that will hold this data, so that `original_source` can find it.
+    """
     target = target.resolve()
     for source in map(Path.resolve, sources):
         if source == target or (source.parent == target and source.name.startswith("replaced-")):
@@ -143,9 +157,11 @@ def note_sources(target: Path, staging_dir: Path, sources: Iterable[Path]) -> No
 
 
 def original_source(directory: Path) -> Path:
-    """Return the data that a recovery has replaced in `directory`, if no node has run there since. Or else `directory`.
+    """Return the directory that a recovery should read when the operator names `directory`.
 
-    A recovery of the recovered data would raise the revision again, and so begin another history.
+    If `directory` was recovered from its own data and no node has run in it since, this is the replaced-… directory
+    with the earlier data, if that still exists. Otherwise it is `directory` itself. Recovering the recovered data would
+    raise the revision again, and so begin another lineage.
     """
     if (replaced_id := _replaced_id(directory)) is None:
         return directory
@@ -160,7 +176,7 @@ def is_unused_recovery(directory: Path) -> bool:
 def _replaced_id(directory: Path) -> str | None:
     with contextlib.suppress(OSError, ValueError):
         replaced_id = (directory / RECOVERED_FROM_NAME).read_text()
-        # Older versions leave the file when they start.
+        # Older versions of raftkv do not remove `recovered-from` when they start, so look for other signs of a start.
         identity_files = (directory / store_identity.FILE_NAME, directory / store_identity.SPARE_NAME)
         if not (any(map(Path.exists, identity_files)) or marked_batches(directory)):
             return replaced_id
@@ -168,19 +184,25 @@ def _replaced_id(directory: Path) -> str | None:
 
 
 def _id_of(directory: Path) -> str:
-    """Return the random end of a name. A replaced-… directory shares it with the staging directory of that run."""
+    """Return the random suffix of a directory's name.
+
+    A replaced-… directory has the same suffix as the staging directory of the run that created it.
+    """
     return directory.name.rpartition("-")[2]
 
 
 def _move(paths: Iterable[Path], source: Path, destination: Path) -> None:
-    for path in sorted(paths, reverse=True):  # the log last: older versions, which ignore the marker, then see damage
+    # The reverse order moves the log after the state and the watermark. After an interruption, older versions of
+    # raftkv, which ignore `restore-unfinished`, then find a damaged directory.
+    for path in sorted(paths, reverse=True):
         path.rename(destination / path.name)
-    sync_directory(destination)  # POSIX does not say which of its two directories makes a rename durable
+    # Sync both directories, because POSIX does not say which of the two syncs makes a rename durable.
+    sync_directory(destination)
     sync_directory(source)
 
 
 def _old_data(target: Path, staging_dir: Path) -> list[Path]:
-    """Return the entries that make way for the new files."""
+    """Return the files and folders in `target` that must be moved aside before the new files are moved in."""
     found = entries(target, _OLD_DATA)
     paths = {*found.files, *linked_states(target)}
     paths |= {path for new in staging_dir.iterdir() if os.path.lexists(path := target / new.name)}

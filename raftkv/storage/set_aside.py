@@ -5,7 +5,7 @@ starts with no data. The data directory DIR gets these entries:
 
     DIR/differs                        a marker file that describes the divergence; it is moved with the data
     DIR/rejoining                      exists from the move until the node has a new log
-    DIR/rejoining-<store id>           exists from then until the cluster has that store on record
+    DIR/rejoining-<store id>           exists from then until the cluster has registered that data directory id
     DIR/evidence-<term>-<index>/       the old log and state; only the newest `EVIDENCE_MAX` such directories are kept
     DIR/preserved-<time>-<random>/     the same for data that may hold writes which the cluster lacks; never deleted
     DIR/preserved-.../lost             which writes those are; see `raftkv.server.recovery.preserved`
@@ -61,25 +61,33 @@ from raftkv.storage.leveldb.engine import is_locked
 from raftkv.storage.leveldb.folders import copy_database, move_database, move_link
 from raftkv.storage.state_store import StateStore
 
-EVIDENCE_MAX = 2  # each evidence directory is as large as the node's data
-LOST_WRITES = "lost-writes"  # a cause: the node had committed entries that its cluster lacks
-OTHER_HISTORY = "history"  # a cause: the data stems from another bootstrap, restore or recovery than the cluster's
-DAMAGE = "damage"  # a cause: the node could not run, and a majority has confirmed that it is not needed
-_MARKER_FILE = "differs"  # the file that `mark` writes
+# The number of evidence directories that are kept. Each is as large as the node's data.
+EVIDENCE_MAX = 2
+# This cause for `mark` means that the node had committed entries that its cluster lacks.
+LOST_WRITES = "lost-writes"
+# This cause for `mark` means that the data stems from another bootstrap, restore or recovery than the cluster's data.
+OTHER_HISTORY = "history"
+# This cause for `mark` means that the node could not run on its damaged data, and that a majority has confirmed that
+# the cluster can do without this data.
+DAMAGE = "damage"
+# The file that `mark` writes.
+_MARKER_FILE = "differs"
 _ANY_PRESERVED = "preserved-.*"
 _REPORTED_FILE = "reported"
 REJOINING_FILE = "rejoining"
-_SCRATCH_DIR = "comparing"  # the directory that `open_evidence` creates
+# The directory that `open_evidence` creates.
+_SCRATCH_DIR = "comparing"
 
 
 def _directories(data_dir: Path, pattern: str = f"{EVIDENCE_NAME}|{_ANY_PRESERVED}") -> list[Path]:
-    """Return the directories with data that was set aside, by name."""
+    """Return the directories with data that was set aside, sorted by name."""
     return list(filter(_is_ours, entries(data_dir, Names(folders={pattern: SET_ASIDE})).folders))
 
 
 def _is_ours(directory: Path) -> bool:
     if not re.fullmatch(f"{EVIDENCE_NAME}|{PRESERVED_NAME}", directory.name):
-        return has_facts(directory)  # an operator may have renamed it, which must not hide a loss
+        # An operator may have renamed the directory. Recognize it by its marker file, so that lost writes stay visible.
+        return has_facts(directory)
     return any(own_files(directory, SET_ASIDE)) or not any(foreign_paths(directory, SET_ASIDE))
 
 
@@ -96,7 +104,8 @@ def open_evidence(data_dir: Path) -> StateStore | None:
     scratch_dir = data_dir / _SCRATCH_DIR
     try:
         make_scratch_folder(scratch_dir, DATABASE)
-        copy_database(states[-1], scratch_dir, must_link=True)  # no room is reserved for a second state
+        # The tables must be hard-linked, because no disk space is reserved for a second copy of the state.
+        copy_database(states[-1], scratch_dir, must_link=True)
         return StateStore.open(scratch_dir, create=False)
     except (OSError, StoreUnusable):
         remove_folder(scratch_dir, DATABASE)
@@ -115,15 +124,17 @@ def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
     Args:
         data_dir: the node's data directory.
         facts: the `term` and `index` at which the divergence was found, plus any details to keep with the evidence.
-            With a `cause` (`LOST_WRITES`, `OTHER_HISTORY` or `DAMAGE`) the data is preserved for good. `committed`
-            then says whether the cluster may lack writes that it took from clients.
+            With a `cause` (`LOST_WRITES`, `OTHER_HISTORY` or `DAMAGE`), the data is never deleted. The fact `committed`
+            then says whether the data may hold clients' writes that the cluster lacks.
     """
     if "cause" in facts:
-        # The name is chosen here, so that an interrupted move goes on into the same directory.
+        # The directory's name is stored in the marker, so that an interrupted move resumes into the same directory.
         name = f"preserved-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(3)}"
         facts = {**facts, "directory": name}
     elif "cause" in (read_facts(data_dir) or {}):
-        return  # data that is to be preserved must not become evidence, which is deleted in time
+        # Keep the existing marker. Otherwise data that must be preserved would go to an evidence-… directory, which is
+        # eventually deleted.
+        return
     temp_path = data_dir / f"{_MARKER_FILE}.tmp"
     with open(temp_path, "w", opener=own_file_opener) as file:
         json.dump(dict(facts), file)
@@ -134,7 +145,10 @@ def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
 
 
 def read_facts(directory: Path) -> Mapping[str, Any] | None:
-    """Return the facts of a marked data directory, or of data that was set aside. Return None if there is no marker."""
+    """Return the facts that `mark` has stored in `directory`, or None if there is no marker file.
+
+    `directory` is a data directory, or a directory with data that was set aside.
+    """
     try:
         facts: Mapping[str, Any] = json.loads((directory / _MARKER_FILE).read_bytes())
     except (FileNotFoundError, IsADirectoryError):
@@ -143,10 +157,10 @@ def read_facts(directory: Path) -> Mapping[str, Any] | None:
 
 
 def newest_facts(data_dir: Path) -> Mapping[str, Any]:
-    """Return the facts of the data that was last set aside, or nothing.
+    """Return the facts that `mark` has stored with the data that was last set aside, or an empty mapping.
 
     Raises:
-        OSError, ValueError: they cannot be read.
+        OSError, ValueError: the facts cannot be read.
     """
     markers = [path / _MARKER_FILE for path in _directories(data_dir) if (path / _MARKER_FILE).is_file()]
     if not markers:
@@ -155,29 +169,33 @@ def newest_facts(data_dir: Path) -> Mapping[str, Any]:
 
 
 def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
-    """Move the files of a marked node to a directory of their own. Return that directory and the facts of `mark`.
+    """Move the node's data to a separate directory if `mark` has asked for that. Return that directory and the facts.
 
-    Returns None if there is no marker file, or if another process has `data_dir` open.
+    Return None if there is no marker file, or if another process has `data_dir` open.
     """
     facts = read_facts(data_dir)
     if facts is None or is_locked(data_dir / "log"):
         return None
     if "cause" in facts:
         target = data_dir / facts["directory"]
-        while (target / _MARKER_FILE).exists():  # that move was finished; the marker came back with a copy
+        # If `target` has a marker, an earlier move into it has finished, and the marker in `data_dir` has come back
+        # with a restored copy. Choose a new name in that case.
+        while (target / _MARKER_FILE).exists():
             target = target.with_name(f"{target.name}-again")
     else:
         target = data_dir / f"evidence-{facts['term']}-{facts['index']}"
         others = [path for path in _directories(data_dir, EVIDENCE_NAME) if path != target]
         older_dirs = sorted(others, key=lambda path: path.stat().st_mtime)
-        for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:  # the 1 counts `target`
+        # Remove the oldest evidence, so that at most `EVIDENCE_MAX` directories remain, including `target`.
+        for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:
             remove_folder(old_dir, SET_ASIDE)
     ballast.remove(data_dir)
     remove_own_files(data_dir, SCRATCH | TRANSFERS)
     target.mkdir(mode=0o700, exist_ok=True)
-    sync_directory(data_dir)  # or a power cut could keep the moves and lose the directory
+    # Without this sync, a power cut could keep the moves into `target` but lose `target` itself.
+    sync_directory(data_dir)
     found = entries(data_dir, STORE)
-    # A new log cannot be created beside the old watermark, even if that is reached through a link.
+    # Move the watermark even if it is a symbolic link, because a new log cannot be created beside the old watermark.
     for file in found.files + [path for path in found.foreign if path.name == "log.watermark"]:
         file.rename(target / file.name)
     for link in linked_states(data_dir):
@@ -185,7 +203,8 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
     for database in found.folders:
         move_database(database, target / database.name)
     write_own_file(data_dir / REJOINING_FILE, b"")
-    sync_directory(target)  # POSIX does not say which of its two directories makes a rename durable
+    # Sync both directories, because POSIX does not say which of the two syncs makes a rename durable.
+    sync_directory(target)
     sync_directory(data_dir)
     # Move the marker last, so that an interrupted move is resumed on the next start.
     (data_dir / _MARKER_FILE).rename(target / _MARKER_FILE)
@@ -194,25 +213,30 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
 
 
 def claim_successor(data_dir: Path, store: StoreId, *, is_empty: bool) -> StoreId:
-    """Return `store` if it has taken the place of data that was set aside and still awaits readmission, or else 0.
+    """Return `store` if this data directory has replaced set-aside data and still awaits readmission, or else 0.
 
-    Call this at each start. The marker names the store, so it means nothing in a copy, which gets another id.
+    Call this at each start. The name of the `rejoining-…` marker contains the directory's id, so the marker has no
+    effect in a copy of the directory, which gets another id.
 
     Args:
         data_dir: the node's data directory.
-        store: the id that it has now.
-        is_empty: whether its log has no entries. If it has, an operator has put data there since the move.
+        store: the current id of the data directory.
+        is_empty: whether the log has no entries. If it has entries, an operator has put data there since the move.
     """
     unnamed = data_dir / REJOINING_FILE
     named = _successor_marker(data_dir, store)
     if is_empty and is_plain_file(unnamed):
-        unnamed.rename(named)  # if a power cut undoes this, the next start repeats it
+        # The rename needs no sync. If a power cut undoes it, the next start repeats it.
+        unnamed.rename(named)
     remove_own_file(unnamed)
     return store if named.exists() else 0
 
 
 def forget_successor(data_dir: Path, store: StoreId) -> None:
-    """Remove the marker of `claim_successor`. If that fails or does not last, the next start tries again."""
+    """Remove the `rejoining-…` marker that `claim_successor` has created.
+
+    If the removal fails or a power cut undoes it, the next start tries again.
+    """
     with contextlib.suppress(OSError):
         _successor_marker(data_dir, store).unlink()
 
@@ -222,9 +246,9 @@ def _successor_marker(data_dir: Path, store: StoreId) -> Path:
 
 
 def unreported(data_dir: Path) -> list[Path]:
-    """Return the preserved directories whose alarm is still to be raised, the oldest first.
+    """Return the preserved directories whose lost writes are yet to be reported with an alarm, the oldest first.
 
-    Data that never took writes of clients needs no alarm.
+    Data that has never accepted writes from clients needs no alarm.
     """
     return [
         path
@@ -236,7 +260,8 @@ def unreported(data_dir: Path) -> list[Path]:
 def _took_writes(preserved: Path) -> bool:
     try:
         return bool((read_facts(preserved) or {}).get("committed"))
-    except (OSError, ValueError):  # a damaged marker must neither hide a loss nor stop the node
+    except (OSError, ValueError):
+        # Assume that writes were lost, because a damaged marker must neither hide a loss nor stop the node.
         return True
 
 
@@ -251,6 +276,6 @@ def damaged_copies(data_dir: Path) -> dict[Path, Mapping[str, Any]]:
 
 
 def mark_reported(preserved: Path) -> None:
-    """Durably record that `preserved` needs no alarm any more."""
+    """Durably record that the lost writes in the directory `preserved` need no further alarm."""
     write_own_file(preserved / _REPORTED_FILE, b"")
     sync_directory(preserved)

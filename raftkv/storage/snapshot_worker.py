@@ -31,7 +31,7 @@ from raftkv.storage.snapshots.received_file import build_state
 from raftkv.storage.snapshots.state_copy import CopyContent, opened_copy
 from raftkv.storage.state_store import StateStore
 
-# These are file descriptors.
+# The file descriptors of standard input and standard output.
 _STDIN = 0
 _STDOUT = 1
 
@@ -76,7 +76,8 @@ _TASKS: Final[dict[str, Callable[..., dict[str, object]]]] = {"build": _build}
 def _exit_with_parent() -> None:
     while os.read(_STDIN, 1):
         pass
-    os.kill(os.getpid(), signal.SIGKILL)  # no need to clean up: the node never uses an unfinished file or directory
+    # No cleanup is needed, because the node never uses an unfinished file or directory.
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def _pause(*_: object) -> None:
@@ -89,13 +90,17 @@ def _pause(*_: object) -> None:
 
 
 def main(tasks: Mapping[str, Callable[..., dict[str, object]]] = _TASKS) -> None:
-    """Run the one of `tasks` that the command line names."""
+    """Run the task that the command line names, which is a key of `tasks`."""
     os.nice(NICENESS)
     if sys.platform == "linux":
-        with contextlib.suppress(OSError):  # a sandbox may forbid it
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # a waking worker must not preempt the node
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the node itself terminates this process
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # meant for the node, but `systemctl kill` sends it to all processes
+        # A sandbox may forbid changing the scheduling policy.
+        with contextlib.suppress(OSError):
+            # With SCHED_BATCH, the worker does not preempt the node when it wakes up.
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    # On Ctrl-C, the node itself terminates this process.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    # SIGHUP is meant for the node, but `systemctl kill` sends it to all processes of the service.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     line = bytearray()
     while not line.endswith(b"\n"):
         chunk = os.read(_STDIN, 1 << 16)
@@ -104,13 +109,15 @@ def main(tasks: Mapping[str, Callable[..., dict[str, object]]] = _TASKS) -> None
         line += chunk
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     signal.signal(signal.SIGALRM, _pause)
-    signal.siginterrupt(signal.SIGALRM, False)  # restart interrupted system calls; LevelDB does not always do so
+    # Restart the system calls that SIGALRM interrupts, because LevelDB does not always do so.
+    signal.siginterrupt(signal.SIGALRM, False)
     _pause()
     try:
         result = tasks[sys.argv[1]](**json.loads(line))
     except Exception as error:  # noqa: BLE001 - every error is reported to the parent
         kind = "OSError" if isinstance(error, OSError) else type(error).__name__
-        # The node logs this text. The path and the advice of a `CorruptRecord` would be those of the copy.
+        # The node logs this text. For a `CorruptRecord`, report only the fault, because the path and the advice in the
+        # full message would refer to the temporary copy of the state.
         result = {"fault": kind, "text": error.fault if isinstance(error, CorruptRecord) else safe_message_of(error)}
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
     os.write(_STDOUT, json.dumps(result).encode())

@@ -1,4 +1,4 @@
-"""Records that a state's files are damaged, whichever reader finds out."""
+"""Records that the files of the state machine's database are damaged, no matter which reader finds the damage."""
 
 from __future__ import annotations
 
@@ -16,17 +16,20 @@ _INFO_LOG_TAIL_BYTES = 64 << 10
 
 
 class StateDamage:
-    """The first fault that was found in one open state. Any thread may use it."""
+    """Holds the first damage that was found in an open state database. Any thread may use this object."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self.fault = ""
         self.on_found: Callable[[str], None] | None = None
-        """Called with `fault`, in the thread that has found it."""
+        """The callback for the first damage that is found. It is called with `fault`, in the thread that found the
+        damage.
+        """
 
     def found(self, key: bytes, fault: str) -> CorruptRecord:
         """Record that reading `key` has failed, and return the error to raise."""
-        if fault.endswith(_SHORTAGES):  # the data may be sound, and a restart helps
+        # A lack of file descriptors or memory is not recorded as damage. The data may be intact, and a restart helps.
+        if fault.endswith(_SHORTAGES):
             return CorruptRecord(self._path, key, fault)
         if not self.fault:
             self.fault = fault
@@ -38,13 +41,14 @@ class StateDamage:
 def has_compaction_met_damage(path: Path) -> bool:
     """Return whether a LevelDB compaction has met a corrupt or unreadable table since the database was last opened.
 
-    LevelDB accepts no writes after such a compaction, so the node stops, and must not ask for the same compaction
-    again. Opening the database again replaces the evidence.
+    LevelDB accepts no writes after such a compaction, so the node stops, and must not request the same compaction
+    again. Call this before opening the database, because opening replaces the file LOG that this function reads.
     """
     with contextlib.suppress(OSError), (path / "LOG").open("rb") as file:
         file.seek(max(0, file.seek(0, os.SEEK_END) - _INFO_LOG_TAIL_BYTES))
         for line in file:
-            # Other lines quote keys, so the message must come right after the time and the thread.
+            # Other lines of LOG quote keys, which may contain any text. So match only the start of the message, which
+            # follows the time and the thread id.
             message = os.fsdecode(line.split(b" ", 2)[-1])
             if message.startswith("Compaction error: Corruption"):
                 return True

@@ -60,20 +60,26 @@ from raftkv.storage.state_damage import StateDamage, has_compaction_met_damage
 from raftkv.storage.state_view import StateView
 
 STATE_OPTIONS = EngineOptions(
-    # Twice LevelDB's default, which halves the number of flushes and compactions. This makes a put 7% cheaper and costs
-    # 5 MB of memory per node.
+    # The write buffer is twice LevelDB's default, which halves the number of flushes and compactions. This makes a put
+    # 7% cheaper and costs 5 MB of memory per node.
     write_buffer_bytes=8 << 20,
     cache_bytes=4 << 20,
-    open_files_max=80,  # tables of 2 MiB each
-    compression=None,  # halves the cost of a put; the state is small enough for any disk
-    block_bytes=8 << 10,  # a read verifies a whole block, and a LevelDB compaction writes each block with one call
+    # Each open file is a table of 2 MiB.
+    open_files_max=80,
+    # Turning compression off halves the cost of a put, and the state is small enough for any disk.
+    compression=None,
+    # The block size is a compromise: a read verifies a whole block, but a LevelDB compaction needs one call to write
+    # each block.
+    block_bytes=8 << 10,
     bloom_filter_bits=10,
 )
 _COMPACTION_FAULT = "a LevelDB compaction found a damaged table"
 _BEFORE_EVERY_KEY = b"\0"
-"""Each write during a rewrite also deletes this unused key. The inputs of a manual compaction can have gaps, and
-LevelDB may flush a memtable into one, where it overlaps the compaction's output and hides keys. One that begins here
-fits in no gap."""
+"""An unused key that each write also deletes while `StateStore.compact` runs.
+
+The key ranges of a manual compaction's input tables can have gaps. LevelDB may flush a memtable into such a gap, where
+the new table overlaps the compaction's output and hides keys. A memtable that begins with this key fits in no gap.
+"""
 
 
 class HeldTables:
@@ -81,8 +87,10 @@ class HeldTables:
 
     def __init__(self, version: Version, iterator: leveldb.RawIterator, on_close: Callable[[], None]) -> None:
         self.version = version
-        self._iterator: leveldb.RawIterator | None = iterator  # an open iterator pins the tables
-        self._on_close = on_close  # called once, when the tables are released
+        # An open iterator pins the tables.
+        self._iterator: leveldb.RawIterator | None = iterator
+        # This callback is called once, when the tables are released.
+        self._on_close = on_close
 
     def close(self) -> None:
         """Let LevelDB remove the tables. Repeated calls do nothing."""
@@ -96,7 +104,8 @@ class StateStore:
     """A `raftkv.state.store.KeyValueStore` on disk."""
 
     def __init__(self, engine: Engine, handle: leveldb.DB) -> None:
-        self._engine = engine  # the LevelDB wrapper, which rejects all writes after a failed write
+        # The LevelDB wrapper, which rejects all writes after a failed write.
+        self._engine = engine
         self._handle = handle
         self.path = engine.path
         self.damage = StateDamage(engine.path)
@@ -104,18 +113,30 @@ class StateStore:
         # that is followed by a newer log. After a crash, `open` would mistake the empty file for lost writes and
         # discard the newer log. A `sync` at that time would wrongly report the writes in the newer log as durable.
         self._maintenance_lock = threading.Lock()
-        self._is_rewriting = False  # see `_BEFORE_EVERY_KEY`
-        self._retired = False  # True once the state is closed or replaced: `sync` and `compact` do nothing then
-        self._readers: set[int] = set()  # the numbers of open `StateView`s and `HeldTables`
+        # This is True while `compact` runs. Each write then also deletes `_BEFORE_EVERY_KEY`.
+        self._is_rewriting = False
+        # This is True once the state is closed or replaced. `sync` and `compact` then do nothing.
+        self._retired = False
+        # The ids of the open readers. A reader is a `StateView` or a `HeldTables`.
+        self._readers: set[int] = set()
         self._readers_changed = threading.Condition()
-        self._reader_count = 0  # of all time, and so the number of the newest
-        self._newest_open_reader = 0  # 0 if there is none
+        # The number of readers that have ever been opened. This is also the id of the newest reader.
+        self._reader_count = 0
+        # The id of the newest open reader, or 0 if no reader is open.
+        self._newest_open_reader = 0
         self._recent_writes = RecentWrites()
-        self._write_lock = threading.Lock()  # a view must not be taken between the noting of a write and the write
+        # This lock keeps `view` from running after a write has been recorded in `_recent_writes` and before it reaches
+        # LevelDB.
+        self._write_lock = threading.Lock()
         self.has_closed_reader = False
-        """Whether a reader was closed since `forget_closed_readers`. It may have left tables for `remove_replaced`."""
+        """Whether a view or a `HeldTables` has been closed since the last `forget_closed_readers`. If so, there may be
+        obsolete tables for `remove_replaced` to delete.
+        """
         self.has_closed_oldest_reader = False
-        """Whether such a reader was the oldest at the time. Most tables of the others are kept for an older one."""
+        """Whether the oldest open reader (a view or a `HeldTables`) has been closed since the last
+        `forget_closed_readers`. Closing a newer reader frees little, because an older reader still keeps most of its
+        tables.
+        """
         self.repaired: str | None = None
         """A description of the writes that `open` discarded after a power loss, or None. Raft replays those writes."""
 
@@ -131,7 +152,7 @@ class StateStore:
     ) -> StateStore:
         """Open the state in the directory `path`. After a power loss, discard any writes that follow a lost write.
 
-        This also protects the deleted keys that an earlier release has left in danger; see `split_keys`.
+        This also keeps deleted keys from coming back in a database that an earlier release wrote; see `split_keys`.
 
         Args:
             path: the state's directory.
@@ -177,7 +198,8 @@ class StateStore:
             CorruptRecord: the stored data is corrupt.
         """
         try:
-            # A record's own checksum cannot show that a newer one is hidden.
+            # Verify LevelDB's block checksums too. A record's own checksum cannot show that damage hides a newer
+            # version of the key.
             value = self._handle.get(key, verify_checksums=True)
             if value is None and (value := confirm_miss(self._handle, key)) is None:
                 return None
@@ -193,7 +215,8 @@ class StateStore:
         # between this call and the first `next`.
         try:
             pairs = verified_records(self._handle, start, stop, reverse=reverse, fill_cache=True)
-        except leveldb.Error as error:  # a table cannot be opened
+        except leveldb.Error as error:
+            # Creating the iterator fails if a table cannot be opened.
             raise self.damage.found(start, error_text(error)) from error
         return _verify_checksums(pairs, self.damage, start)
 
@@ -235,17 +258,19 @@ class StateStore:
             )
 
     def hold_tables(self) -> HeldTables:
-        """Keep the current tables on disk until the returned object is closed. Even `retire` waits for that.
+        """Keep the current tables on disk until the returned object is closed. `retire` also waits until then.
 
         Raises:
             OSError: the manifest cannot be found.
         """
-        while True:  # retry if LevelDB's background thread changes the tables in between
+        # Retry if LevelDB's background thread changes the tables between the two calls of `version`.
+        while True:
             version = self._engine.version()
             with contextlib.ExitStack() as stack:
                 try:
                     iterator = stack.enter_context(contextlib.closing(self._handle.raw_iterator()))
-                except leveldb.Error as error:  # a table cannot be opened
+                except leveldb.Error as error:
+                    # Creating the iterator fails if a table cannot be opened.
                     raise self.damage.found(b"", error_text(error)) from error
                 if version == self._engine.version():
                     stack.pop_all()
@@ -263,9 +288,10 @@ class StateStore:
                 self._sync()
 
     def next_part(self, start: bytes, bytes_max: int) -> tuple[bytes, int]:
-        """Return the end of a range of about `bytes_max` for `compact`, and the free space that compacting it needs.
+        """Return the end of the next key range for `compact`, and the free space that compacting the range needs.
 
-        The first range starts at b"", and the last one ends at `AFTER_EVERY_KEY`. This blocks like `compact`.
+        The range begins at `start` and takes about `bytes_max` on disk. The first range starts at b"", and the last
+        range ends at `AFTER_EVERY_KEY`. This blocks like `compact`.
         """
         with self._maintenance_lock:
             if self._retired:
@@ -274,7 +300,7 @@ class StateStore:
             return stop, self._engine.compaction_bytes(start, stop)
 
     def compact(self, start: bytes = b"", stop: bytes = AFTER_EVERY_KEY) -> None:
-        """Reclaim the disk space of a range from `next_part`, or of everything.
+        """Reclaim the disk space of obsolete records in a key range from `next_part`, or in the whole database.
 
         This blocks the calling thread and `sync`, but not reads and writes.
 
@@ -288,10 +314,12 @@ class StateStore:
                 with self._write_lock:
                     self._is_rewriting = True
                 try:
-                    self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
+                    # This is a LevelDB compaction that includes the last level.
+                    self._engine.rewrite(start, stop)
                 finally:
                     self._is_rewriting = False
-                if has_compaction_met_damage(self.path):  # LevelDB returns no status
+                # LevelDB returns no status from a compaction, so look for an error in its file LOG.
+                if has_compaction_met_damage(self.path):
                     raise self.damage.found(start, _COMPACTION_FAULT)
 
     def prefix_compaction_bytes(self, prefixes: Iterable[bytes]) -> int:
@@ -299,7 +327,7 @@ class StateStore:
         return max(self._engine.compaction_bytes(prefix, prefix + AFTER_EVERY_KEY) for prefix in prefixes)
 
     def compact_prefixes(self, prefixes: Iterable[bytes]) -> None:
-        """Drop the deleted keys that begin with one of `prefixes`. This blocks like `compact`."""
+        """Compact the key range of each prefix, so that LevelDB drops its deleted keys. This blocks like `compact`."""
         for prefix in prefixes:
             with self._maintenance_lock:
                 if self._retired or self.damage.fault:
@@ -307,14 +335,17 @@ class StateStore:
                 self._engine.compact(prefix, prefix + AFTER_EVERY_KEY)
 
     def remove_replaced(self) -> None:
-        """Delete the tables that were replaced while a reader had them. This blocks like `compact`."""
+        """Delete the obsolete tables that LevelDB kept for readers that are now closed. This blocks like `compact`."""
         with self._maintenance_lock:
             if not self._retired and self._engine.unused_bytes():
                 # LevelDB looks for unused files only after a flush or a compaction. Compacting an empty range flushes.
                 self._engine.compact(AFTER_EVERY_KEY, AFTER_EVERY_KEY + b"\0")
 
     def forget_closed_readers(self) -> None:
-        """Note that the tables of all closed readers have been deleted, or are about to be."""
+        """Reset `has_closed_reader` and `has_closed_oldest_reader`.
+
+        Call this when the obsolete tables of all closed readers have been deleted, or are about to be.
+        """
         with self._readers_changed:
             self.has_closed_reader = False
             self.has_closed_oldest_reader = False
@@ -338,15 +369,15 @@ class StateStore:
         return self._engine.size_bytes()
 
     def replaced_bytes(self) -> int:
-        """Return how much of `size_bytes` is tables that were kept for readers, or that LevelDB is still writing."""
+        """Return how much of `size_bytes` is in obsolete tables kept for readers, or in tables being written."""
         return self._engine.unused_bytes()
 
     def due_compaction_bytes(self) -> int:
-        """Return the free space that LevelDB may take by itself, to merge what has been written so far."""
+        """Return the free space that LevelDB's automatic compactions may need for the data written so far."""
         return self._engine.recent_bytes()
 
     def flush_bytes(self) -> int:
-        """Return the free space that `remove_replaced` needs, which turns LevelDB's logs into tables."""
+        """Return the free space that `remove_replaced` needs to turn LevelDB's write-ahead logs into tables."""
         return self._engine.size_bytes(".log")
 
     @property
@@ -355,7 +386,7 @@ class StateStore:
         return bool(self._readers)
 
     def memtable_number(self) -> int:
-        """Return a number that identifies the memtable that takes the writes now: that of its log."""
+        """Return the number of LevelDB's newest write-ahead log, which identifies the current memtable."""
         names = os.listdir(self.path)  # noqa: PTH208 - creating a `Path` for each of many files is slow
         return max((int(name[:-4]) for name in names if name.endswith(".log") and name[:-4].isdecimal()), default=0)
 
@@ -380,7 +411,9 @@ class StateStore:
         with self._readers_changed:
             self._reader_count = number = self._reader_count + 1
             self._readers.add(number)
-            self._newest_open_reader = number  # last, because the garbage collector may close a view at any point
+            # This assignment comes last, because the garbage collector may close a view at any point, which recomputes
+            # the field from `_readers`.
+            self._newest_open_reader = number
             return number
 
     def _reader_closed(self, number: int) -> None:
@@ -399,7 +432,8 @@ class StateStore:
             self._readers_changed.wait_for(lambda: not self._readers)
         with self._maintenance_lock:
             self._engine.close()
-            remove_folder(self.path, DATABASE)  # leftovers are removed at the next start
+            # If any files remain, the next start removes them.
+            remove_folder(self.path, DATABASE)
 
     def _sync(self) -> None:
         self._engine.raise_if_poisoned()
@@ -408,14 +442,16 @@ class StateStore:
                 _sync_file(file)
             sync_directory(self.path)
         except OSError as error:
-            raise self._engine.poison(error, sync=True) from error  # the engine rejects all further writes
+            # After `poison`, the engine rejects all further writes.
+            raise self._engine.poison(error, sync=True) from error
 
 
 def _sync_file(path: Path) -> None:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        return  # a synced table has replaced this log
+        # A synced table has replaced this log.
+        return
     try:
         sync_descriptor(descriptor)
     finally:

@@ -4,10 +4,10 @@ While a snapshot is open, a LevelDB compaction can split the versions of one key
 then bring a deleted key back (see `leveldb.split_keys`). An open iterator also shows one moment, but has no effect on
 compactions. It keeps the tables and memtables of that moment instead.
 
-A view therefore owns one iterator, the *cursor*, and all its iterations take turns with it, a batch at a time. A lookup
-with the cursor would miss the Bloom filters and step over deleted keys, so `get` reads the live database unless the key
-has been written since (see `recent_writes`). A view that is older than those notes does all its lookups with the
-cursor.
+A view therefore owns one iterator, the *cursor*, which all its iterations share. Each iteration uses the cursor for one
+batch of records at a time. A lookup with the cursor cannot use the Bloom filters and has to step over deleted keys. So
+`get` reads the live database, unless the key has been written since the view was taken (see `recent_writes`). A view
+that is older than the writes that `RecentWrites` remembers does all its lookups with the cursor.
 """
 
 from __future__ import annotations
@@ -34,14 +34,16 @@ A batch takes about 0.2 ms. Without the pauses, the event loop would wait for Py
 the GIL, which would delay every client.
 """
 _GAPS_MAX = 32
-"""A view remembers this many ranges without keys, because each may hold a million deleted ones."""
+"""The number of empty key ranges that a view remembers. A lookup in such a range then needs no seek, which might have
+to step over a million deleted keys.
+"""
 
 
 class StateView:
     """The state as it was when the view was taken. Any number of threads may read it.
 
-    Until the view is closed, it keeps the tables that LevelDB replaces on disk, and up to two memtables in memory.
-    Once it has met a damaged or missing table, all its iterations raise `CorruptRecord`.
+    Until the view is closed, it keeps obsolete LevelDB tables on disk, and up to two memtables in memory. Once the view
+    has run into a damaged or missing table, all its iterations raise `CorruptRecord`.
     """
 
     def __init__(
@@ -56,12 +58,18 @@ class StateView:
         self._damage = damage
         self._live = engine.handle
         self._cursor = cursor
-        self._number = number  # 0 once closed, so that every key appears to have been written
+        # The view's number. It becomes 0 when the view is closed, so that `get` treats every key as written since the
+        # view was taken.
+        self._number = number
         self._writes = recent_writes
-        self._on_close = on_close  # called once, with the number
-        self._lock = threading.Lock()  # for the cursor and the two fields below
-        self._position: bytes | None = None  # the key at which a batch has left the cursor
-        self._gaps: dict[bytes | None, bytes] = {}  # stop -> start of ranges that have no keys; the last used last
+        # This callback is called once, with the view's number, when the view is closed.
+        self._on_close = on_close
+        # This lock protects `_cursor`, `_position` and `_gaps`.
+        self._lock = threading.Lock()
+        # The key at which the last batch has left the cursor, or None if the position is unknown.
+        self._position: bytes | None = None
+        # This maps the end of each known empty key range to its start. The most recently used range comes last.
+        self._gaps: dict[bytes | None, bytes] = {}
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None.
@@ -78,7 +86,8 @@ class StateView:
                 value = self._live.get(key, verify_checksums=True)
                 if value is None:
                     value = confirm_miss(self._live, key)
-                # Ask after the read, because a write may overtake it. The second test only spares most keys the call.
+                # Check for a write to the key only after the live read, because a write may happen during the read. The
+                # test of the hash is only a shortcut that avoids calling `may_have` for most keys.
                 if (
                     number <= writes.written_view
                     and (
@@ -103,7 +112,7 @@ class StateView:
         A `stop` of None is unbounded.
         """
         last_key = None
-        # Batches grow, because many callers want few pairs.
+        # The batch size starts at 1 and doubles, because many callers want only a few pairs.
         size = 1
         unpaused = 0
         has_more = True
@@ -112,7 +121,8 @@ class StateView:
             try:
                 has_more = self._read_batch(pairs, size, start, stop, last_key, reverse)
             except CorruptRecord:
-                yield from pairs  # the caller may not want more than these
+                # First yield the pairs that precede the damage, because the caller may not need any more.
+                yield from pairs
                 raise
             yield from pairs
             if has_more:
@@ -123,7 +133,7 @@ class StateView:
                     time.sleep(PAUSE_S)
 
     def close(self) -> None:
-        """Release the view. Repeated calls do nothing, and reads raise `RuntimeError`."""
+        """Release the view. Repeated calls do nothing, and later reads raise `RuntimeError`."""
         with self._lock:
             number, self._number = self._number, 0
             if number:
@@ -131,7 +141,8 @@ class StateView:
         if number:
             self._on_close(number)
 
-    __del__ = close  # several readers may share a view
+    # Garbage collection also closes the view, because several readers may share one view.
+    __del__ = close
 
     def _get_with_cursor(self, key: bytes) -> bytes | None:
         cursor = self._cursor
@@ -161,14 +172,18 @@ class StateView:
         last_key: bytes | None,
         reverse: bool,
     ) -> bool:
-        """Add the next `size` pairs after `last_key` to `pairs`, or fewer large ones. Return False at the end."""
+        """Append up to `size` pairs that follow `last_key` to `pairs`. Return False if the end of the range is reached.
+
+        The batch ends early once it exceeds `READ_BATCH_BYTES`.
+        """
         cursor = self._cursor
         key = last_key or start
         bytes_left = READ_BATCH_BYTES
         step = cursor.prev if reverse else cursor.next
         get_key = cursor.key
         get_value = cursor.value
-        # No key of the range can follow this one, and a further step might pass a million deleted keys.
+        # If `stop` is a key plus a zero byte, that key is the last possible one in the range. The scan ends there,
+        # because a further step might have to skip a million deleted keys.
         final_key = stop[:-1] if stop and not reverse and stop.endswith(b"\0") else None
         with self._lock:
             try:

@@ -1,4 +1,4 @@
-"""Gives each data directory the random id of its store, and detects when the directory has been copied.
+"""Gives each data directory (a *store*) a random id, and detects when the directory has been copied.
 
 A copy lacks the votes and log entries that the original wrote later. Other nodes must not mistake the copy for the
 original, so the two must not share an id.
@@ -16,8 +16,9 @@ The identity file holds a JSON object. Older raftkv versions write and read only
     "inodes"    the inode numbers of the same files; zeros on Linux, where no program can set a birth time
     "crc32c"    the checksum of the other fields
 
-The *spare* is a second file with the same content. If the identity file is damaged or gone, the spare says which store
-this was. The store then counts as a copy of that one, because nothing proves any more that it is the original.
+The *spare* is a second file with the same content. If the identity file is damaged or gone, the id is read from the
+spare. The store then counts as a copy of the store with that id, because nothing proves any more that it is the
+original.
 
 Nothing here reveals that a whole disk was rolled back to a volume or VM snapshot. Only the other nodes can detect that,
 if they remember which log entries this store has acknowledged.
@@ -45,8 +46,10 @@ FILE_NAME = "store"  # the identity file
 SPARE_NAME = "store.spare"
 _OLD_FIELDS = {"store", "origins", "born"}
 
-_AT_FDCWD = -100  # makes statx(2) resolve a relative path from the working directory
-_STATX_BTIME = 0x800  # the birth time bit in the request and result masks of statx(2)
+# This value makes statx(2) resolve a relative path from the working directory.
+_AT_FDCWD = -100
+# The birth time bit in the request and result masks of statx(2).
+_STATX_BTIME = 0x800
 _STATX_BYTES = 256
 _BTIME = struct.Struct("=qI")  # seconds, nanoseconds
 _BTIME_OFFSET = 80  # in struct statx
@@ -54,9 +57,10 @@ _BTIME_OFFSET = 80  # in struct statx
 
 @dataclass(frozen=True, slots=True)
 class ClaimedIdentity:
-    """The result of the function `claim`."""
+    """The identity that `claim` has read from a data directory or assigned to it."""
 
-    store: Store  # a `Store` holds only the id and the origins
+    store: Store
+    """The id of the data directory, and its earlier ids."""
     copied: bool
     """Whether the store was found to be a copy and was given a new id."""
     repaired: str | None = None
@@ -68,7 +72,8 @@ class _Saved:
     """The content of an identity file."""
 
     store: Store
-    traits: list[int]  # as from `_traits`
+    # The birth times and inode numbers of the identity file and the watermark, as `_traits` returns them.
+    traits: list[int]
 
 
 def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedIdentity:
@@ -83,11 +88,11 @@ def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedI
         new: whether the log has just been created. If so, an existing identity file is outdated and is replaced.
         batch: the number of the last batch that the log had when it was opened.
     Raises:
-        StoreDamaged: the store has had an identity, but neither file can tell it.
+        StoreDamaged: the store has had an identity, but the identity file and the spare are both missing or damaged.
     """
     path = data_dir / FILE_NAME
     spare_path = data_dir / SPARE_NAME
-    # A restored store has no identity yet, and neither has one from the first raftkv version.
+    # A restored data directory has no identity yet, and neither has a directory from the first raftkv version.
     if new or not (path.exists() or spare_path.exists() or marked_batches(data_dir)):
         return ClaimedIdentity(_write(data_dir, watermark, Store(_new_id())), copied=False)
     saved = _read(path)
@@ -100,7 +105,9 @@ def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedI
     if _is_copy(data_dir, watermark, saved, batch):
         return ClaimedIdentity(assign_new_id(data_dir, watermark, saved.store), copied=True)
     is_spare_damaged = spare is None and spare_path.exists()
-    if saved != spare:  # an older version has written the identity file, or a crash came between the two writes
+    # The two files differ if an older version of raftkv has written only the identity file, or after a crash between
+    # the two writes.
+    if saved != spare:
         _write(data_dir, watermark, saved.store)
     return ClaimedIdentity(saved.store, copied=False, repaired=f"{spare_path}: rebuilt" if is_spare_damaged else None)
 
@@ -119,7 +126,8 @@ def _is_copy(data_dir: Path, watermark: Path, saved: _Saved, batch: int) -> bool
 
 def assign_new_id(data_dir: Path, watermark: Path, store: Store) -> Store:
     """Durably give a store a new id. Use this if the store is a copy or has lost acknowledged writes."""
-    return _write(data_dir, watermark, store.renewed(_new_id()))  # `renewed` adds the old id to the origins
+    # `renewed` adds the old id to the origins.
+    return _write(data_dir, watermark, store.renewed(_new_id()))
 
 
 def _new_id() -> StoreId:
@@ -127,9 +135,13 @@ def _new_id() -> StoreId:
 
 
 def _traits(path: Path, watermark: Path) -> list[int]:
-    """Return what a copy of the two files would not share: birth times, then inode numbers. 0 is unknown."""
+    """Return the birth times and then the inode numbers of the two files. A value of 0 means unknown.
+
+    These values change when the files are copied.
+    """
     files = (path, watermark)
-    # Tools on macOS preserve birth times. On Linux, some file systems renumber their inodes at every mount.
+    # Inode numbers are needed on macOS, where copy tools preserve birth times. They are not used on Linux, where some
+    # file systems renumber their inodes at every mount.
     inodes = (file.stat().st_ino if sys.platform != "linux" and file.exists() else 0 for file in files)
     return [*map(birth_time_ns, files), *inodes]
 
@@ -171,7 +183,8 @@ def _write(data_dir: Path, watermark: Path, store: Store) -> Store:
             json.dump(fields | {"crc32c": _checksum(fields)}, file)
             file.flush()
             sync_descriptor(file.fileno())
-        temp_path.rename(target)  # renaming preserves the birth time and the inode
+        # Renaming preserves the birth time and the inode.
+        temp_path.rename(target)
         sync_directory(data_dir)
     return store
 

@@ -73,7 +73,7 @@ class Survivor:
         return next(iter(self._state_names()), None)
 
     def open_log(self, scratch: Path, *, require_complete: bool) -> LogStore:
-        """Copy the log, and verify the copy.
+        """Copy the Raft log to `scratch`, and open and verify the copy.
 
         Args:
             scratch: a directory for the copy; must not exist.
@@ -95,7 +95,9 @@ class Survivor:
                 if (torn_write := find_torn_write(copy)) and torn_write.fault:
                     torn_write.cut()
             except StoreDamaged:
-                _read_identity(copy)  # LevelDB rejects the copy, or keeps only the records before the damage
+                # Let LevelDB open the damaged copy. It either rejects the copy, or keeps only the records before the
+                # damage.
+                _read_identity(copy)
                 if require_complete:
                     raise
             identity = _read_identity(copy)
@@ -138,7 +140,9 @@ def lock_survivor(path: Path) -> Iterator[Survivor]:
         raise StoreForeign(path, problem, "specify the directory that the node used as --data-dir")
     try:
         lock = (log / "LOCK").open("rb")
-    except FileNotFoundError:  # the user's own copy may lack the file; a running node would have created it
+    except FileNotFoundError:
+        # A copy that the user has made may lack the file LOCK. No node is running then, because it would have created
+        # the file.
         yield Survivor(path)
         return
     with lock:
@@ -157,11 +161,11 @@ def errors_naming_original(copy: Path, original: Path) -> Iterator[None]:
     def with_original_path(text: str) -> str:
         return text.replace(str(copy), str(original))
 
-    # Each error has a `fault`, the text that describes the problem.
     try:
         yield
     except StoreUnusable as error:
-        if isinstance(error.__cause__, leveldb.IOError):  # writing the copy failed; this is not corruption
+        if isinstance(error.__cause__, leveldb.IOError):
+            # Writing the copy has failed, which does not mean that the original is corrupt.
             raise OSError(f"{copy.parent}: cannot be written: {error_text(error.__cause__)}") from error
         advice = error.advice if isinstance(error, StoreFormatUnknown) else RECOVERY_ADVICE
         raise type(error)(Path(with_original_path(str(error.path))), with_original_path(error.fault), advice) from error

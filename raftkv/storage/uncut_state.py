@@ -1,7 +1,8 @@
-"""A copy of the state from before its write-ahead log was cut at a gap.
+"""Keeps a copy of the state machine's database from before a repair truncated its write-ahead log at a gap.
 
-After a power cut, the Raft log has every write that follows the gap. After damage it may not, and on a single node the
-discarded records are then the only copy. Which of the two it is shows only once the state is open.
+If a power cut has caused the gap, the Raft log has every write that follows the gap. If damage has caused it, the Raft
+log may lack these writes, and on a single node the discarded records are then the only copy. The node can tell the two
+cases apart only after it has opened the state.
 """
 
 from __future__ import annotations
@@ -20,18 +21,22 @@ from raftkv.storage.leveldb.folders import copy_database, database_files, move_d
 
 
 def exists(data_dir: Path) -> bool:
-    """Return whether there is a whole copy. Its file CURRENT arrives last and goes first."""
+    """Return whether `uncut-state/` holds a complete copy. The file CURRENT is added last and deleted first."""
     return not (data_dir / UNCUT_NAME).is_symlink() and is_plain_file(data_dir / UNCUT_NAME / "CURRENT")
 
 
 def save(state: Path) -> None:
-    """Copy the closed database `state`, unless an earlier copy is still there or the node would lack room to start."""
+    """Copy the closed database `state` to `uncut-state/`.
+
+    No copy is kept if an earlier copy still exists, or if too little disk space would remain for the node to start.
+    """
     data_dir = state.parent
     if exists(data_dir) or (data_dir / UNCUT_NAME).is_symlink():
         return
     unfinished = data_dir / COPY_NAME
     remove_folder(data_dir / UNCUT_NAME, DATABASE)
-    with contextlib.suppress(OSError):  # a node must start after a power cut, also on a full disk
+    # A failed copy is ignored, because a node must start after a power cut even if its disk is full.
+    with contextlib.suppress(OSError):
         make_scratch_folder(unfinished, COPY)
         copy_database(state, unfinished)
         for file in database_files(unfinished):
@@ -46,7 +51,7 @@ def save(state: Path) -> None:
 
 
 def drop(data_dir: Path) -> None:
-    """Delete the copy. Call this once the Raft log is known to hold every write that the state lacks."""
+    """Delete `uncut-state/`. Call this once the Raft log is known to hold every write that the state lacks."""
     with contextlib.suppress(OSError):
         if exists(data_dir):
             (data_dir / UNCUT_NAME / "CURRENT").unlink()

@@ -29,10 +29,12 @@ from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged, StoreForeign, SyncFailed
 from raftkv.storage.leveldb.bad_sectors import is_unreadable
 
-_SLOT = struct.Struct(">8sQQQ")  # without the checksum, which follows
+# The layout of a slot, without the checksum that follows it.
+_SLOT = struct.Struct(">8sQQQ")
 _CHECKSUM = struct.Struct(">I")
 _MAGIC = b"rkvWMRK1"
-_SLOT_SPACING = 4096  # the largest common disk sector size
+# The slots are this far apart, because it is the largest common disk sector size.
+_SLOT_SPACING = 4096
 _FILE_BYTES = 2 * _SLOT_SPACING
 
 
@@ -51,7 +53,8 @@ class Watermark:
     def create(cls, path: Path, cluster_id: int, node_id: int) -> Watermark:
         """Atomically create or replace the file, with batch number 0. The caller syncs the directory."""
         temp_path = path.with_name(f"{path.name}.tmp")
-        temp_path.unlink(missing_ok=True)  # it may be a link, which must not be followed
+        # An existing file with this name may be a symbolic link, which must not be followed.
+        temp_path.unlink(missing_ok=True)
         descriptor = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o640)
         try:
             os.pwrite(descriptor, bytes(_FILE_BYTES), 0)
@@ -70,7 +73,7 @@ class Watermark:
 
         Raises:
             FileNotFoundError: there is no such file.
-            StoreDamaged: neither slot is valid, or one lies in a bad sector, where writing it would fail too.
+            StoreDamaged: neither slot is valid, or a slot lies in a bad sector, where a write would fail too.
             StoreForeign: the file belongs to another node.
         """
         with _reporting_bad_sectors(path):
@@ -83,7 +86,8 @@ class Watermark:
                     "neither of its two records is readable, so the log beside it cannot be verified as complete",
                     DAMAGED_STORE_ADVICE,
                 )
-            cluster, node, batch = max(slots, key=lambda slot: slot[2])  # the slot with the higher batch number
+            # Use the slot with the higher batch number.
+            cluster, node, batch = max(slots, key=lambda slot: slot[2])
             if (cluster, node) != (cluster_id, node_id):
                 raise StoreForeign(
                     path,
