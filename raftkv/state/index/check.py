@@ -1,4 +1,4 @@
-"""Compares the index of live keys with the store, as a part of the scrub."""
+"""Compares the in-memory index of live keys with the database, as a part of the periodic check of all data (scrub)."""
 
 from __future__ import annotations
 
@@ -14,11 +14,16 @@ from raftkv.state.store import ReadableStore
 
 
 def agrees_with_store(index: LiveIndex, source: ReadableStore, step_cost: int) -> Generator[None, None, bool]:
-    """Return whether a snapshot of the index matches a view of the same moment. Yields after about `step_cost` keys."""
+    """Return whether a snapshot of the index matches `source`, a view of the database at the same moment.
+
+    The generator yields after about every `step_cost` keys, so that other work can run.
+    """
     cost = 0
     for piece, start, stop in index.parts(b"", None):
         if piece.count is None:
-            break  # the last piece, of which nothing is known
+            # Only the last piece of the index can lack a count. Its keys have never been loaded, so there is nothing to
+            # compare.
+            break
         count = 0
         unmatched = Counter("" if isinstance(piece, Page) else piece.fingerprints)
         for count, (key, key_meta) in enumerate(stored_pairs(source, start, stop), 1):

@@ -1,4 +1,4 @@
-"""Keys as they appear in a response, kept so that the next list of them only has to join bytes."""
+"""A cache of keys and values, encoded as in a response, so that a repeated range read only has to join bytes."""
 
 from __future__ import annotations
 
@@ -7,22 +7,30 @@ from typing import Final
 from raftkv.state.keys import KEY_META
 
 KVS_TAG: Final = b"\x12"
-"""Begins each encoded key. It is that of `RangeResponse.kvs`."""
+"""The protobuf tag of the field `RangeResponse.kvs`. Each result of `encode_key` begins with it."""
 ENCODED_BYTES_MAX: Final = 64 << 10
-"""A larger key is not kept: copying its value costs more than finding it."""
-_OVERHEAD_BYTES: Final = 180  # the object, the metadata and their place in the dict
+"""The maximum size of a cached key with its value. For a larger one, copying the value costs more than finding it, so
+the cache would save little.
+"""
+# The memory that each cached key needs besides its encoded bytes: the `bytes` object, the metadata and the dict entry.
+_OVERHEAD_BYTES: Final = 180
 _REFUSALS_BEFORE_RENEWAL: Final = 4
-_LAST: Final = [bytes((bits,)) for bits in range(0x80)]  # seven bits of a varint, as its last byte or before others
+# The byte for each group of seven bits in a varint. `_LAST` is for the last byte, and `_MORE` for any earlier byte.
+_LAST: Final = [bytes((bits,)) for bits in range(0x80)]
 _MORE: Final = [bytes((bits | 0x80,)) for bits in range(0x80)]
 
 
 class EncodedKeys:
-    """Encoded keys by their metadata, which names one version of one key, so that an entry never becomes wrong.
+    """A cache of encoded keys and values, looked up by the key's metadata.
 
-    When it is full, it keeps what it has. Evicting the oldest entry would leave a repeated list that is a little too
-    long without any hit. It begins anew once it has refused several times its size.
+    The metadata identifies one version of one key, so an entry never becomes wrong.
 
-    Threads add keys too. Each change of the dict is one operation, so a race can only miscount the size of one key.
+    When the cache is full, it refuses new entries and evicts nothing. If it evicted the oldest entry, a repeated range
+    read that is slightly larger than the cache would never get a hit. `renew` clears the cache once it has refused
+    several times its own size.
+
+    Other threads add keys too. Each change of the dict is one operation, so a race can only miscount the size of one
+    key.
     """
 
     def __init__(self, bytes_max: int) -> None:
@@ -32,7 +40,7 @@ class EncodedKeys:
         self._refused_bytes = 0
 
     def add(self, key_meta: bytes, encoded: bytes) -> None:
-        """Keep a result of `encode_key`, if there is room."""
+        """Cache a result of `encode_key`, unless it is too large or the cache is full."""
         if len(encoded) > ENCODED_BYTES_MAX:
             return
         size = len(encoded) + _OVERHEAD_BYTES
@@ -43,12 +51,12 @@ class EncodedKeys:
             self.size_bytes += size
 
     def discard(self, key_meta: bytes | None) -> None:
-        """Forget a version that is no longer current."""
+        """Remove the cached version of a key that has this metadata, because that version is no longer current."""
         if encoded := self.by_meta.pop(key_meta, None):
             self.size_bytes -= len(encoded) + _OVERHEAD_BYTES
 
     def renew(self) -> None:
-        """Make room for what is being listed now, if much has been refused."""
+        """Clear the cache if it has refused several times its own size, so that it can take new keys again."""
         if self._refused_bytes > _REFUSALS_BEFORE_RENEWAL * self._bytes_max:
             self.by_meta = {}
             self.size_bytes = 0
@@ -56,11 +64,12 @@ class EncodedKeys:
 
 
 def encode_key(key: bytes, key_meta: bytes, value: bytes) -> bytes:
-    """Return one element of `RangeResponse.kvs`. This takes a quarter of the time that protobuf needs."""
+    """Encode a key and its value as one element of `RangeResponse.kvs`, four times as fast as protobuf would."""
     mod_revision, _, create_revision, version, lease = KEY_META.unpack(key_meta)
     modified = varint(mod_revision)
     created = modified if create_revision == mod_revision else varint(create_revision)
-    # The tags are those of key, create_revision, mod_revision, version, value and lease.
+    # The literal bytes here and below are the protobuf tags of key, create_revision, mod_revision, version, value and
+    # lease.
     head = b"\x0a%b%b\x10%b\x18%b\x20%b" % (varint(len(key)), key, created, modified, varint(version))
     if value:
         head += b"\x2a" + varint(len(value))

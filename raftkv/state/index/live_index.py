@@ -1,8 +1,8 @@
 """`LiveIndex`: the live keys with their metadata, in key order, within a limit on memory.
 
-The index is a sorted list of pages (`pages`). Beyond the limit, the pages that were not used lately shrink to
-summaries, and their keys are read from the store. A summary that reads keep asking for becomes a page again by a
-`Load`. At the start, one summary stands for all keys.
+The index is a sorted list of *pieces*, which are pages or summaries (see `pages`). Beyond the limit, the pages that
+were not used lately shrink to summaries, and their keys are read from the store. If reads keep asking for the keys of a
+summary, a `Load` turns it into pages again. At the start, one summary stands for all keys.
 
 The state machine changes the index as it applies commands, so the index is ahead of the store during a batch. The
 methods that may need the store take a `source`, which must show the same moment as the index.
@@ -27,11 +27,16 @@ BYTES_DEFAULT: Final = 64 << 20
 PAGE_KEYS_MAX = 256
 PAGE_BYTES_MAX = 256 << 10
 MISSES_BEFORE_LOAD = 4
-"""A load costs about as much as a read of the same keys, so one pass over all keys must not cause any."""
+"""The number of range reads that must go to the database for a summary's keys before these keys are loaded into memory.
+A load costs about as much as a read of the same keys, so a single pass over all keys must not trigger any load.
+"""
 LOAD_KEYS_MAX = 4096
 LOAD_BYTES_MAX: Final = 1 << 20
-_SUMMARY_PAGES_MAX: Final = 4  # a summary that has grown to this many pages is loaded, which splits it
-_FINGERPRINTS_MAX: Final = 4096  # more would match too many keys
+# A summary that has grown beyond the keys of this many pages is loaded into memory, which splits it into pages.
+_SUMMARY_PAGES_MAX: Final = 4
+# The most keys for which a summary keeps fingerprints. With more, too many absent keys would match a fingerprint by
+# chance.
+_FINGERPRINTS_MAX: Final = 4096
 
 _Piece = TypeVar("_Piece", Page, Summary)
 _count_of = attrgetter("count")
@@ -43,19 +48,27 @@ def stored_pairs(source: ReadableStore, start: bytes, stop: bytes | None) -> Ite
 
 
 class Load:
-    """Reads the first keys of a summary, while the index goes on changing."""
+    """A job that reads the first keys of a `Summary` from the database, so that the index can hold them in memory.
+
+    The index may go on changing while the keys are read.
+    """
 
     def __init__(self, start: bytes, stop: bytes | None) -> None:
         self.start = start
         self.stop = stop
         self.found: dict[bytes, bytes | None] = {}
         self.next_key: bytes | None = None
-        """The first key that `read` has left out, if any."""
+        """The first key that `read` has left out because it reached its size limit, or None if it has read all keys."""
         self.changes: dict[bytes, bytes | None] = {}
-        """What the index has been told since the load began."""
+        """The keys that have changed since the load began, with their new metadata. None means that the key was
+        deleted.
+        """
 
     def read(self, source: ReadableStore) -> None:
-        """Read the store as it was when the load began. Any thread may do this."""
+        """Read the keys to load from `source`, which must show the database as it was when the load began.
+
+        Any thread may call this.
+        """
         bytes_left = LOAD_BYTES_MAX
         for key, key_meta in stored_pairs(source, self.start, self.stop):
             if bytes_left <= 0 or len(self.found) >= LOAD_KEYS_MAX:
@@ -66,36 +79,49 @@ class Load:
 
 
 class LiveIndex:
-    """The index of one state machine, or a snapshot of it. A new one has no key in memory, but answers all the same."""
+    """The in-memory index of a state machine's live keys, or a snapshot of that index.
+
+    A new index has no keys in memory. It still gives correct results, because it then reads the database.
+    """
 
     def __init__(self, bytes_max: int = 0) -> None:
         self.bytes_max = bytes_max
         self.encoded = EncodedKeys(bytes_max // 4)
         self.pasts = Pasts(bytes_max // 16)
-        self._owner = object()  # of the pieces that no snapshot shares
+        # This token marks the pieces that no snapshot shares, and that this index may therefore change in place.
+        self._owner = object()
         self._pieces: list[Page | Summary] = [Summary(b"", None, None, self._owner)]
-        self._firsts = [b""]  # the `first` of each piece, for `bisect`
-        self._shares_lists = False  # whether a snapshot has these two lists too
+        # The `first` key of each piece, for `bisect`.
+        self._firsts = [b""]
+        # Whether a snapshot shares the lists `_pieces` and `_firsts`, so that they must be copied before a change.
+        self._shares_lists = False
         self._page_bytes = 0
         self._summary_bytes = self._pieces[0].size_bytes
-        self._hand = 0  # the position of the next piece that `trim` looks at
-        self._counted_keys = 0  # of all pieces, when the hand last came round
-        self._wanted: dict[bytes, None] = {b"": None}  # keys of the summaries to load; snapshots add to it too
+        # The position in `_pieces` of the next piece that `trim` considers for eviction.
+        self._hand = 0
+        # The number of keys in all pieces when `_hand` last wrapped around to the first piece.
+        self._counted_keys = 0
+        # The `first` keys of the summaries that should be loaded into memory. Snapshots share this dict, and add to it
+        # too.
+        self._wanted: dict[bytes, None] = {b"": None}
         self._load: Load | None = None
-        self._undo: list[tuple[bytes, bytes | None, bytes | None]] | None = None  # the batch's calls of `set`, reversed
+        # For each call of `set` in the running batch, the arguments that undo it. This is None while no calls are being
+        # recorded.
+        self._undo: list[tuple[bytes, bytes | None, bytes | None]] | None = None
         self._before_batch: LiveIndex | None = None
 
     @property
     def size_bytes(self) -> int:
-        """The memory in use, without what only snapshots still hold."""
+        """The bytes of memory that the index uses, not counting old data that only snapshots still hold."""
         return self._page_bytes + self._summary_bytes + self.encoded.size_bytes + self.pasts.size_bytes
 
     @property
     def keys_in_memory(self) -> int:
-        """How many keys can be listed without the store."""
+        """The number of keys that are in memory, and so can be listed without reading the database."""
         return sum([piece.count for piece in self._pieces if type(piece) is Page])
 
-    # Reading. A generator finds its place by key after each step, because pages may come and go in between.
+    # Reading. After each step, a generator finds its place again by key, because pages may be added or removed between
+    # steps.
 
     def get(self, source: ReadableStore, key: bytes) -> bytes | None:
         """Return the metadata of a key, or None if it does not exist."""
@@ -109,7 +135,7 @@ class LiveIndex:
         return source.get(LIVE_KEY_PREFIX + key)
 
     def parts(self, start: bytes, stop: bytes | None) -> Iterator[tuple[Page | Summary, bytes, bytes | None]]:
-        """Yield each piece that overlaps [start, stop), with the bounds of the overlap."""
+        """Yield each page or summary that overlaps [start, stop), together with the start and stop of the overlap."""
         while stop is None or start < stop:
             following = bisect_right(self._firsts, start)
             piece = self._pieces[following - 1]
@@ -123,10 +149,11 @@ class LiveIndex:
     def scan(
         self, source: ReadableStore, start: bytes, stop: bytes | None, keys_per_cost: int = 1
     ) -> Iterator[tuple[list[Pair], int]]:
-        """Yield the pairs of [start, stop) in steps, each with its cost.
+        """Yield the (key, metadata) pairs of [start, stop) in steps. Each step is a list of pairs and its cost.
 
         Args:
-            keys_per_cost: for keys in memory. Raise it only if the caller runs no Python code for each key.
+            keys_per_cost: the number of in-memory keys that count as one unit of cost. Raise it only if the caller runs
+                no Python code for each key.
         """
         for piece, low_key, high_key in self.parts(start, stop):
             if isinstance(piece, Page):
@@ -154,12 +181,16 @@ class LiveIndex:
         return True
 
     def count(self, source: ReadableStore, start: bytes, stop: bytes | None) -> Steps[int]:
-        """Count the keys of [start, stop). Only the pieces at its two ends have to be read."""
+        """Count the keys of [start, stop).
+
+        Pages and summaries know their number of keys, so only those at the two ends of the range have to be read.
+        """
         total = 0
         low = bisect_left(self._firsts, start)
         high = len(self._firsts) if stop is None else bisect_right(self._firsts, stop) - 1
         counts = list(map(_count_of, self._pieces[low:high]))
-        if counts and counts[-1] is None:  # only the last piece can be without a count
+        # Only the last piece of the index can have an unknown number of keys.
+        if counts and counts[-1] is None:
             counts.pop()
             high -= 1
         ends = [(start, stop)]
@@ -180,14 +211,18 @@ class LiveIndex:
         return total
 
     def count_at_least(self, start: bytes, stop: bytes | None) -> int:
-        """Return a lower bound of `count` without reading anything."""
+        """Return a lower bound for the number of keys in [start, stop), without reading the database."""
         high = len(self._firsts) if stop is None else bisect_right(self._firsts, stop) - 1
         return sum(filter(None, map(_count_of, self._pieces[bisect_left(self._firsts, start) : high])))
 
     def by_creation(
         self, start: bytes, stop: bytes | None, oldest: int, newest: int, limit: int, *, descending: bool
     ) -> Steps[list[bytes] | None]:
-        """Return the keys that `Page.by_creation` describes, in order. Return None if some are not in memory."""
+        """Return the first `limit` keys of [start, stop), sorted by create revision.
+
+        Only keys with a create revision from `oldest` to `newest` count. Return None if a part of the range is not in
+        memory.
+        """
         best: list[tuple[int, bytes]] = []
         for piece, low_key, high_key in self.parts(start, stop):
             if not isinstance(piece, Page):
@@ -197,13 +232,18 @@ class LiveIndex:
             if found:
                 best += [(-revision, key) for revision, key in found] if descending else found
                 best = sorted(best)[:limit]
-                if len(best) == limit:  # later pages need to offer only better keys
+                if len(best) == limit:
+                    # Narrow the range of create revisions, so that later pages return only keys that sort before the
+                    # last key in `best`.
                     oldest, newest = (1 - best[-1][0], newest) if descending else (oldest, best[-1][0] - 1)
             yield cost
         return [key for _, key in best]
 
     def last(self, start: bytes, stop: bytes | None, limit: int) -> list[Pair] | None:
-        """Return the last `limit` pairs of [start, stop), descending. Return None if they are not in memory."""
+        """Return the last `limit` keys of [start, stop) with their metadata, in descending order.
+
+        Return None if they are not all in memory.
+        """
         pairs: list[Pair] = []
         position = len(self._firsts) if stop is None else bisect_left(self._firsts, stop)
         while position and len(pairs) < limit:
@@ -226,7 +266,10 @@ class LiveIndex:
     # Snapshots
 
     def snapshot(self) -> LiveIndex:
-        """Return the index as it is now, for any thread. This costs the next change of each page a copy."""
+        """Return a snapshot of the current index, which any thread may read.
+
+        The snapshot shares the pages with this index, so the next change of each page has to copy that page.
+        """
         self._shares_lists = True
         snapshot = copy.copy(self)
         self._owner = object()
@@ -235,11 +278,11 @@ class LiveIndex:
         return snapshot
 
     def begin_batch(self) -> None:
-        """Note the moment that `before_batch` shows."""
+        """Start recording the changes of a batch of log entries, so that `before_batch` can undo them in a snapshot."""
         self._undo = []
 
     def before_batch(self) -> LiveIndex:
-        """Return a snapshot without the changes of the running batch."""
+        """Return a snapshot of the index as it was before the batch of log entries that is being applied."""
         if self._before_batch is None:
             assert self._undo is not None, "no batch is running"
             self._before_batch = self.snapshot()
@@ -249,14 +292,14 @@ class LiveIndex:
         return self._before_batch
 
     def end_batch(self) -> None:
-        """Call this once the store has the changes of the batch."""
+        """End the running batch, and free memory if necessary. Call this once the database has the batch's changes."""
         self._undo = self._before_batch = None
         self.trim()
 
     # Changing
 
     def set(self, key: bytes, key_meta: bytes | None, old_meta: bytes | None) -> None:
-        """Replace the metadata of a key. None means that the key does not exist."""
+        """Change the metadata of a key from `old_meta` to `key_meta`. None means that the key does not exist."""
         if self._undo is not None:
             self._undo.append((key, old_meta, key_meta))
         if self._load is not None:
@@ -306,14 +349,14 @@ class LiveIndex:
         self._firsts[low:high] = [piece.first for piece in pieces]
 
     def _pages_of(self, first: bytes, pairs: list[Pair], *, is_used: bool) -> list[Page | Summary]:
-        """Return pages that have room to grow."""
+        """Split the sorted `pairs` into pages that are at most about half full, so that they can grow."""
         pages = list(pages_of(first, pairs, PAGE_KEYS_MAX // 2 + 1, PAGE_BYTES_MAX // 2, self._owner))
         for page in pages:
             page.is_used = is_used
         return [*pages]
 
     def _merge_pages(self, number: int) -> None:
-        """Join a small page with its neighbours, where two make at most half a page."""
+        """Merge the page at position `number` with a neighbour, wherever the two fill at most half a page."""
         for low in range(min(number, len(self._pieces) - 2), max(number - 2, -1), -1):
             left, right = self._pieces[low : low + 2]
             if (
@@ -348,7 +391,10 @@ class LiveIndex:
     # Memory
 
     def trim(self) -> None:
-        """Free memory until the index is within its limit. Reads add to it too, so call this now and then."""
+        """Free memory until the index is within its limit.
+
+        Reads also increase the memory use, because they fill caches, so call this regularly even without writes.
+        """
         self.encoded.renew()
         while self.size_bytes > self.bytes_max and (self._page_bytes or self._has_too_many_summaries()):
             if self._hand >= len(self._pieces):
@@ -364,17 +410,20 @@ class LiveIndex:
                 piece.is_used = False
             elif piece.count or not number:
                 self._replace(number, number + 1, [piece.summary(self._owner)])
-            else:  # the piece before it takes over its range, because empty summaries would each cost a seek
+            else:
+                # Drop an empty page instead of summarizing it, because each empty summary would cost reads a seek. The
+                # previous piece takes over the page's key range.
                 self._replace(number, number + 1, [])
 
     def _has_too_many_summaries(self) -> bool:
         return self._summary_bytes > self.bytes_max // 2 and len(self._pieces) > 2
 
     def _merge_summaries(self, number: int) -> None:
-        """Join a summary with the next one, and keep only their count.
+        """Merge the summary at position `number` with the next summary, keeping only their total number of keys.
 
-        A count that begins in a summary reads the rest of it, so none may grow far beyond the average. Unless pages lie
-        between them, some two are always small enough.
+        Counting a range that begins inside a summary has to read the rest of that summary from the database. Therefore
+        two summaries are not merged if the result would be far larger than the average piece. Unless pages lie between
+        the summaries, some pair of neighbours is always small enough.
         """
         both = [piece.count for piece in self._pieces[number : number + 2] if isinstance(piece, Summary)]
         if len(both) < 2 or both[0] is None or both[1] is None:
@@ -386,11 +435,14 @@ class LiveIndex:
 
     @property
     def wants_load(self) -> bool:
-        """Whether `begin_load` may find work."""
+        """Whether some keys may be waiting to be loaded into memory, so that `begin_load` should be called."""
         return bool(self._wanted)
 
     def begin_load(self) -> Load | None:
-        """Return the next load, if any. No batch may be running, and an earlier load is given up."""
+        """Return the next `Load` that should run to bring keys into memory, or None if there is none.
+
+        No batch of log entries may be running. Any earlier load that has not finished is abandoned.
+        """
         self._load = None
         while self._wanted and self._load is None:
             piece, start, stop = next(self.parts(self._wanted.popitem()[0], None))
@@ -399,16 +451,17 @@ class LiveIndex:
         return self._load
 
     def abandon_load(self) -> None:
-        """Give up the running load. Its keys go on being read from the store."""
+        """Abandon the running `Load`. Its keys stay out of memory, so reads continue to get them from the database."""
         self._load = None
 
     def finish_load(self, load: Load) -> None:
-        """Take the keys that `load` has read."""
+        """Replace the summary for which `load` was begun by pages with the keys that `load` has read."""
         assert load is self._load, "the load has missed changes"
         self._load = None
         piece, start, stop = next(self.parts(load.start, None))
         if not isinstance(piece, Summary) or (piece.first, stop) != (load.start, load.stop):
-            return  # the summary was merged or emptied meanwhile
+            # Discard the load, because its summary has been merged or emptied since the load began.
+            return
         end = stop if load.next_key is None else load.next_key
         changes = {key: meta for key, meta in load.changes.items() if start <= key and (end is None or key < end)}
         pairs = sorted([(key, key_meta) for key, key_meta in (load.found | changes).items() if key_meta is not None])

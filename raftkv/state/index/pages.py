@@ -1,7 +1,7 @@
-"""The pieces of the index of live keys. Each covers the keys from its `first` up to the `first` of the next one.
+"""The pieces of the index of live keys. Each piece covers the keys from its `first` up to the `first` of the next.
 
-A `Page` has its keys in memory. A `Summary` takes its place when memory is short, and leaves the keys in the store.
-An index changes only the pieces that it is the `owner` of, because snapshots share the others.
+A `Page` has its keys in memory. When memory is short, a `Summary` takes its place, and the keys are read from the
+database. An index changes only the pieces whose `owner` it is, because it shares the other pieces with snapshots.
 """
 
 from __future__ import annotations
@@ -17,10 +17,13 @@ Pair = tuple[bytes, bytes]
 """A key and its metadata."""
 
 KEY_OVERHEAD_BYTES: Final = 160
-"""The memory of a key in a page besides its own bytes: two objects, and a place in three lists and an array."""
+"""The memory that a key in a page needs besides its own bytes: two `bytes` objects, and a slot in three lists and an
+array.
+"""
 PAGE_OVERHEAD_BYTES: Final = 400
 FINGERPRINT_BYTES: Final = 2
-_SORTED_AT_ONCE: Final = 16  # so few keys are sorted faster than they are found in the order of the whole page
+# For up to this many keys, sorting them is faster than finding them in a page's list of all keys by create revision.
+_SORTED_AT_ONCE: Final = 16
 
 
 class Page:
@@ -37,7 +40,8 @@ class Page:
         self.size_bytes = PAGE_OVERHEAD_BYTES + len(first) + sum(map(len, keys)) + KEY_OVERHEAD_BYTES * len(keys)
         self.is_used = False
         """Whether the page was used since the index last looked for memory to free."""
-        # The create revisions in ascending order, and their keys. Only pages that are read in this order have them.
+        # A cache of the create revisions of the page's keys in ascending order, and of the keys in the same order. It
+        # is built only for pages that are read in this order.
         self._by_creation: tuple[array[int], list[bytes]] | None = None
 
     def copy(self, owner: object) -> Page:
@@ -48,7 +52,7 @@ class Page:
         return page
 
     def bounds(self, start: bytes, stop: bytes | None) -> tuple[int, int]:
-        """Return the positions of the keys in [start, stop)."""
+        """Return the slice bounds (low, high) of the keys in [start, stop) within `keys`."""
         low = bisect_left(self.keys, start)
         return low, self.count if stop is None else bisect_left(self.keys, stop, low)
 
@@ -80,17 +84,20 @@ class Page:
     def by_creation(
         self, start: bytes, stop: bytes | None, oldest: int, newest: int, limit: int, *, descending: bool
     ) -> tuple[list[tuple[int, bytes]], int]:
-        """Find the first `limit` keys of [start, stop) by creation, among the create revisions `oldest` to `newest`.
+        """Find the first `limit` keys of [start, stop) in the order of their create revisions.
+
+        Only keys with a create revision from `oldest` to `newest` count.
 
         Returns:
-            (create revision, key) for these keys and perhaps for more, and the cost.
+            A list of (create revision, key) for these keys and perhaps for more keys, and the cost of the search.
         """
         low, high = self.bounds(start, stop)
         if high - low <= _SORTED_AT_ONCE:
             found = zip(map(_created, self.metas[low:high]), self.keys[low:high], strict=True)
             return [each for each in found if oldest <= each[0] <= newest], 1
         cost = 1
-        if self._by_creation is None:  # any thread may do this, because a page that threads can see never changes
+        # Any thread may fill this cache, because the keys of a page that other threads can see never change.
+        if self._by_creation is None:
             order = sorted(zip(map(_created, self.metas), self.keys, strict=True))
             self._by_creation = array("q", [revision for revision, _ in order]), [key for _, key in order]
             cost += self.count // 4
@@ -98,7 +105,8 @@ class Page:
         ranks = range(bisect_left(revisions, oldest), bisect_right(revisions, newest))
         taken: list[tuple[int, bytes]] = []
         for rank in reversed(ranks) if descending else ranks:
-            # Keys of one revision are in key order in both directions, so a descending read needs them all.
+            # Keys with the same create revision are returned in ascending key order, even in a descending read. A
+            # descending read therefore has to take all keys of its last revision, even beyond `limit`.
             if len(taken) >= limit and not (descending and revisions[rank] == taken[-1][0]):
                 break
             if start <= (key := keys[rank]) and (stop is None or key < stop):
@@ -106,15 +114,16 @@ class Page:
         return taken, cost + len(taken) // 8
 
     def summary(self, owner: object) -> Summary:
-        """Return what remains of this page when its memory is needed."""
+        """Return a `Summary` with the count and fingerprints of the keys, to replace this page and save memory."""
         return Summary(self.first, self.count, "".join(map(fingerprint, self.keys)), owner)
 
 
 class Summary:
-    """Stands for keys that are only in the store.
+    """A placeholder in the index for a range of keys that are not in memory, but only in the database.
 
-    `count` is their number, or None if they have not been read since the start. `fingerprints` has one character for
-    each key, which shows for most other keys that they do not exist. It is None if even that would take too much.
+    `count` is the number of these keys, or None if they have not been read since the index was created. `fingerprints`
+    has one character of hash for each key, which shows for most absent keys that they do not exist. It is None if even
+    the fingerprints would take too much memory.
     """
 
     __slots__ = ("count", "fingerprints", "first", "misses", "owner")
@@ -125,7 +134,7 @@ class Summary:
         self.fingerprints = fingerprints
         self.owner = owner
         self.misses = 0
-        """How many range reads have gone to the store for these keys."""
+        """The number of range reads that had to read the keys of this summary from the database."""
 
     @property
     def size_bytes(self) -> int:
@@ -140,12 +149,15 @@ class Summary:
 
 
 def fingerprint(key: bytes) -> str:
-    """Return 16 bits of a key's hash. A `str` is the only sequence of such numbers that Python searches quickly."""
+    """Return 16 bits of a key's hash, as one character.
+
+    A `str` is the only sequence of 16-bit numbers that Python searches quickly.
+    """
     return chr(hash(key) & 0xFFFF)
 
 
 def pages_of(first: bytes, pairs: list[Pair], keys_max: int, bytes_max: int, owner: object) -> Iterator[Page]:
-    """Cut sorted pairs into pages, of which there is at least one. Only a page with one key exceeds `bytes_max`."""
+    """Split the sorted `pairs` into at least one page. Only a page with a single key may exceed `bytes_max`."""
     page = Page(first, [key for key, _ in pairs], [key_meta for _, key_meta in pairs], owner)
     if page.count <= 1 or (page.count <= keys_max and page.size_bytes <= bytes_max):
         yield page

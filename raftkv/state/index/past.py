@@ -1,10 +1,15 @@
-"""What the index needs besides the live keys to serve a range at a past cutoff, such as the later pages of a list.
+"""Cached results with which the index serves a range at a past revision, such as the later pages of a paginated list.
 
-There are two ways to read the past. The records after the cutoff give a `Difference` from the live keys, at the cost of
-what has changed since, anywhere. The history entries of the range give its keys directly, at the cost of all that ever
-happened there, and that leaves a `Count`. A reader tries both at once, and the next page goes on with the winner.
+A *cutoff* is a change id that names a past moment. There are two ways to read a range at a cutoff:
 
-Both are facts about a moment, so they never become wrong, and threads may share them.
+- Scan the records of all changes after the cutoff. This gives a `Difference` from the live keys. Its cost grows with
+  the number of changes since the cutoff, in any range.
+- Walk the history entries of the range. This gives the keys directly, and leaves a `Count` of them. Its cost grows with
+  all changes that the range has ever had.
+
+A reader tries both ways at once, and the read of the next page continues with the way that finished first.
+
+Both results describe a fixed moment, so they never become wrong, and threads may share them.
 """
 
 from __future__ import annotations
@@ -17,13 +22,13 @@ from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps
 from raftkv.state.store import ReadableStore
 
 KEPT_MAX: Final = 32
-"""So many lists can be paged through at the same time."""
+"""The most results that `Pasts` caches, and so the number of paginated lists that can benefit at the same time."""
 _KEY_OVERHEAD_BYTES: Final = 56
 _OVERHEAD_BYTES: Final = 400
 
 
 class Count(NamedTuple):
-    """[start, stop) had this many keys at the cutoff."""
+    """The number of keys that the range [start, stop) had at a past moment, just before the change id `cutoff`."""
 
     start: bytes
     stop: bytes | None
@@ -32,7 +37,10 @@ class Count(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """The keys of [start, stop) that exist at only one of two cutoffs. The lists are sorted, and never change."""
+    """The keys of [start, stop) that were created or deleted between the change ids `cutoff` and `until`.
+
+    Only keys that exist at exactly one of these two moments are listed. The lists are sorted, and never change.
+    """
 
     start: bytes
     stop: bytes | None
@@ -43,13 +51,16 @@ class Difference(NamedTuple):
     key_bytes: int = 0
 
     def growth(self, start: bytes) -> int:
-        """Return how many keys the range has gained from `start` on."""
+        """Return the number of created keys minus the number of deleted keys, among the keys from `start` on."""
         created = self.created
         deleted = self.deleted
         return len(created) - bisect_left(created, start) - len(deleted) + bisect_left(deleted, start)
 
     def extended(self, source: ReadableStore, until: bytes, bytes_max: int) -> Steps[Difference | None]:
-        """Return the difference up to a later cutoff, or None if it would take more than `bytes_max`."""
+        """Return a copy of this difference that also covers the changes up to the later change id `until`.
+
+        Return None if its keys would take more than `bytes_max` of memory.
+        """
         start = self.start
         stop = self.stop
         key_bytes = self.key_bytes
@@ -80,15 +91,19 @@ Past = Count | Difference
 
 
 class Pasts:
-    """What the latest reads of the past have found out."""
+    """A cache of the `Count` and `Difference` results of the latest range reads at past revisions."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.size_bytes = 0
-        self._kept: list[Past] = []  # the newest first; replaced as a whole, so threads need no lock
+        # The cached results, the newest first. The list is only ever replaced as a whole, so threads need no lock.
+        self._kept: list[Past] = []
 
     def find(self, start: bytes, stop: bytes | None, cutoff: bytes, now: bytes) -> Past | None:
-        """Return what is known about a range that includes this one, and usable by a reader at `now`."""
+        """Return a cached result for `cutoff` whose range includes `start` and ends at `stop`, or None.
+
+        A `Difference` qualifies only if it covers no changes beyond `now`, the moment that the reader sees.
+        """
         usable = (
             past
             for past in self._kept
@@ -100,7 +115,7 @@ class Pasts:
         return max(usable, key=lambda past: past.start, default=None)
 
     def keep(self, past: Past, outdated: Past | None) -> None:
-        """Add `past`, which takes the place of `outdated`."""
+        """Cache `past` in place of `outdated`, and drop the results that no longer fit within the limits."""
         kept = []
         total = 0
         for each in (past, *(each for each in self._kept[: KEPT_MAX - 1] if each is not outdated)):
