@@ -52,14 +52,16 @@ class AuthState:
         # As in etcd, the auth revision starts at 1.
         revision, enabled_at = (1, 0) if encoded_revisions is None else AUTH_REVISIONS.unpack(encoded_revisions)
         self.revision: int = revision
-        self._enabled_at: int = enabled_at  # the auth revision that turned authentication on; 0 while it is off
+        # The auth revision that turned authentication on, or 0 while authentication is off.
+        self._enabled_at: int = enabled_at
         self.enabled = bool(enabled_at)
         users = [StoredUser.FromString(value) for _, value in store.iterate(USER_PREFIX, USER_END)]
         self.users = {user.name: user for user in users}
         self.users_by_id = {user.id: user for user in users}
         roles = [pb.Role.FromString(value) for _, value in store.iterate(ROLE_PREFIX, ROLE_END)]
         self.roles = {role.name.decode(): role for role in roles}
-        self._rights: dict[int, Rights] = {}  # a cache, by user id
+        # A cache of each user's rights, by user id.
+        self._rights: dict[int, Rights] = {}
 
     def rights_of(self, identity: bytes) -> Rights | None:
         """Return the current rights of an identity, or None if the identity is no longer valid."""
@@ -95,7 +97,8 @@ class AuthState:
         if field_name is None:
             return RefusalCode.MALFORMED
         if field_name == ("enable" if self.enabled else "disable"):
-            return None  # authentication is already in the requested state
+            # Authentication is already in the requested state.
+            return None
         refusal: RefusalCode | None = getattr(self, f"_{field_name}")(overlay, getattr(change, field_name))
         if refusal is None:
             self.revision += 1
@@ -104,7 +107,10 @@ class AuthState:
         return refusal
 
     def skip_revisions(self, overlay: Overlay, count: int) -> None:
-        """Advance the auth revision, which new users' ids come from, and invalidate every login."""
+        """Advance the auth revision by `count`, and invalidate every login.
+
+        New users take their ids from the auth revision, so this also skips user ids.
+        """
         self.revision += count
         self._enabled_at = self.revision if self.enabled else 0
         overlay.set_internal_entry(AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(self.revision, self._enabled_at))
@@ -134,7 +140,8 @@ class AuthState:
         user = self.users.get(request.name)
         if user is None:
             return RefusalCode.USER_NOT_FOUND
-        if not user.password_hash:  # a user without a password is certificate-only, and must stay so
+        # A user without a password authenticates only by certificate, and must not be given a password.
+        if not user.password_hash:
             return RefusalCode.INVALID_AUTH_MANAGEMENT
         self._set_password(overlay, user, request)
         return None
@@ -152,14 +159,15 @@ class AuthState:
         if request.name not in self.users:
             return RefusalCode.USER_NOT_FOUND
         del self.users_by_id[self.users.pop(request.name).id]
-        overlay.set_internal_entry(USER_PREFIX + request.name.encode(), None)  # None deletes the database entry
+        overlay.set_internal_entry(USER_PREFIX + request.name.encode(), None)
         return None
 
     def _user_grant_role(self, overlay: Overlay, request: pb.AuthUserGrantRoleRequest) -> RefusalCode | None:
         user = self.users.get(request.user)
         if user is None:
             return RefusalCode.USER_NOT_FOUND
-        if request.role != ROOT and request.role not in self.roles:  # the root role exists implicitly
+        # The root role exists implicitly, so it need not be in `roles`.
+        if request.role != ROOT and request.role not in self.roles:
             return RefusalCode.ROLE_NOT_FOUND
         user.roles[:] = sorted({*user.roles, request.role})
         _store_user(overlay, user)

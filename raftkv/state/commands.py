@@ -50,12 +50,17 @@ CALL_LAYOUT = "<QQQB"
 """The fields of a SESSION_CALL before the payload of its command, as a `struct` format."""
 _CALL = struct.Struct(CALL_LAYOUT)
 _CALL_BYTES = _CALL.size
-IDENTITY_BYTES = 16  # an *identity* is the first two fields of an AS_USER; see `raftkv.state.auth`
+# The size of an *identity*, which consists of the first two fields of an AS_USER command. See `raftkv.state.auth`.
+IDENTITY_BYTES = 16
 _AS_USER = struct.Struct(f"{IDENTITY_BYTES}sB")
 BUMP_MIN = 1_000_000_000
-"""How far a restore raises the numbers at least. It covers a month of lost changes at 385 per second."""
+"""The least amount that a restore from a backup adds to the revision, the log index and the term. It covers a month of
+lost changes at 385 per second.
+"""
 JUMP_SIZE = 100_000_000
-"""How far a REVISION_JUMP goes. It is far below `BUMP_MIN`, so that a restore also skips the jumps since its backup."""
+"""The amount that a REVISION_JUMP command adds to the revision. It is far below `BUMP_MIN`, so that a restore also
+skips the jumps that happened after its backup was taken.
+"""
 
 
 class CommandKind(enum.IntEnum):
@@ -73,8 +78,8 @@ class CommandKind(enum.IntEnum):
     ALARM = 5
     """An `AlarmRequest`, which activates or deactivates an alarm."""
     REVISION_JUMP = 6
-    """Skips the numbers that a cluster may have used after its data directories were copied. It has no payload, and
-    only appears in the `context` field of the conf change that records the copies.
+    """Skips the revisions, session ids and auth revisions that a cluster may have used after its data directories were
+    copied. It has no payload, and only appears in the `context` field of the conf change that records the copies.
     """
     LEASE_GRANT = 8
     """A `LeaseGrantRequest` whose ID the proposing node has filled in."""
@@ -86,7 +91,8 @@ class CommandKind(enum.IntEnum):
     SESSION_OPEN = 16
     SESSION_EXPIRE = 17
     """A `SessionExpire`, proposed by the leader or by a client that closes its own session."""
-    SESSION_CALL = 19  # 18 was used for an older encoding before the first release
+    # The number 18 was used for an older encoding before the first release.
+    SESSION_CALL = 19
     """A command within a session. It is executed only once, even if it is retried. See `encode_session_call`."""
     AS_USER = 24
     """Wraps a command that is applied with the rights of a user. See `encode_as_user`."""
@@ -112,7 +118,8 @@ class Command(NamedTuple):
     `kind` is a plain int, so that an unknown kind can be decoded. The state machine then refuses the command.
     """
 
-    seq: int  # the originating node uses this number to find the waiting caller
+    # The originating node uses this number to find the waiting caller.
+    seq: int
     kind: int
     payload: bytes
 

@@ -22,12 +22,12 @@ from typing import NamedTuple
 
 from raftkv.state.keys import (
     CHANGE_ID,
-    KEY_META_BYTES,  # the size of a history entry's value
+    KEY_META_BYTES,
     NO_CHANGE_ID,
-    RECORD_HEAD,  # the struct of a record's header, which precedes the user's key
+    RECORD_HEAD,
     RECORD_HEAD_BYTES,
-    RECORD_PREFIX,  # a record's database key is this one byte plus the change id
-    TOMBSTONE,  # a flag in a record's header
+    RECORD_PREFIX,
+    TOMBSTONE,
     history_prefix,
 )
 from raftkv.state.store import KeyValueStore, KeyValueView
@@ -37,7 +37,7 @@ _STEP_BYTES_MAX = 1 << 20
 
 
 def sweep_start(unfinished_at: bytes | None, compact_revision: int) -> bytes:
-    """Return the change id at which the sweep for a new compaction starts.
+    """Return the change id at which the sweep (the deletion of compacted data) starts after a new compaction.
 
     Args:
         unfinished_at: the change id at which an unfinished sweep would continue, or None.
@@ -59,10 +59,14 @@ class SweepStep(NamedTuple):
 
 
 def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revision: int, changes_max: int) -> SweepStep:
-    """Find the obsolete data of up to `changes_max` changes, starting at the change id `start`."""
+    """Find the database entries that are obsolete after a compaction, for one step of the sweep.
+
+    The step examines up to `changes_max` changes, starting at the change id `start`.
+    """
     first_uncompacted_id = CHANGE_ID.pack(compact_revision, 0)
     deletes: list[bytes] = []
-    record_sizes: dict[bytes, int] = {}  # change id -> size, for the records read in this step
+    # The sizes of the records that this step has read, by change id.
+    record_sizes: dict[bytes, int] = {}
     changes_left = changes_max
     read_bytes = freed_bytes = 0
     next_change: bytes | None = None
@@ -78,7 +82,8 @@ def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revisio
         record_sizes[change_id] = size = len(record_key) + len(record)
         # `replaced_id` is the id of the key's previous change.
         flags, replaced_id, _, _, _, key_length, _ = RECORD_HEAD.unpack_from(record)
-        if replaced_id != NO_CHANGE_ID:  # NO_CHANGE_ID means that this change created the key
+        # A `replaced_id` of NO_CHANGE_ID means that this change created the key.
+        if replaced_id != NO_CHANGE_ID:
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
             history_key = history_prefix(key) + change_id
             deletes.append(history_key)
@@ -95,9 +100,10 @@ def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revisio
                     replaced_size = 0 if replaced_record is None else len(replaced_key) + len(replaced_record)
                     read_bytes += replaced_size
                 freed_bytes += replaced_size
-            # If both changes are in one revision, the previous sweep may have kept the replaced record but deleted the
-            # history entry. In that case, count the entry's bytes only if the entry still exists.
-            is_same_revision = replaced_id[:8] == change_id[:8]  # the first 8 bytes of an id are the revision
+            # If this change and the replaced change are in the same revision (the first 8 bytes of their ids), the
+            # previous sweep may have kept the replaced record but deleted the history entry. In that case, count the
+            # entry's bytes only if the entry still exists.
+            is_same_revision = replaced_id[:8] == change_id[:8]
             if history_exists and (not is_same_revision or view.get(history_key) is not None):
                 freed_bytes += len(history_key) + KEY_META_BYTES
         if flags & TOMBSTONE and change_id < first_uncompacted_id:

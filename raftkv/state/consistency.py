@@ -1,4 +1,4 @@
-"""Checks the entries of a state against each other, and hashes what can be read of it.
+"""Checks that the database entries of a state agree with each other, and hashes the entries that reads can see.
 
 A checksum shows that an entry is as it was written, but not that it should exist. A storage engine can also lose an
 entry or bring back a deleted one. The layout (`raftkv.state.keys`) is redundant enough to reveal that:
@@ -31,9 +31,12 @@ from raftkv.state.store import KeyValueView, StateDamaged
 Entry = tuple[bytes, bytes]
 
 DIGEST_FORMAT: Final = 1
-"""Replicas compare only digests of the same format. Raise it if equal states may get another digest."""
+"""The version of the digest that `digest_steps` computes. Replicas compare only digests of the same version. Increment
+it whenever a code change may alter the digest of the same state.
+"""
 
-_RECORD_HEAD: Final = struct.Struct(">B12s24sII")  # `RECORD_HEAD`, with the key's metadata in one field
+# The same layout as `keys.RECORD_HEAD`, but with the create revision, version and lease in one field.
+_RECORD_HEAD: Final = struct.Struct(">B12s24sII")
 _LENGTHS: Final = struct.Struct(">II")
 _NO_ANSWERS: Final = SessionAnswers(0).encode()
 _REPLICATED_SETTINGS: Final = (
@@ -44,7 +47,9 @@ _REPLICATED_SETTINGS: Final = (
     keys.QUOTA_PREFIX,
     keys.SESSION_OFFSET_KEY,
 )
-"""The rest of `m/` is a replica's own bookkeeping, or depends on the version that wrote it."""
+"""The prefixes of the database keys under `m/` that are equal on all replicas, and so are part of the digest. The other
+keys under `m/` hold a replica's own bookkeeping, or depend on the version of raftkv that wrote them.
+"""
 _UNDECODABLE: Final = "an entry cannot be decoded"
 
 
@@ -53,7 +58,7 @@ class StateInconsistent(StateDamaged):
 
 
 class _ChangeIds:
-    """A set of change ids that takes a tenth of the memory of a `set`."""
+    """A set of change ids (each a revision and a position within it) that takes a tenth of the memory of a `set`."""
 
     def __init__(self) -> None:
         self._buckets: defaultdict[int, bytearray] = defaultdict(bytearray)
@@ -64,29 +69,33 @@ class _ChangeIds:
     def __contains__(self, change_id: bytes) -> bool:
         bucket = self._buckets.get(hash(change_id) & 0x3FFF, b"")
         offset = bucket.find(change_id)
-        while offset > 0 and offset % CHANGE_ID_BYTES:  # a match across two ids
+        # Skip any match that spans two adjacent ids in the bucket.
+        while offset > 0 and offset % CHANGE_ID_BYTES:
             offset = bucket.find(change_id, offset + 1)
         return offset >= 0
 
 
 class StateCheck:
-    """One check of one state. Pass all its entries to `add` in key order, and then call `finish`."""
+    """A consistency check of one state. Pass all database entries to `add` in key order, and then call `finish`."""
 
     def __init__(self, header: StateHeader) -> None:
         if header.compact_revision < -1 or header.revision >= (1 << 64) - 1:
             raise StateDamaged(f"is damaged: revision {header.revision}, compacted at {header.compact_revision}")
         self._revision = header.revision
-        self._first_event_id = CHANGE_ID.pack(max(header.compact_revision, 0), 0)  # a watch can start here
+        # The id of the earliest change at which a watch can still start.
+        self._first_event_id = CHANGE_ID.pack(max(header.compact_revision, 0), 0)
         self._first_uncompacted_id = CHANGE_ID.pack(header.compact_revision + 1, 0)
         self._end_id = CHANGE_ID.pack(header.revision + 1, 0)
-        self._survivors = _ChangeIds()  # the referenced versions from before `_first_uncompacted_id`
-        # One side of a rule adds to its sum, and the other side subtracts from it.
+        # The ids of the changes before `_first_uncompacted_id` that a live key or a history entry still refers to.
+        self._survivors = _ChangeIds()
+        # Each of these sums checks that two kinds of database entries match. One kind adds its hashes and the other
+        # kind subtracts them, so each sum ends at 0 if the state is consistent.
         self._versions = self._replacements = self._attachments = 0
         self._uncounted_keys = 0
         self._leases: set[bytes] = set()
         self._sessions: set[bytes] = set()
         self._missing_answers: set[bytes] = set()
-        self._problem = ""  # the first one
+        self._problem = ""  # the first problem found
         self._adders = {
             b"c": self._add_live_key,
             b"e": self._add_session_entry,
@@ -97,10 +106,11 @@ class StateCheck:
         }
 
     def add(self, key: bytes, value: bytes) -> bool:
-        """Take the next entry. Return False if it is compacted, so that no read can see it."""
+        """Check the next database entry. Return False if the entry is compacted, so that no read can see it."""
         add = self._adders.get(key[:1])
         try:
-            return add is None or add(key, value)  # a later version may have left entries of another kind
+            # Accept an entry with an unknown prefix, because a later version of raftkv may have written it.
+            return add is None or add(key, value)
         except struct.error:
             self._note(_UNDECODABLE)
             return True
@@ -190,7 +200,8 @@ class StateCheck:
         return True
 
     def _add_setting(self, store_key: bytes, value: bytes) -> bool:
-        # A surplus of keys proves nothing: a key that came back and was deleted again was counted down twice.
+        # Having more live keys than the stored count is not an error. The stored count can be too low: if a storage
+        # fault brought back a deleted key, and the key was deleted again, it was subtracted twice.
         if store_key == keys.KEY_COUNT_KEY:
             revision, count = keys.REVISION_AND_COUNT.unpack(value)
             if revision == self._revision:
@@ -199,13 +210,13 @@ class StateCheck:
 
 
 def header_in(entries: Iterable[Entry]) -> StateHeader:
-    """Return the header among `entries`, or that of an empty state."""
+    """Return the `StateHeader` that is stored in `entries`, or the header of an empty state if there is none."""
     stored = next((value for key, value in entries if key == keys.STATE_KEY), None)
     return StateHeader(0, 0, 1, -1, 0) if stored is None else StateHeader.decode(stored)
 
 
 def stored_header(iterate: Callable[[bytes, bytes], Iterable[Entry]]) -> StateHeader:
-    """Like `header_in`, for a state that can be read by ranges."""
+    """Return the `StateHeader` that `iterate` reads from a database, or an empty state's header if it has none."""
     return header_in(iterate(keys.STATE_KEY, keys.STATE_KEY + b"\0"))
 
 
@@ -219,9 +230,9 @@ def readable(header: StateHeader, entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 def digest_steps(view: KeyValueView, step_cost: int) -> Generator[None, None, bytes]:
-    """Check a state, and return a digest that is the same on all sound replicas at its applied index.
+    """Check a state's consistency, and return a digest that is equal on all healthy replicas at the same applied index.
 
-    Yields after about `step_cost` small entries.
+    The generator yields after about every `step_cost` small database entries, so that other work can run.
 
     Raises:
         StateInconsistent: the entries contradict each other.
@@ -245,6 +256,8 @@ def digest_steps(view: KeyValueView, step_cost: int) -> Generator[None, None, by
 
 
 def _is_replicated(key: bytes, value: bytes) -> bool:
-    if key.startswith(keys.SESSION_DATA_PREFIX):  # a session without answers may or may not have their entry
+    if key.startswith(keys.SESSION_DATA_PREFIX):
+        # A session without stored results may or may not have a database entry for them, so the digest ignores an empty
+        # entry.
         return value != _NO_ANSWERS or not key.startswith(keys.SESSION_ANSWERS_PREFIX)
     return key.startswith(_REPLICATED_SETTINGS)

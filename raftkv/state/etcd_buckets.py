@@ -40,22 +40,26 @@ from raftkv.state.store import KeyValueStore, StateDamaged, write_all
 
 Entry = tuple[bytes, bytes]
 ReadBucket = Callable[[bytes], Iterator[Entry]]
-"""Yields the entries of a bucket in key order."""
+"""A function that takes the name of an etcd bucket, and yields the bucket's entries in key order."""
 
 STORAGE_VERSION_MAX = (3, 7)
-_REVISION = struct.Struct(">QcQ")  # revision, "_", position of the change in it
+# etcd's encoding of a revision: the revision number, "_", and the position of the change within that revision.
+_REVISION = struct.Struct(">QcQ")
 _REVISION_MAX = 1 << 62
 _COMPACT_KEYS = (b"finishedCompactRev", b"scheduledCompactRev")
 _BATCH_BYTES = 1 << 20
 _BCRYPT_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|[12][0-9]|3[01])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
-_HASH_OF_NOTHING = b"$2b$10$" + b"." * 53  # no password matches; without any hash, none could be set either
-_QUOTA_BYTES = 2 << 30  # the default of both etcd and raftkv
+# A bcrypt hash that no password matches, for imported users whose hash is invalid. A user without any hash would count
+# as certificate-only, and could never be given a password.
+_HASH_OF_NOTHING = b"$2b$10$" + b"." * 53
+# The default storage quota of both etcd and raftkv.
+_QUOTA_BYTES = 2 << 30
 _NAMES_SHOWN = 5
 
 
 @dataclass(slots=True)
 class Converted:
-    """What a conversion has found."""
+    """Statistics about the data in a conversion from or to etcd's format, and notes for the operator."""
 
     revision: int = 1
     compact_revision: int = -1
@@ -64,7 +68,7 @@ class Converted:
     users: int = 0
     roles: int = 0
     size_bytes: int = 0
-    """About how much of the new cluster's storage quota the data takes."""
+    """The approximate number of bytes that the data will count towards the new cluster's storage quota."""
     notes: list[str] = field(default_factory=list)
 
 
@@ -74,7 +78,8 @@ def summarize_etcd(read: ReadBucket) -> Converted:
     Raises:
         StateDamaged: the database is damaged, or too new.
     """
-    live_keys: set[int] = set()  # hashes, which take less memory than keys
+    # Keep only the hashes of the live keys, because they take less memory than the keys.
+    live_keys: set[int] = set()
     with _reading():
         found = _read_meta(read)
         for _, kv, is_deletion in _changes(read, found):
@@ -86,10 +91,13 @@ def summarize_etcd(read: ReadBucket) -> Converted:
 
 
 def import_etcd(read: ReadBucket, store: KeyValueStore, digest: bytes) -> Converted:
-    """Fill an empty store from an etcd database. Every revision keeps its number, and stays readable if it was.
+    """Fill the empty `store` from an etcd database.
+
+    Every revision keeps its number, and stays readable if it was readable in etcd.
 
     Args:
-        digest: the database's SHA-256. It stands in for random numbers, which would differ between the nodes.
+        digest: the SHA-256 of the etcd database. It is used instead of random numbers, which would differ between the
+            nodes.
     Raises:
         StateDamaged: the database is damaged, or too new.
     """
@@ -103,7 +111,8 @@ def import_etcd(read: ReadBucket, store: KeyValueStore, digest: bytes) -> Conver
     state_format = keys.RESTRICTED_FORMAT if found.users or found.roles else keys.STATE_FORMAT
     header = StateHeader(1, 1, found.revision, found.compact_revision, int.from_bytes(digest[-8:]), state_format)
     store.write([(keys.STATE_KEY, header.encode())], ())
-    if found.compact_revision > 0:  # etcd may have been in the middle of a compaction
+    if found.compact_revision > 0:
+        # Schedule a sweep, which deletes compacted data, because etcd may have been in the middle of a compaction.
         store.write([(keys.SWEEP_KEY, CHANGE_ID.pack(0, 0))], ())
     _note_size(found)
     return found
@@ -118,7 +127,8 @@ def _note_size(found: Converted) -> None:
 def _reading() -> Iterator[None]:
     try:
         yield
-    except (DecodeError, struct.error, ValueError) as error:  # protobuf raises the last for a number out of range
+    except (DecodeError, struct.error, ValueError) as error:
+        # Protobuf raises ValueError for a number that is out of range.
         raise StateDamaged(f"is damaged: an entry cannot be decoded ({error})") from error
 
 
@@ -139,7 +149,10 @@ def _read_meta(read: ReadBucket) -> Converted:
 
 
 def _changes(read: ReadBucket, found: Converted) -> Iterator[tuple[bytes, KeyValue, bool]]:
-    """Yield (change id, key and value, whether it is a deletion) for each change, and advance `found.revision`."""
+    """Yield (change id, `KeyValue`, whether it is a deletion) for each change in etcd's bucket `key`.
+
+    Also raise `found.revision` to the highest revision in that bucket.
+    """
     last_change = (0, 0)
     for entry_key, value in read(b"key"):
         revision, separator, position = _REVISION.unpack_from(entry_key)
@@ -149,18 +162,23 @@ def _changes(read: ReadBucket, found: Converted) -> Iterator[tuple[bytes, KeyVal
         if (
             (separator + mark not in (b"_", b"_t"))
             or not 0 < revision <= _REVISION_MAX
-            or (kv.key and (revision, position) == last_change)  # a put and a deletion would share one record
+            # A put and a deletion with the same revision and position would have to share one record.
+            or (kv.key and (revision, position) == last_change)
             or (is_put and not (0 < kv.create_revision <= kv.mod_revision == revision and kv.version > 0))
         ):
             raise StateDamaged(f"is damaged: change {position} of revision {revision} is invalid")
         found.revision = max(found.revision, revision)
-        if kv.key:  # `etcdutl snapshot restore --bump-revision` leaves an entry without a key
+        # Skip an entry without a key, such as the one that `etcdutl snapshot restore --bump-revision` leaves.
+        if kv.key:
             last_change = revision, position
             yield CHANGE_ID.pack(revision, position), kv, not is_put
 
 
 def _replay(changes: Iterable[tuple[bytes, KeyValue, bool]], store: KeyValueStore, found: Converted) -> None:
-    """Write live keys, history and records as `Overlay` does, but with etcd's revisions and versions."""
+    """Write the live keys, history entries and records for etcd's `changes` to `store`.
+
+    The layout is the one that `Overlay` writes, but the keys keep etcd's revisions and versions.
+    """
     first_after_compaction = CHANGE_ID.pack(found.compact_revision + 1, 0)
     pending: dict[bytes, bytes | None] = {}
     pending_bytes = 0
@@ -172,7 +190,8 @@ def _replay(changes: Iterable[tuple[bytes, KeyValue, bool]], store: KeyValueStor
             pending[history_key := keys.history_prefix(key) + change_id] = old_meta
             found.size_bytes += len(history_key) + len(old_meta)
         elif is_deletion and change_id >= first_after_compaction:
-            continue  # it has deleted nothing
+            # The key does not exist, so this deletion has no effect.
+            continue
         replaced_id = keys.NO_CHANGE_ID if old_meta is None else old_meta[:CHANGE_ID_BYTES]
         numbers, value = ((0, 0, 0), b"") if is_deletion else ((kv.create_revision, kv.version, kv.lease), kv.value)
         head = RECORD_HEAD.pack(keys.TOMBSTONE * is_deletion, replaced_id, *numbers, len(key), len(value))
@@ -199,7 +218,8 @@ def _attach_to_leases(live_keys: Iterable[Entry], store: KeyValueStore, found: C
         if store.get(keys.LEASE_PREFIX + lease) is not None:
             yield keys.KEYS_BY_LEASE_PREFIX + lease + live_key[1:], b""
             continue
-        # etcd keeps a key whose lease is gone. Here, every lease that a key names must exist.
+        # This key's lease no longer exists. etcd keeps such a key, but raftkv requires that every lease that a key
+        # names exists, so detach the key from the lease.
         orphan_count += 1
         orphans += [live_key[1:]][: _NAMES_SHOWN - len(orphans)]
         record_key = keys.RECORD_PREFIX + key_meta[:CHANGE_ID_BYTES]
@@ -217,7 +237,7 @@ def _leases(read: ReadBucket, found: Converted) -> Iterator[Entry]:
         if not lease.id:
             raise StateDamaged("is damaged: a lease has the id 0")
         found.leases += 1
-        # Every lease starts with its full TTL, because its holder cannot renew it during the move.
+        # Every imported lease starts with its full TTL, because its holder cannot renew it during the migration.
         ttl_ms = min(max(lease.ttl, 1), TTL_S_MAX) * 1000
         yield keys.LEASE_PREFIX + LEASE_ID.pack(lease.id), keys.LEASE_RECORD.pack(ttl_ms, 0)
 
@@ -228,7 +248,8 @@ def _auth(read: ReadBucket, found: Converted, secret: bytes) -> Iterator[Entry]:
         role = Role.FromString(value)
         role.DiscardUnknownFields()
         role_names.add(name := _text("role", role.name))
-        # etcd grants nothing for an empty key or an unknown type. Here, they would grant a lot.
+        # In etcd, a permission with an empty key or an unknown type grants nothing. In raftkv it could grant wide
+        # access, so drop it.
         valid = [perm for perm in role.keyPermission if perm.key and perm.permType in Permission.Type.values()]
         if len(valid) < len(role.keyPermission):
             role = Role(name=role.name, keyPermission=valid)
@@ -253,7 +274,7 @@ def _auth(read: ReadBucket, found: Converted, secret: bytes) -> Iterator[Entry]:
     if is_enabled and not has_root:
         raise StateDamaged("is damaged: authentication is enabled, but there is no user root with the role root")
     if found.users or found.roles:
-        # New users take their ids from the auth revision, so it must be above the ids in use.
+        # New users take their ids from the auth revision, so that revision must not be below any id in use.
         revision = min(max(int.from_bytes(auth.get(b"authRevision", b"")), 1 + found.users), _REVISION_MAX)
         yield keys.AUTH_REVISIONS_KEY, keys.AUTH_REVISIONS.pack(revision, revision if is_enabled else 0)
 
@@ -279,7 +300,7 @@ def _write_in_batches(store: KeyValueStore, entries: Iterable[Entry]) -> None:
 
 @_reading()
 def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[Entry]], None]) -> Converted:
-    """Call `add_bucket` for each of etcd's buckets, with its entries in key order.
+    """Convert a state to etcd's format: call `add_bucket` for each of etcd's buckets, with its entries in key order.
 
     Args:
         state: all entries of a state's store, in key order.
@@ -288,10 +309,12 @@ def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[En
     """
     found = Converted()
     entries = iter(state)
-    small: dict[bytes, bytes] = {}  # leases, and everything under `m/`
+    # The leases, and the metadata under the prefix `m/`. These entries are small enough to keep in memory.
+    small: dict[bytes, bytes] = {}
     session_count = 0
     for key, value in entries:
-        if key >= keys.RECORD_PREFIX:  # records come last
+        # The records of changes sort after all other database entries.
+        if key >= keys.RECORD_PREFIX:
             entries = chain([(key, value)], entries)
             break
         found.keys += key.startswith(keys.LIVE_KEY_PREFIX)
@@ -307,7 +330,8 @@ def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[En
     found.compact_revision = header.compact_revision
     add_bucket(b"key", _etcd_changes(entries, found))
     _note_size(found)
-    # With only `scheduledCompactRev`, etcd would ignore a compact revision that lies after the last change.
+    # Store the compact revision as both `finishedCompactRev` and `scheduledCompactRev`. With only the latter, etcd
+    # would ignore a compact revision that lies after the last change.
     compacted = _REVISION.pack(max(0, header.compact_revision), b"_", 0)
     add_bucket(b"meta", [(key, compacted) for key in _COMPACT_KEYS if header.compact_revision >= 0])
     leases = under(keys.LEASE_PREFIX)
@@ -334,7 +358,10 @@ def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[En
 
 
 def _etcd_changes(records: Iterable[Entry], found: Converted) -> Iterator[Entry]:
-    """Yield the entries of the bucket `key`. Compacted records that the sweep has left do no harm in etcd either."""
+    """Convert the `records` of changes to the entries of etcd's bucket `key`.
+
+    Compacted records that raftkv has not deleted yet are included, because they do no harm in etcd either.
+    """
     revision = 0
     for record_key, record in records:
         revision, position = CHANGE_ID.unpack_from(record_key, 1)
@@ -351,17 +378,23 @@ def _etcd_changes(records: Iterable[Entry], found: Converted) -> Iterator[Entry]
         found.size_bytes += len(record) + 32
         yield _REVISION.pack(revision, b"_", position) + b"t" * is_deletion, kv.SerializeToString()
     if found.revision > max(1, revision):
-        yield _REVISION.pack(found.revision, b"_", 0), b""  # as `etcdutl` records a revision without a change
+        # No stored change has the current revision, so record that revision in an empty entry, as `etcdutl` does.
+        yield _REVISION.pack(found.revision, b"_", 0), b""
 
 
 def strip_records(state: Iterable[Entry]) -> Iterator[Entry]:
-    """Yield the entries of a state, but its records without the keys and values that `export_etcd` writes."""
+    """Yield the database entries of a state, with each record of a change cut down to its header.
+
+    The keys and values that are cut off are in the etcd database that `export_etcd` writes.
+    """
     for key, value in state:
         yield key, value[: RECORD_HEAD.size] if key >= keys.RECORD_PREFIX else value
 
 
 def restore_records(stripped: Iterable[list[Entry]], read: ReadBucket) -> Iterator[list[Entry]]:
-    """Undo `strip_records` with the exported database. Yield the state in blocks of bounded size.
+    """Undo `strip_records`, and yield the complete state in blocks of bounded size.
+
+    The missing keys and values are taken from the exported etcd database, which `read` reads.
 
     Raises:
         StateDamaged: the database was not exported from this state.
@@ -400,7 +433,8 @@ def _etcd_leases(leases: list[Entry], notes: list[str]) -> Iterator[Entry]:
 
 def _etcd_role(role: Role) -> bytes:
     for permission in role.keyPermission:
-        permission.key = permission.key or b"\0"  # the first possible key; etcd grants nothing from an empty one
+        # etcd grants nothing for a range that starts at the empty key, so start at the first possible key instead.
+        permission.key = permission.key or b"\0"
     return role.SerializeToString()
 
 
@@ -412,6 +446,6 @@ def _etcd_user(user: StoredUser) -> bytes:
 
 
 def _some(names: list[bytes], count: int) -> str:
-    """List the first few of `count` names."""
+    """Format the first few `names` for a message, followed by how many more of the `count` names there are."""
     shown = ", ".join(repr(name[:80].decode(errors="backslashreplace")) for name in islice(names, _NAMES_SHOWN))
     return shown + (f" and {count - _NAMES_SHOWN} more" if count > _NAMES_SHOWN else "")

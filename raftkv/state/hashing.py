@@ -22,7 +22,8 @@ from hashlib import blake2b
 from raftkv.state.mvcc import Reader
 from raftkv.state.results import HashKVResult, RefusalCode, Refused
 
-_CHAIN_HEADER = struct.Struct(">QQQ")  # rolling hash before the entry, index and term of the entry
+# The rolling hash before a log entry, and the index and term of that entry.
+_CHAIN_HEADER = struct.Struct(">QQQ")
 _LENGTH = struct.Struct(">I")
 
 
@@ -56,7 +57,7 @@ class RecentHashes:
 
 
 class EntryHash:
-    """Computes the rolling hash (64 bits) after an entry, from the one before and the entry's encoded changes."""
+    """Computes the 64-bit rolling hash after a log entry, from the previous hash and the entry's encoded changes."""
 
     __slots__ = ("_digest",)
 
@@ -107,9 +108,10 @@ def hash_kv(reader: Reader, revision: int) -> HashKVResult:
 
 
 def dump(reader: Reader, state_header: bytes, members: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
-    """Yield `state_header`, `members` and the key space as canonical bytes, independent of the sweep's progress.
+    """Yield `state_header`, `members` and the key space as canonical bytes.
 
-    `StateMachine.dump` adds the rest of the replicated state.
+    The output does not depend on how much compacted data has been deleted so far. `StateMachine.dump` adds the rest of
+    the replicated state.
 
     Args:
         state_header: the encoded applied index and term, revision, compact revision, rolling hash and format.
@@ -125,7 +127,8 @@ def dump(reader: Reader, state_header: bytes, members: Iterable[tuple[int, bytes
 
 
 def _resolve_revision(reader: Reader, revision: int) -> int:
-    # HashKV refuses a negative revision as compacted. `check_revision` would take it to mean the latest revision.
+    # HashKV must refuse a negative revision as compacted, whereas `check_revision` would take it to mean the latest
+    # revision.
     if revision < 0:
         raise Refused(reader.refusal(RefusalCode.COMPACTED))
     return reader.check_revision(revision)

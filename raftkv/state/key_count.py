@@ -19,8 +19,10 @@ class KeyCount:
     __slots__ = ("_count", "_is_known", "_saved_revision")
 
     def __init__(self, store: KeyValueStore, revision: int) -> None:
-        self._count = 0  # while the total is unknown, only the growth since loading
-        self._saved_revision = 1  # the revision of an empty store
+        # The number of live keys. While `_is_known` is False, only the changes of this number are meaningful.
+        self._count = 0
+        # The revision at which the count was last saved. An empty database has revision 1.
+        self._saved_revision = 1
         stored = store.get(KEY_COUNT_KEY)
         if stored is not None and len(stored) == REVISION_AND_COUNT.size:
             self._saved_revision, self._count = REVISION_AND_COUNT.unpack(stored)
@@ -32,15 +34,23 @@ class KeyCount:
         return self._count if self._is_known else None
 
     def add(self, growth: int, revision: int, writes: dict[bytes, bytes | None]) -> None:
-        """Account for a batch that ends at `revision`, and add the result to the batch's `writes`."""
+        """Add `growth` to the number of keys, after a batch of log entries that ends at `revision`.
+
+        If the total is known, also add it to the batch's `writes`, so that it is saved together with the keys.
+        """
         self._count += growth
         if self._is_known and revision != self._saved_revision:
-            self._count = max(0, self._count)  # a key that a storage fault has brought back is deleted twice
+            # The count could drop below 0 if a storage fault has brought back a deleted key, which is then deleted a
+            # second time.
+            self._count = max(0, self._count)
             self._saved_revision = revision
             writes[KEY_COUNT_KEY] = REVISION_AND_COUNT.pack(revision, self._count)
 
     def begin_count(self) -> Callable[[int], None]:
-        """Start counting a view that was taken just now. Return a function to call with the view's number of keys."""
+        """Start a recount of the keys, and return a function to call with the counted number.
+
+        The caller must count the keys in a view of the database that it has taken just before this call.
+        """
         count_at_start = self._count
 
         def finish_count(count: int) -> None:

@@ -59,7 +59,8 @@ from typing import NamedTuple
 
 from raftkv.state.store import StateFormatUnknown
 
-# Keys and key prefixes of the table above. Each `..._END` is the exclusive end of the keys with the matching prefix.
+# The database keys and key prefixes that the module docstring describes. Each `..._END` is the exclusive end of the
+# keys with the matching prefix.
 LIVE_KEY_PREFIX = b"c"
 LIVE_KEY_END = b"d"
 HISTORY_PREFIX = b"h"
@@ -101,39 +102,51 @@ SESSION_ANSWERS_PREFIX = b"e/a"
 SESSION_DATA_PREFIX = b"e/"
 SESSION_DATA_END = b"e0"
 
-CHANGE_ID = struct.Struct(">QI")  # revision, position of the change in it
-KEY_META = struct.Struct(">QIQQq")  # change id (its two fields), create revision, version, lease
-KEY_META_WITHOUT_ID = struct.Struct(">QQq")  # the same without the change id
-CREATE_REVISION = struct.Struct(">12xQ16x")  # only that field of KEY_META
+CHANGE_ID = struct.Struct(">QI")
+"""A change id: the revision, and the position of the change within that revision."""
+KEY_META = struct.Struct(">QIQQq")
+"""A key's metadata: the change id (as its two fields), create revision, version and lease."""
+KEY_META_WITHOUT_ID = struct.Struct(">QQq")
+"""A key's metadata without the change id: create revision, version and lease."""
+CREATE_REVISION = struct.Struct(">12xQ16x")
+"""Unpacks only the create revision from a key's metadata (`KEY_META`)."""
 RECORD_HEAD = struct.Struct(">B12sQQqII")
 """Flags, id of the replaced change, create revision, version, lease, key length, value length."""
 RECORD_KEY_LENGTH = struct.Struct(">I")
 """The key length field of RECORD_HEAD, at offset RECORD_KEY_LENGTH_OFFSET."""
 RECORD_KEY_LENGTH_OFFSET = 37
-STATE = struct.Struct(">BQQQqQ")  # format, applied index, applied term, revision, compact revision, rolling hash
+STATE = struct.Struct(">BQQQqQ")
+"""The state's header: format, applied index, applied term, revision, compact revision and rolling hash."""
 INDEX_AND_SIZE = struct.Struct(">QQ")  # applied index, bytes
-REVISION_AND_COUNT = struct.Struct(">QQ")  # revision, number of live keys
-AUTH_REVISIONS = struct.Struct(">QQ")  # auth revision, auth revision that enabled authentication
+REVISION_AND_COUNT = struct.Struct(">QQ")  # revision, live key count
+AUTH_REVISIONS = struct.Struct(">QQ")
+"""The current auth revision, and the auth revision that enabled authentication."""
 USER_ID = struct.Struct(">Q")
 MEMBER_ID = struct.Struct(">Q")
 ALARM_ID = struct.Struct(">QB")  # member, type
-LEASE_ID = struct.Struct(">q")  # negative ids sort after positive ids
-LEASE_RECORD = struct.Struct(">qq")  # TTL and remaining time (0 means the full TTL), in milliseconds
+LEASE_ID = struct.Struct(">q")
+"""A lease id. Negative ids sort after positive ids."""
+LEASE_RECORD = struct.Struct(">qq")
+"""A lease's TTL and its remaining time, in milliseconds. A remaining time of 0 means the full TTL."""
 SESSION_ID = struct.Struct(">Q")
 SESSION_TTL = struct.Struct(">q")  # milliseconds
-LARGE_ANSWER_ID = struct.Struct(">QQ")  # session id, sequence number of the call
+LARGE_ANSWER_ID = struct.Struct(">QQ")  # session id, sequence number
 
-STATE_FORMAT = 2  # the first byte of `m/state`; a node refuses to open a database with an unknown format
+STATE_FORMAT = 2
+"""The format number in the first byte of `m/state`. A node refuses to open a database with an unknown format."""
 RESTRICTED_FORMAT = 3
 """Replaces STATE_FORMAT once a user, role or quota has been created. Both formats have the same layout. Older raftkv
 versions would ignore permissions and quotas, so the different number keeps them from opening the database.
 """
 ROLLBACK_FORMAT = 4
-"""Replaces both once the revision has jumped or lost writes were reported. Older versions would give sessions other ids
-and misread the alarm.
+"""Replaces STATE_FORMAT or RESTRICTED_FORMAT once a REVISION_JUMP has been applied or a member has reported lost
+writes. This keeps older raftkv versions from opening the database, because they would assign different session ids and
+misread the LOST_WRITES alarm.
 """
 UNFINISHED = 0x80
-"""Added to the format while the database has changes beyond its applied index; see `raftkv.state.unfinished`."""
+"""A flag in the format byte of the state's header. It is set while the database holds changes beyond its applied index;
+see `raftkv.state.unfinished`.
+"""
 CHANGE_ID_BYTES = 12
 KEY_META_BYTES = 36
 RECORD_HEAD_BYTES = RECORD_HEAD.size
@@ -150,8 +163,11 @@ assert RECORD_HEAD_BYTES == 1 + CHANGE_ID_BYTES + 24 + 8
 assert RECORD_KEY_LENGTH_OFFSET == RECORD_HEAD_BYTES - 8
 assert KEY_META.size == KEY_META_BYTES
 
-_END_OF_KEY = b"\0\1"  # ends a user's key in `h`; an escaped key cannot contain it
-_AFTER_KEY = b"\0\2"  # sorts after all `h` entries of a key, but before those of any longer key
+# The separator after the user's key in the database key of a history entry. An escaped key cannot contain it.
+_END_OF_KEY = b"\0\1"
+# Appended to an escaped key, this suffix sorts after all history entries of that key, but before those of any longer
+# key.
+_AFTER_KEY = b"\0\2"
 
 
 class StateHeader(NamedTuple):
@@ -193,14 +209,14 @@ def history_prefix(key: bytes) -> bytes:
 
 
 def history_bound(key: bytes | None) -> bytes:
-    """Return the database key at which the `h` entries for `key` begin, or the end of `h` if `key` is None."""
+    """Return the database key at which the history entries of `key` begin, or `HISTORY_END` if `key` is None."""
     if key is None:
         return HISTORY_END
     return b"h" + key.replace(b"\0", b"\0\xff")
 
 
 def history_prefix_end(prefix: bytes) -> bytes:
-    """Return the exclusive end of the `h` entries for one key. `prefix` is the `history_prefix` of that key."""
+    """Return the exclusive end of one key's history entries. `prefix` is the `history_prefix` of that key."""
     return prefix[:-2] + _AFTER_KEY
 
 
@@ -210,7 +226,7 @@ def key_from_history_prefix(prefix: bytes) -> bytes:
 
 
 def live_key_bound(key: bytes | None) -> bytes:
-    """Return the database key of `key` in `c`, or the end of `c` if `key` is None."""
+    """Return the database key that holds the current metadata of `key`, or `LIVE_KEY_END` if `key` is None."""
     return LIVE_KEY_END if key is None else b"c" + key
 
 

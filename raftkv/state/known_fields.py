@@ -1,4 +1,7 @@
-"""Lets a fast path decline a request with a field that it was not written for, such as one that is added later."""
+"""Detects request fields that a fast path was not written for, such as fields that are added to the schema later.
+
+The fast path then leaves the request to the general code.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,7 @@ from google.protobuf.message import Message
 
 
 class KnownFields:
-    """The fields of one type of message that a fast path handles."""
+    """The set of fields of one protobuf message type that a fast path can handle."""
 
     __slots__ = ("_others",)
 
@@ -14,7 +17,10 @@ class KnownFields:
         self._others = tuple(field.name for field in message_type.DESCRIPTOR.fields if field.name not in names)
 
     def cover(self, message: Message) -> bool:
-        """Return whether all other fields of the schema are empty. One of a message type never is."""
+        """Return whether `message` sets only the known fields, so that all other fields of its schema are empty.
+
+        A singular field whose type is a message never counts as empty.
+        """
         for name in self._others:  # noqa: SIM110 - `all` takes three times as long
             if getattr(message, name):
                 return False

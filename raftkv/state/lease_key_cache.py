@@ -3,8 +3,8 @@
 When a lease expires or is revoked, its keys must be found and deleted. Without the cache, that takes a LevelDB scan.
 The scan must step over the tombstone of every deleted key that LevelDB has not compacted yet. Each release of a
 distributed lock deletes a key, so tombstones pile up, and the scan could dominate the cost of removing a lease.
-
-The check of a user's rights to a lease would pay for those tombstones with every lock. So for any other lease, the
+Checking whether a user may write all keys of a lease would step over those tombstones with every lock. So for a lease
+whose keys are not cached, the cache remembers the key ranges that were found to contain all its keys.
 cache notes the ranges that were found to hold all its keys.
 
 The cache is never stale. It even reflects changes that are applied but not yet written to LevelDB.
@@ -28,8 +28,10 @@ class LeaseKeyCache:
     __slots__ = ("_keys", "_within")
 
     def __init__(self) -> None:
-        self._keys: dict[int, dict[bytes, None]] = {}  # keys by lease id, oldest lease first
-        self._within: dict[int, KeyRanges] = {}  # by lease id: ranges that hold all its keys
+        # The keys of each cached lease, by lease id, with the oldest lease first.
+        self._keys: dict[int, dict[bytes, None]] = {}
+        # For each lease id, key ranges that are known to contain all keys of that lease.
+        self._within: dict[int, KeyRanges] = {}
 
     def add_lease(self, lease: int) -> None:
         """Start tracking a new lease, which has no keys yet."""
@@ -70,5 +72,5 @@ class LeaseKeyCache:
         self._within[lease] = ranges
 
     def is_noted_within(self, lease: int, ranges: KeyRanges) -> bool:
-        """Return whether `note_within` was told so, and it still holds."""
+        """Return whether `note_within` has recorded these `ranges` for the lease, and they still hold all its keys."""
         return self._within.get(lease) is ranges

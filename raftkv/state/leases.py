@@ -45,7 +45,7 @@ TTL_S_MAX = 9_000_000_000
 """etcd's maximum. Nodes refuse requests for a longer TTL."""
 TTL_MS_MAX = TTL_S_MAX * 1000
 
-# A key of the reverse index consists of the prefix, the lease id, and the user's key.
+# In the index from leases to their keys, each database key consists of the prefix, the lease id, and the user's key.
 _USER_KEY_OFFSET = len(KEYS_BY_LEASE_PREFIX) + LEASE_ID.size
 
 
@@ -64,7 +64,9 @@ class LeaseChange(enum.Enum):
 
     GRANTED = enum.auto()
     GRANTED_NEVER_RENEWED = enum.auto()
-    """Only this event shows the request's `never_renewed`. The state is the same as in versions that ignore it."""
+    """The lease was granted with `never_renewed` set. Only this event carries that flag. It is not stored, so the state
+    is the same as in raftkv versions that ignore the flag.
+    """
     REVOKED = enum.auto()
     EXPIRED = enum.auto()
     CHECKPOINTED = enum.auto()
@@ -87,7 +89,8 @@ def granted_ttl_ms(request: LeaseGrantRequest, ttl_ms_min: int = TTL_MS_MIN) -> 
 def keys_of(source: ReadableStore, lease: int, start: bytes = b"") -> Iterator[bytes]:
     """Yield the keys attached to a lease, in order, from `start` on."""
     prefix = KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease)
-    end = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")  # the end of the prefix's key range
+    # Adding 1 to the prefix gives the exclusive end of its key range.
+    end = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")
     return (store_key[_USER_KEY_OFFSET:] for store_key, _ in source.iterate(prefix + start, end))
 
 
@@ -98,7 +101,8 @@ def is_within(source: ReadableStore, lease: int, ranges: KeyRanges) -> bool:
         containing_range = ranges.range_containing(key)
         if containing_range is None:
             return False
-        _, start = containing_range  # continue after the end of this range
+        # Continue after the end of this range.
+        _, start = containing_range
     return True
 
 
@@ -111,16 +115,22 @@ class Leases:
             for key, value in store.iterate(LEASE_PREFIX, LEASE_END)
         }
         """The leases as of the applied index, by id."""
-        self._lease_keys = lease_keys  # caches which keys are attached to recently granted leases
-        self._events: list[LeaseEvent] | None = None  # None until `take_events` is first called
+        # A cache of the keys that are attached to recently granted leases.
+        self._lease_keys = lease_keys
+        # The events that `take_events` will return. This is None until `take_events` is first called.
+        self._events: list[LeaseEvent] | None = None
 
     def keys_of(self, source: ReadableStore, lease: int, start: bytes = b"") -> Iterator[bytes]:
-        """Like the function `keys_of`, but use the cache if it has the lease. `source` must be the latest state."""
+        """Iterate over the keys of a lease, from the cache if it has the lease, and otherwise from `source`.
+
+        `source` must show the latest state, as the cache does. `start` applies only to keys that are read from
+        `source`.
+        """
         cached_keys = self._lease_keys.keys_of(lease)
         return keys_of(source, lease, start) if cached_keys is None else iter(cached_keys)
 
     def is_within(self, source: ReadableStore, lease: int, ranges: KeyRanges) -> bool:
-        """Like the function `is_within`, but use the cache if it has the lease."""
+        """Return whether all keys of a lease are in `ranges`. Read `source` only if the cache cannot tell."""
         cache = self._lease_keys
         if ranges is ALL_KEYS or cache.is_noted_within(lease, ranges):
             return True
@@ -140,7 +150,8 @@ class Leases:
         """Create a lease under the id that the proposer chose."""
         lease = request.ID
         if not lease:
-            return RefusalCode.MALFORMED  # the proposer must choose an id
+            # The proposer must choose a lease id.
+            return RefusalCode.MALFORMED
         if lease in self.records:
             return RefusalCode.LEASE_EXISTS
         ttl_ms = granted_ttl_ms(request)
@@ -152,12 +163,16 @@ class Leases:
         return response
 
     def revoke(self, overlay: Overlay, request: LeaseRevokeRequest) -> Steps[LeaseRevokeResponse | RefusalCode]:
-        """Remove a lease and delete all its keys in one revision. The caller must then close that revision."""
+        """Remove a lease and delete all its keys in one revision.
+
+        The caller must then call `overlay.close_revision`.
+        """
         if request.ID not in self.records:
             return RefusalCode.LEASE_NOT_FOUND
         yield from self._remove(overlay, request.ID, LeaseChange.REVOKED)
         response = LeaseRevokeResponse()
-        response.header.revision = overlay.read_revision  # the open revision if keys were deleted, else the latest
+        # `read_revision` is the revision of the deletions if the lease had keys, and otherwise the latest revision.
+        response.header.revision = overlay.read_revision
         return response
 
     def expire(self, overlay: Overlay, request: LeaseExpire, entry_term: int) -> Steps[RefusalCode | None]:
@@ -181,7 +196,8 @@ class Leases:
             record = self.records.get(lease)
             if record is not None:
                 if not 0 < remaining_ms < record.ttl_ms:
-                    remaining_ms = 0  # stands for the full time to live
+                    # A remaining time of 0 stands for the full time to live.
+                    remaining_ms = 0
                 if remaining_ms != record.remaining_ms:
                     self._store_record(overlay, lease, LeaseRecord(record.ttl_ms, remaining_ms), change)
         return None
@@ -197,7 +213,8 @@ class Leases:
         key = LEASE_PREFIX + LEASE_ID.pack(lease)
         value = LEASE_RECORD.pack(*record)
         overlay.set_lease_entry(key, value)
-        overlay.hash_input.append(key + value)  # replicas compare a hash of all changes to detect divergence
+        # Replicas compare a hash of all changes to detect divergence.
+        overlay.hash_input.append(key + value)
         if self._events is not None:
             self._events.append((change, lease))
 
@@ -206,7 +223,7 @@ class Leases:
         # These flags are stored with each deletion, so that watch events can show whether the lease expired.
         flags = TOMBSTONE | EXPIRED if change is LeaseChange.EXPIRED else TOMBSTONE
         key = LEASE_PREFIX + LEASE_ID.pack(lease)
-        overlay.set_lease_entry(key, None)  # None deletes the entry
+        overlay.set_lease_entry(key, None)
         overlay.hash_input.append(key + bytes((flags,)))
         deleted_before = overlay.deleted_keys
         start: bytes | None = b""
@@ -229,7 +246,11 @@ class Leases:
 
 
 def _next_keys(keys: Iterator[bytes]) -> tuple[list[bytes], bytes | None]:
-    """Return enough keys for one spill, and the key at which to go on, if there may be more."""
+    """Take as many of a lease's `keys` as can be deleted before the overlay has to spill to the database.
+
+    Returns:
+        The taken keys, and the key at which to continue. The latter is None if `keys` is exhausted.
+    """
     taken = []
     changes = 0
     for key in keys:

@@ -1,7 +1,8 @@
-"""Mends the live keys of a state that fails its check (`raftkv.state.consistency`), for a restore or a recovery.
+"""Repairs the live keys of a state that fails its consistency check, during a restore or a recovery.
 
-The records are taken as the truth, because each change writes a new one, and only the sweep deletes any. The history is
-left as it is: a new cluster compacts all of it.
+The check is in `raftkv.state.consistency`. The records of changes are taken as the truth, because each change writes a
+new record, and only the removal of compacted data deletes any. The history entries are left as they are, because a new
+cluster compacts all of them.
 """
 
 from __future__ import annotations
@@ -22,17 +23,20 @@ _Writes = dict[bytes, bytes | None]
 
 @dataclass(frozen=True, slots=True)
 class Mended:
-    """What was wrong with a state, and which keys were changed because of it."""
+    """The inconsistency that `mend` has found in a state, and the keys that it has changed to repair the state."""
 
     problem: str
     dropped: list[bytes]
-    """The keys that had been deleted, or that have no value."""
+    """The keys that the repair has removed, because they had already been deleted or have no stored value."""
     revived: list[bytes]
-    """The keys that got their latest value back."""
+    """The keys whose latest value the repair has restored."""
 
 
 def mend(store: KeyValueStore) -> Mended | None:
-    """Check a state. If it is inconsistent, make its live keys and their leases agree with its records."""
+    """Check a state, and if it is inconsistent, make its live keys and their leases agree with its records of changes.
+
+    Return None if the state is consistent.
+    """
     header = stored_header(store.iterate)
     try:
         deque(readable(header, store.iterate(b"", None)), maxlen=0)
@@ -49,7 +53,10 @@ def mend(store: KeyValueStore) -> Mended | None:
 
 
 def _version_in(change_id: bytes, record: bytes) -> tuple[bytes, bytes | None]:
-    """Return the store key of the live key that a record has set, and its metadata; None after a deletion."""
+    """Return the database key of the live key that `record` changes, and the metadata that the change gives that key.
+
+    The metadata is None if the change is a deletion.
+    """
     flags, _, *numbers, key_length, _ = RECORD_HEAD.unpack_from(record)
     live_key = LIVE_KEY_PREFIX + record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
     return live_key, None if flags & keys.TOMBSTONE else change_id + keys.KEY_META_WITHOUT_ID.pack(*numbers)
@@ -67,7 +74,7 @@ def _drop_keys_without_record(store: KeyValueStore) -> _Writes:
 
 
 def _apply_later_records(store: KeyValueStore, header: StateHeader, writes: _Writes) -> _Writes:
-    """Add to `writes` what each record implies that is later than its key's metadata."""
+    """Add to `writes` the effect of each record that is newer than its key's metadata, and return `writes`."""
     first_uncompacted_id = CHANGE_ID.pack(header.compact_revision + 1, 0)
     for record_key, record in store.iterate(
         keys.RECORD_PREFIX, keys.RECORD_PREFIX + CHANGE_ID.pack(header.revision + 1, 0)
@@ -80,7 +87,8 @@ def _apply_later_records(store: KeyValueStore, header: StateHeader, writes: _Wri
         current = writes.get(live_key, stored)
         if current is not None and current[:CHANGE_ID_BYTES] >= change_id:
             continue
-        # A compacted record outdates an older version, but revives nothing: the record of its deletion may be swept.
+        # A record at or before the compact revision shows that an older version of the key is outdated. But it must not
+        # revive the key, because the compaction may have removed the record of a later deletion.
         writes[live_key] = key_meta if change_id >= first_uncompacted_id else None
         if writes[live_key] == stored:
             del writes[live_key]
@@ -97,7 +105,8 @@ def _attach_to_leases(store: KeyValueStore) -> _Writes:
             continue
         attachment = prefix + lease + live_key[1:]
         if store.get(keys.LEASE_PREFIX + lease) is None:
-            writes[live_key] = None  # it has ended with its lease
+            # The key's lease no longer exists, so the key should have been deleted together with that lease.
+            writes[live_key] = None
         elif attachment in stray:
             stray.remove(attachment)
         else:
@@ -106,7 +115,7 @@ def _attach_to_leases(store: KeyValueStore) -> _Writes:
 
 
 def _count_again(store: KeyValueStore) -> _Writes:
-    """Forget the number of keys and the usage of the quotas, which the new cluster then counts by itself."""
+    """Return the writes that reset the key count and the quotas' usage, so that the new cluster recounts them."""
     writes: _Writes = {keys.KEY_COUNT_KEY: None}
     for store_key, value in store.iterate(keys.QUOTA_PREFIX, keys.QUOTA_END):
         try:

@@ -50,14 +50,20 @@ from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps, TooMuchWork, in_steps
 from raftkv.state.store import ReadableStore, StateDamaged
 
-_UNCHANGED = b""  # in place of metadata: the key has a history, but no change after the cutoff
+# A placeholder for a key's metadata. It means that the key has history entries, but none after the cutoff of the read.
+_UNCHANGED = b""
 
-_DELETED = b"\xff"  # in place of metadata: the key is not live. It compares as newer than any cutoff
+# A placeholder for the metadata of a key that has been deleted. It compares as newer than any change id.
+_DELETED = b"\xff"
 _HISTORY_LEAD = 3
-"""In the race for the past, the history entries get this many steps for each step of the records."""
+"""`Reader._race` reads a past revision in two ways at once, through the history entries and through the later records.
+The first way may spend this many times as much as the second.
+"""
 _meta_of = itemgetter(1)
 _ASSUMED_REVISIONS = 1000
-"""A scan's average cost includes this many revisions of one small change, so that a few large ones do not mislead."""
+"""When `Reader._scan_or_look_up` estimates the average cost of scanning a revision, it adds this many imaginary
+revisions with one small change each. A few large revisions then cannot distort the average.
+"""
 
 _SKIPS_BEFORE_SEEK = 8
 """After skipping this many history entries of one key, seek instead of iterating further. A seek costs about as much as
@@ -82,7 +88,10 @@ class Reader:
         index: LiveIndex | None = None,
         now: bytes = b"",
     ) -> None:
-        """`index` must show the same moment as `source`. Without one, everything is read from `source`."""
+        """Create a reader of `source`. `index` must show the same moment as `source`.
+
+        Without an index, everything is read from `source`.
+        """
         self._source = source
         self.get = source.get
         self.iterate = source.iterate
@@ -90,7 +99,9 @@ class Reader:
         self.compact_revision = compact_revision
         self.index = LiveIndex() if index is None else index
         self.now = now or CHANGE_ID.pack(revision + 1, 0)
-        """The cutoff of the latest state. It lies within `revision` while a command is still writing that revision."""
+        """The change id just after the latest change that this reader sees. It lies within `revision` while a command
+        is still writing that revision.
+        """
 
     def refusal(self, code: RefusalCode) -> Refusal:
         """Describe why a request is refused: `code`, plus this reader's current and compact revisions."""
@@ -113,7 +124,10 @@ class Reader:
         return revision
 
     def cutoff(self, revision: int) -> bytes:
-        """Return the cutoff at the end of `revision`, which must have passed `check_revision`."""
+        """Return the cutoff for a read at `revision`: the change id before which the read sees all changes.
+
+        `revision` must have passed `check_revision`.
+        """
         return self.now if revision == self.revision else CHANGE_ID.pack(revision + 1, 0)
 
     def find_key_meta(self, key: bytes, revision: int) -> bytes | None:
@@ -125,7 +139,7 @@ class Reader:
         return self.index.get(self._source, key)
 
     def key_meta_at(self, key: bytes, cutoff: bytes) -> bytes | None:
-        """Return the metadata of `key` at a cutoff, or None if it did not exist."""
+        """Return the metadata of `key` just before the change id `cutoff`, or None if it did not exist then."""
         current_meta = self.index.get(self._source, key)
         if cutoff == self.now or (current_meta is not None and current_meta < cutoff):
             return current_meta
@@ -133,14 +147,14 @@ class Reader:
 
     def _replaced_meta(self, key: bytes, cutoff: bytes) -> bytes | None:
         prefix = history_prefix(key)
-        # The key's first history entry after the cutoff holds the wanted metadata. But if that metadata is itself newer
-        # than the cutoff, the key did not exist then.
+        # The key's first history entry from the change id `cutoff` on holds the wanted metadata. But if that metadata
+        # is itself not older than `cutoff`, the key did not exist at that moment.
         for _, key_meta in self.iterate(prefix + cutoff, history_prefix_end(prefix)):
             return key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff else None
         return None
 
     def without_index(self) -> Reader:
-        """Return a reader that trusts only what is stored."""
+        """Return a reader of the same moment that reads only the database, and not the in-memory index."""
         return Reader(self._source, self.revision, self.compact_revision, now=self.now)
 
     def walk(self, start: bytes, stop: bytes | None, revision: int) -> Iterator[Pair]:
@@ -150,16 +164,17 @@ class Reader:
     def scan(
         self, start: bytes, stop: bytes | None, cutoff: bytes, keys_per_cost: int = 1
     ) -> Iterator[tuple[list[Pair], int]]:
-        """Like `walk`, but in steps: yield the pairs that each step has found, which may be none, and its cost.
+        """Read the keys of [start, stop) as they were just before the change id `cutoff`, in key order and in steps.
 
-        For `keys_per_cost`, see `LiveIndex.scan`.
+        Each step yields a list of (key, metadata) pairs, which may be empty, and the cost of the step. For
+        `keys_per_cost`, see `LiveIndex.scan`.
         """
         if cutoff == self.now or (stop is not None and start >= stop):
             return self.index.scan(self._source, start, stop, keys_per_cost)
         return self._scan_past(start, stop, cutoff, keys_per_cost)
 
     def count(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[int]:
-        """Return how many keys `scan` would yield."""
+        """Return the number of keys that [start, stop) had just before the change id `cutoff`."""
         if cutoff == self.now or (stop is not None and start >= stop):
             return (yield from self.index.count(self._source, start, stop))
         if not self._can_remember(cutoff):
@@ -181,15 +196,23 @@ class Reader:
         return keys
 
     def _can_remember(self, cutoff: bytes) -> bool:
-        """What a reader finds at a compacted cutoff depends on the sweep, so it must not be shared."""
+        """Return whether the results of a read at `cutoff` may be cached in `index.pasts` for other readers.
+
+        What a read finds at a compacted cutoff depends on how much compacted data has been deleted, so it must not be
+        shared.
+        """
         return self.index.pasts.bytes_max > 0 and cutoff >= CHANGE_ID.pack(self.compact_revision + 1, 0)
 
     def _race(
         self, start: bytes, stop: bytes | None, cutoff: bytes, known: Difference | None
     ) -> Generator[tuple[list[Pair], int], None, tuple[Past, bytes]]:
-        """Read a range at a past cutoff in both ways, until one has finished; see `raftkv.state.index.past`.
+        """Read a range at a past `cutoff` in two ways, in alternating steps, until one of them has finished.
 
-        Yields what the history shows, like `scan`. Returns the winner's result, and the start of the other keys.
+        One way walks the history entries of the range, and the other scans the records of all changes since `cutoff`;
+        see `raftkv.state.index.past`. Like `scan`, this yields the keys that the walk finds, and the cost of each step.
+
+        Returns:
+            The result of the way that finished first, and the start of the part of the range that has not been yielded.
         """
         if known is not None and known.until == self.now:
             return known, start
@@ -198,7 +221,8 @@ class Reader:
         base = known or Difference(start, stop, cutoff, cutoff, [], [])
         by_records = base.extended(self._source, self.now, pasts.bytes_max // 2)
         by_history = in_steps(self._walk_at(start, stop, cutoff))
-        # Neither way gets a turn while it cannot win: each revision has a record, and the history visits each live key.
+        # Do not advance either way of reading while it cannot finish first. The scan of the records costs at least 1
+        # for each revision, and the walk through the history costs at least 1 for each live key.
         records_cost_min: float = CHANGE_ID.unpack(self.now)[0] - CHANGE_ID.unpack(base.until)[0]
         records_cost = history_cost = keys = 0
         past: Past | None = None
@@ -208,7 +232,8 @@ class Reader:
                 try:
                     records_cost += (cost := next(by_records))
                 except StopIteration as finished:
-                    # The result is None if the difference is too large.
+                    # The result is None if the `Difference` would take too much memory. The walk through the history
+                    # then continues alone.
                     past = finished.value
                     records_cost_min = float("inf")
                 else:
@@ -221,7 +246,9 @@ class Reader:
                     rest = pairs[-1][0] + b"\0"
                 history_cost += step[1]
                 yield step
-        if known is not None or live_keys or history_cost >= STEP_COST:  # a small read must not displace a long list
+        # Do not cache the result of a small read, because it could evict the result that a long, paginated list depends
+        # on.
+        if known is not None or live_keys or history_cost >= STEP_COST:
             pasts.keep(past, outdated=known)
         return past, rest
 
@@ -255,7 +282,10 @@ class Reader:
         yield from self._taken_back([], deleted[low:], past)
 
     def _taken_back(self, live: list[Pair], deleted: list[bytes], past: Difference) -> Iterator[tuple[list[Pair], int]]:
-        """Yield live and deleted keys in steps, as they were at the cutoff of `past`."""
+        """Yield the keys in `live` and `deleted` with the metadata that they had at `past.cutoff`.
+
+        The keys come in steps, as from `scan`. Keys that did not exist at that cutoff are left out.
+        """
         pairs: list[Pair] = []
         cost = 0
         for key, key_meta in merge(live, ((key, _DELETED) for key in deleted)):
@@ -271,7 +301,10 @@ class Reader:
         yield pairs, cost
 
     def _walk_at(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield each key that the database knows, with its metadata at a past cutoff; None if it did not exist then."""
+        """Yield each key of [start, stop) that is live or has history entries, with its metadata at the past `cutoff`.
+
+        The metadata is None if the key did not exist then.
+        """
         # Merge two sorted streams. `history` yields the old metadata of each key that was replaced or deleted after the
         # cutoff. Every other live key is either unchanged or was created later.
         history = self._history(start, stop, cutoff)
@@ -292,15 +325,18 @@ class Reader:
             old_pair = next(history, None)
 
     def _history(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield each key that has a history, with its metadata at `cutoff`.
+        """Yield each key of [start, stop) that has history entries, with its metadata at the change id `cutoff`.
 
-        The metadata is None if the key did not exist, and `_UNCHANGED` if it has not changed since. Leaving out the
-        unchanged keys would make a read of one page look through the rest of the range for the next changed key.
+        The metadata is None if the key did not exist then, and `_UNCHANGED` if it has not changed since. If unchanged
+        keys were left out, a read of one page of results would search the rest of the range for the next changed key.
         """
-        end = history_bound(stop)  # the position of `stop` among the `h` entries
+        # `end` is the position of `stop` among the history entries.
+        end = history_bound(stop)
         entries = self.iterate(history_bound(start), end)
-        prefix = b""  # `history_prefix` of the key whose entries are being read
-        was_yielded = True  # whether the result for this key was yielded
+        # The `history_prefix` of the key whose entries are being read.
+        prefix = b""
+        # Whether the result for the key whose entries are being read has been yielded.
+        was_yielded = True
         skip_count = 0
         while (entry := next(entries, None)) is not None:
             store_key, key_meta = entry
@@ -347,8 +383,8 @@ class Reader:
     def records(self, revision: int) -> Iterator[tuple[bytes, bytes]]:
         """Yield (change id, record) for all changes up to `revision` that are still readable, oldest first.
 
-        Compacted records are skipped even if they are still in the database, or have come back. Replicas with the same
-        compact revision therefore give the same result.
+        Compacted records are skipped even if they have not been deleted yet, or if a storage fault has brought them
+        back. Replicas with the same compact revision therefore give the same result.
         """
         entries = self.iterate(RECORD_PREFIX, RECORD_PREFIX + CHANGE_ID.pack(revision + 1, 0))
         pairs = ((key[1:], record) for key, record in entries)
@@ -385,8 +421,10 @@ class Reader:
             prev_kv: include the previous state of each key if it is not compacted.
             key_filter: only events whose key passes this filter are included. If a revision has no such event, it is
                 yielded with an empty list.
-            keys: if given, no others pass the filter, and revisions that change none of them may be left out.
-            seek_cost: without it, `keys` are looked up even if a scan of all changes would be cheaper.
+            keys: if given, these must include all keys that pass `key_filter`. Revisions that change none of these keys
+                may then be left out.
+            seek_cost: estimates the cost of looking up `keys` in their history entries. Without it, they are looked up
+                even if a scan of all changes would be cheaper.
         Raises:
             Refused: COMPACTED, before iteration starts. A future revision is not refused; it yields nothing.
             TooMuchWork: during the iteration, once it has cost more than `cost_max`.
@@ -398,7 +436,10 @@ class Reader:
     def _records_from(
         self, revision: int, keys: Collection[bytes], seek_cost: SeekCost | None
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the stored records from `revision` on: at least those of `keys`, or else all."""
+        """Yield the stored records of changes from `revision` on.
+
+        If `keys` is not empty, the records of other keys may be left out.
+        """
         first = CHANGE_ID.pack(revision, 0)
         end = CHANGE_ID.pack(self.revision + 1, 0)
         records = self.iterate(RECORD_PREFIX + first, RECORD_PREFIX + end)
@@ -411,7 +452,11 @@ class Reader:
         keys: Collection[bytes],
         seek_cost: SeekCost | None,
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield `records` as long as the rest of that scan seems cheaper than a lookup, and then those of `keys`."""
+        """Yield the records of changes from `first_revision` on, including at least all changes of `keys`.
+
+        Begin with the scan in `records`. As soon as the rest of that scan seems more expensive than a lookup in the
+        history entries of `keys`, switch to the lookup, which yields only the records of `keys`.
+        """
         metas = {key: self.live(key) for key in keys}
         first = CHANGE_ID.pack(first_revision, 0)
         lookup_cost = blind_seeks_cost(self._source, metas, first, seek_cost) if seek_cost else 0
@@ -419,7 +464,8 @@ class Reader:
         for store_key, record in records:
             revision, _ = CHANGE_ID.unpack_from(store_key, 1)
             revision_cost = (_ASSUMED_REVISIONS + scan_cost) / (_ASSUMED_REVISIONS + revision - first_revision)
-            # The changes of the compact revision have no history entries, so only a scan finds them.
+            # The compaction deletes the history entries of the changes at the compact revision, so only the scan can
+            # find those changes.
             if revision > self.compact_revision and (self.revision + 1 - revision) * revision_cost > lookup_cost:
                 for change_id in change_ids(self._source, metas, store_key[1:]):
                     if change_id < CHANGE_ID.pack(self.revision + 1, 0):
@@ -447,7 +493,8 @@ class Reader:
                     yield revision, events
                     limit -= 1
                 elif keys and mod_revision > from_revision:
-                    yield mod_revision - 1, []  # progress, in case the next revision is too much work
+                    # Report the skipped revisions as progress, in case reading `mod_revision` raises `TooMuchWork`.
+                    yield mod_revision - 1, []
                     limit -= 1
                 if limit <= 0:
                     return
@@ -479,7 +526,8 @@ class Reader:
         event.kv.mod_revision = mod_revision
         if flags & TOMBSTONE:
             event.type = Event.DELETE
-            if flags & EXPIRED:  # deleted because its lease expired
+            # The flag EXPIRED means that the key was deleted because its lease expired.
+            if flags & EXPIRED:
                 event.expired = True
         else:
             event.kv.create_revision = create_revision

@@ -9,18 +9,20 @@ from raftkv._pb.kv_pb2 import PutRequest, TxnRequest, TxnResponse
 
 @dataclass(slots=True)
 class Operations:
-    """What one node has executed. Use it only on the event loop."""
+    """The numbers of key operations that one node has executed, for its metrics. Use this only on the event loop."""
 
     ranges: int = 0
-    """Reads, including compares and reads of previous values."""
+    """The number of reads, including compares and reads of previous values."""
     puts: int = 0
     deletes: int = 0
-    """Deletes of a key or a range, even if they find nothing, and keys that end with their lease."""
+    """The number of deletes of a key or a range, even if they find nothing, plus the keys deleted with their lease."""
     txns: int = 0
-    """Groups of more than one operation. The compares of a transaction that writes are a group of their own."""
+    """The number of times that more than one operation was executed together. The compares of a transaction that writes
+    are counted separately from its other operations.
+    """
 
     def add(self, ranges: int, puts: int, deletes: int) -> None:
-        """Count one group."""
+        """Count operations that were executed together. If there is more than one, also count one transaction."""
         self.ranges += ranges
         self.puts += puts
         self.deletes += deletes

@@ -51,9 +51,11 @@ from raftkv.state.store import KeyValueStore
 NOT_PENDING = b"\xff absent"
 """A sentinel for a key that is not in `Overlay.pending`. None cannot be used, because it marks a deleted key."""
 SPILL_CHANGES = 4096
-"""An overlay spills when it holds this many changes, not counting plain puts, whose size is that of their entry."""
+"""An overlay *spills* (writes its changes to the database before the batch ends) when it holds this many changes. Puts
+on the fast path of `plain_puts` do not count, because they are only as large as their log entry.
+"""
 BYTES_PER_CHANGE = 2048
-"""This many bytes count as one more change."""
+"""A large change counts as several towards `SPILL_CHANGES`: one more for every `BYTES_PER_CHANGE` bytes."""
 _SPILLED_PREFIXES = (b"c", b"h", b"r", KEYS_BY_LEASE_PREFIX)
 
 
@@ -69,12 +71,19 @@ class Overlay:
         operations: Operations | None = None,
     ) -> None:
         self.pending: dict[bytes, bytes | None] = {}
-        """Database keys with their new values; None means deleted. The dict only grows, until a spill replaces it."""
+        """The buffered writes: database keys with their new values, where None means deleted. The dict only grows,
+        until `spill_if_full` replaces it.
+        """
         self.lease_store_keys: list[bytes] = []
-        """The keys in `pending` that describe leases or attachments. Searching `pending` for them would be slow."""
+        """The keys in `pending` that describe leases or the attachment of keys to leases. This list exists because
+        searching `pending` for them would be slow.
+        """
         self.revision = revision
-        """The last closed revision."""
-        self._open_change_count = 0  # how many changes the open revision has; 0 if none is open
+        """The latest complete revision. New changes belong to the next revision, until
+        `close_revision` completes it.
+        """
+        # The number of changes in the open revision, or 0 if no revision is open.
+        self._open_change_count = 0
         self.hash_input: list[bytes] = []
         """The changes in canonical bytes, for the running hash of all changes, which replicas compare to detect
         corruption. The state machine clears the list after hashing it.
@@ -84,17 +93,23 @@ class Overlay:
         self.unspilled_changes = 0
         self.spill_changes = SPILL_CHANGES
         self.write_spilled: Callable[[dict[bytes, bytes | None]], None] | None = None
-        """Writes a piece of the batch to the database. Without it, the overlay never spills."""
+        """A function that writes a part of a large batch to the database early. If it is None, `spill_if_full` does
+        nothing.
+        """
         self.has_spilled = False
         self.created_keys = self.deleted_keys = 0
         self.operations = operations or Operations()
         self._store = store
         self.index = index
-        """The live keys, with the changes in this overlay. Every put and delete must update it."""
+        """The in-memory index of live keys, including the changes in this overlay. Every put and delete
+        must update it.
+        """
         self.get_from_store = store.get
         """Reads a key from the database, without the changes in this overlay."""
-        self._lease_keys = lease_keys  # a cache of the keys attached to leases; every attach and detach must update it
-        self._sorted_keys_cache: list[bytes] = []  # the last result of `_sorted_keys`
+        # A cache of the keys that are attached to leases. Every attach and detach must update it.
+        self._lease_keys = lease_keys
+        # The last result of `_sorted_keys`.
+        self._sorted_keys_cache: list[bytes] = []
 
     def get(self, key: bytes) -> bytes | None:
         value = self.pending.get(key, NOT_PENDING)
@@ -142,7 +157,8 @@ class Overlay:
         # Sorting is faster for many new keys, and inserting is faster for a few.
         if new_key_count > 8:
             self._sorted_keys_cache.extend(islice(self.pending, len(self._sorted_keys_cache), None))
-            self._sorted_keys_cache.sort()  # the list is mostly sorted already, so this takes about linear time
+            # The list is mostly sorted already, so this takes about linear time.
+            self._sorted_keys_cache.sort()
         elif new_key_count:
             for key in islice(reversed(self.pending), new_key_count):
                 insort(self._sorted_keys_cache, key)
@@ -150,7 +166,7 @@ class Overlay:
 
     @property
     def read_revision(self) -> int:
-        """The revision that reads see: the open revision if there is one, otherwise the last closed revision."""
+        """The revision that reads see: `revision + 1` if that revision already has a change, otherwise `revision`."""
         return self.revision + 1 if self._open_change_count else self.revision
 
     def reader(self, compact_revision: int) -> Reader:
@@ -161,9 +177,10 @@ class Overlay:
         return CHANGE_ID.pack(self.revision + 1, self._open_change_count)
 
     def put(self, key: bytes, value: bytes, lease: int, old_meta: bytes | None = NOT_PENDING) -> None:
-        """Set a key in the open revision. `lease` replaces the key's previous lease; 0 means no lease.
+        """Set a key, as a part of the revision that is being written (the *open* revision).
 
-        A caller that has just read the key's metadata can pass it as `old_meta`, which saves a lookup.
+        `lease` replaces the key's previous lease; 0 means no lease. A caller that has just read the key's metadata can
+        pass it as `old_meta`, which saves a lookup.
         """
         pending = self.pending
         if old_meta is NOT_PENDING:
@@ -172,16 +189,19 @@ class Overlay:
         change_id = CHANGE_ID.pack(revision, self._open_change_count)
         self._open_change_count += 1
         if old_meta is None:
-            replaced_id = NO_CHANGE_ID  # the key is new, so this put replaces no earlier change
+            # The key is new, so this put replaces no earlier change.
+            replaced_id = NO_CHANGE_ID
             create_revision = revision
             version = 1
             self.created_keys += 1
-            self.added_bytes += len(key) + LIVE_KEY_OVERHEAD  # the size of the new `c` entry
+            # This is the size of the new `c` entry, which holds the key's current metadata.
+            self.added_bytes += len(key) + LIVE_KEY_OVERHEAD
             if lease:
                 self.set_lease_entry(KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease) + key, b"")
                 self._lease_keys.attach(lease, key)
         else:
-            replaced_id = old_meta[:CHANGE_ID_BYTES]  # the id of the change that set the old value
+            # The old metadata starts with the id of the change that set the old value.
+            replaced_id = old_meta[:CHANGE_ID_BYTES]
             _, _, create_revision, version, old_lease = KEY_META.unpack(old_meta)
             version += 1
             history_key = history_prefix(key) + change_id
@@ -195,7 +215,8 @@ class Overlay:
         # A record starts with its flags, which are 0 for a put.
         record = RECORD_HEAD.pack(0, replaced_id, create_revision, version, lease, len(key), len(value)) + key + value
         pending[b"r" + change_id] = record
-        self.added_bytes += len(record) + RECORD_STORE_KEY_BYTES  # the record and its database key
+        # Count both the record and its database key.
+        self.added_bytes += len(record) + RECORD_STORE_KEY_BYTES
         self.unspilled_changes += 1 + len(record) // BYTES_PER_CHANGE
         self.hash_input.append(change_id)
         self.hash_input.append(record)
@@ -235,22 +256,25 @@ class Overlay:
         )
         self.unspilled_changes += 1 + len(key) // BYTES_PER_CHANGE
         self.deleted_keys += 1
-        if key_meta[-8:] != NO_LEASE:  # the last eight bytes are the id of the lease
+        # The last eight bytes of the metadata are the id of the key's lease.
+        if key_meta[-8:] != NO_LEASE:
             self.set_lease_entry(KEYS_BY_LEASE_PREFIX + key_meta[-8:] + key, None)
             self._lease_keys.detach(LEASE_ID.unpack(key_meta[-8:])[0], key)
         self.hash_input.append(change_id)
         self.hash_input.append(record)
 
     def delete_range(self, start: bytes, stop: bytes | None) -> Steps[int]:
-        """Delete the keys in [start, stop) in the open revision, and return their number."""
+        """Delete the keys in [start, stop) as a part of the revision that is being written, and return their number."""
         deleted = 0
         while True:
             found: list[tuple[list[Pair], int]] = []
-            cost_left = SPILL_CHANGES + 2 * STEP_COST  # enough for a spill
+            # Collect enough keys in each round that their deletion can make `spill_if_full` write them to the database.
+            cost_left = SPILL_CHANGES + 2 * STEP_COST
             for step in self.reader(compact_revision=-1).scan(start, stop, self._now()):
                 found.append(step)
                 yield step[1]
-                if step[0] and (cost_left := cost_left - step[1]) <= 0:  # only a key moves `start` on
+                # Stop only after a step that has found a key, because only a found key advances `start`.
+                if step[0] and (cost_left := cost_left - step[1]) <= 0:
                     break
             for pairs, cost in found:
                 for key, key_meta in pairs:
@@ -264,7 +288,7 @@ class Overlay:
                 return deleted
 
     def set_internal_entry(self, store_key: bytes, value: bytes | None) -> None:
-        """Set an internal entry, such as an access-control role, and hash the change. None deletes the entry."""
+        """Write an internal database entry, such as a role, and add it to `hash_input`. None deletes the entry."""
         self.pending[store_key] = value
         self.hash_input.append(store_key + (value or b""))
 
@@ -276,16 +300,17 @@ class Overlay:
         return self.revision
 
     def spill_if_full(self) -> None:
-        """Move the changes of keys and the new large answers into the database, if there are many.
+        """Write the buffered changes of keys and the new large session results to the database, if there are many.
 
-        No iteration over the overlay may be under way.
+        No iteration over the overlay may be in progress.
         """
         if self.unspilled_changes < self.spill_changes or self.write_spilled is None:
             return
         spilled = self.pending
         self.pending = {key: spilled.pop(key) for key in list(spilled) if not key.startswith(_SPILLED_PREFIXES)}
         for key, value in list(self.pending.items()):
-            if value is not None and key.startswith(LARGE_ANSWER_PREFIX):  # such a key is written only once
+            # A large session result can be written early too, because its database key is written only once.
+            if value is not None and key.startswith(LARGE_ANSWER_PREFIX):
                 spilled[key] = self.pending.pop(key)
                 spilled[SPILLED_PREFIX + key] = b""
                 self.pending[SPILLED_PREFIX + key] = None

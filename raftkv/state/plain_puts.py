@@ -47,9 +47,12 @@ from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
 _PUT = int(CommandKind.PUT)
 _SESSION_CALL = int(CommandKind.SESSION_CALL)
 _AS_USER = int(CommandKind.AS_USER)
-_AS_USER_BYTES = IDENTITY_BYTES + 1  # an AS_USER command's header: the identity, then the kind of the wrapped command
-_CALL = struct.Struct(CALL_LAYOUT + "BB")  # a SESSION_CALL's header, then the first two bytes of its PutRequest
-_CALL_BYTES = _CALL.size  # the offset of the key
+# The size of an AS_USER command's header: the identity, and then the kind of the wrapped command.
+_AS_USER_BYTES = IDENTITY_BYTES + 1
+# A SESSION_CALL's header, and then the first two bytes of its PutRequest.
+_CALL = struct.Struct(CALL_LAYOUT + "BB")
+# The offset of the key in a SESSION_CALL that wraps a plain put.
+_CALL_BYTES = _CALL.size
 _CALL_HEADER_BYTES = struct.calcsize(CALL_LAYOUT)
 # Protobuf encodes a plain PutRequest as:
 #     _KEY_TAG | key length (1 byte) | key | _VALUE_TAG | value length (1 or 2 bytes) | value
@@ -72,10 +75,13 @@ _pack_answer = PUT_ANSWER.pack
 
 
 def is_put(command: CommandFields) -> bool:
-    """Return whether a command is or wraps a put. For any other, `apply_plain_puts` would prepare its loop in vain."""
+    """Return whether a command is a put, or wraps a put.
+
+    For any other command, calling `apply_plain_puts` would only waste the time for setting up its loop.
+    """
     _, kind, data = command
     start = 0
-    # Each header ends with the kind of the command that it wraps.
+    # The header of an AS_USER or SESSION_CALL command ends with the kind of the command that it wraps.
     if kind == _AS_USER and len(data) >= _AS_USER_BYTES:
         kind = data[_AS_USER_BYTES - 1]
         start = _AS_USER_BYTES
@@ -102,20 +108,27 @@ def apply_plain_puts(
         The first command that is not plain, or None if all were plain. The command has been consumed from `commands`.
         This function may have begun to process that command, but only with steps that the general path can repeat.
     """
-    pending = overlay.pending  # store key -> its buffered value, or None if the key was deleted
+    # The buffered writes map each database key to its new value, or to None for a deletion.
+    pending = overlay.pending
     hash_input = overlay.hash_input
     get_from_index = overlay.index.get
     set_in_index = overlay.index.set
-    changed_answers = sessions.unwritten_answers  # by session; these will be written to the store
-    revision = overlay.revision + 1  # the revision of the next put
+    # The changed results of each session, which `Sessions.flush` will write to the database.
+    changed_answers = sessions.unwritten_answers
+    # The revision of the next put.
+    revision = overlay.revision + 1
     added_bytes = created_keys = 0
-    last_session = -1  # the session of the previous call, or -1
+    # The session of the previous call, or -1.
+    last_session = -1
     answers: SessionAnswers
     command: CommandFields | None
     is_auth_enabled = auth.enabled
-    quota_prefixes = quotas.prefixes  # the key prefixes that have a limit on their number of keys or bytes
-    quota_hash_input: list[bytes] | None = None  # set only while a put under a quota is being applied
-    last_user_header = b""  # the user identity and the wrapped kind in the previous AS_USER command
+    # The key prefixes that have a limit on their number of keys or bytes.
+    quota_prefixes = quotas.prefixes
+    # This is set only while a put under a quota is being applied.
+    quota_hash_input: list[bytes] | None = None
+    # The user's identity and the wrapped kind in the previous AS_USER command.
+    last_user_header = b""
     # A range of keys that the user in `last_user_header` may write. A stop of None means no upper bound.
     writable_start, writable_stop = _NO_KEYS
     readable_keys = ALL_KEYS
@@ -136,26 +149,30 @@ def apply_plain_puts(
                 writable_start, writable_stop = _NO_KEYS
             kind = data[IDENTITY_BYTES]
             data = data[_AS_USER_BYTES:]
-        elif kind == _AS_USER and len(data) >= _AS_USER_BYTES:  # authentication is off: each identity has all rights
+        elif kind == _AS_USER and len(data) >= _AS_USER_BYTES:
+            # Authentication is off, so each identity has all rights.
             kind = data[IDENTITY_BYTES]
             data = data[_AS_USER_BYTES:]
         size = len(data)
         if kind == _SESSION_CALL and size > _CALL_BYTES:
-            # These are the checks of `Sessions.check_call`, in the same order. A repeated `seq` must change nothing.
-            # With `first_incomplete`, the client acknowledges the answers to all lower sequence numbers.
+            # The following checks are those of `Sessions.check_call`, in the same order. A retry, which repeats a
+            # `seq`, must change nothing. With `first_incomplete`, the client acknowledges the results of all lower
+            # sequence numbers.
             session, seq, first_incomplete, called_kind, tag, key_length = _unpack_call(data)
             if called_kind != _PUT or not seq:
                 break
             if session != last_session:
                 if is_auth_enabled and sessions.owners.get(session) != user_id:
                     break
-                session_answers = sessions.record_call(session)  # marks the session as used
-                if session_answers is None:  # the session does not exist, or its answers are not cached
+                # `record_call` also marks the session as used.
+                session_answers = sessions.record_call(session)
+                if session_answers is None:
+                    # The session does not exist, or its stored results are not cached.
                     break
                 answers = session_answers
                 last_session = session
                 answer_by_seq = answers.items
-                # All answers below the sequence number `acknowledged` have been deleted.
+                # The stored results of all calls below the sequence number `acknowledged` have been deleted.
                 acknowledged = answers.acknowledged
             if seq in answer_by_seq or seq < acknowledged or seq < first_incomplete:
                 break
@@ -169,7 +186,8 @@ def apply_plain_puts(
             tag = data[0]
             key_length = data[1]
             key_offset = 2
-            seq = 0  # the command is not part of a session
+            # A `seq` of 0 means that the command is not part of a session.
+            seq = 0
         else:
             break
 
@@ -178,8 +196,10 @@ def apply_plain_puts(
         if tag != _KEY_TAG or key_length > 127 or value_offset >= size or data[key_end] != _VALUE_TAG:
             break
         value_length = data[key_end + 1]
-        if value_length > 127:  # the length is a two-byte varint
-            value_length += data[value_offset] - 1 << 7  # the `- 1` cancels the first byte's continuation bit
+        # A first byte above 127 means that the length is a two-byte varint.
+        if value_length > 127:
+            # Subtracting 1 from the second byte cancels the continuation bit of the first byte.
+            value_length += data[value_offset] - 1 << 7
             value_offset += 1
             if not 127 < value_length < 1 << 14:
                 break
@@ -196,21 +216,25 @@ def apply_plain_puts(
 
         # From here on, this does the same as `Overlay.put`.
         old_meta = get_from_index(overlay, key)
-        if old_meta is None:  # the key does not exist
+        if old_meta is None:  # a new key
             replaced_id = NO_CHANGE_ID
             create_revision = revision
             version = 1
         else:
             _, _, create_revision, version, lease = _unpack_meta(old_meta)
-            if lease:  # the put would have to detach the key from its lease
+            if lease:
+                # Leave this put to the general path, because it has to detach the key from its lease.
                 break
-            replaced_id = old_meta[:CHANGE_ID_BYTES]  # the id of the key's previous change
+            # The old metadata starts with the id of the key's previous change.
+            replaced_id = old_meta[:CHANGE_ID_BYTES]
             version += 1
         if quota_prefixes and key.startswith(quota_prefixes):
             quota_hash_input = quotas.check_and_count_put(overlay, key, key_length + value_length, replaced_id)
-            if quota_hash_input is None:  # for example, the put would exceed a quota
+            if quota_hash_input is None:
+                # The put needs the general path, for example because it would exceed a quota.
                 break
-        key_meta = _pack_meta(revision, 0, create_revision, version, 0)  # the zeros: position in the revision, lease
+        # The two zeros are the position in the revision and the lease.
+        key_meta = _pack_meta(revision, 0, create_revision, version, 0)
         change_id = key_meta[:CHANGE_ID_BYTES]
         if old_meta is None:
             added_bytes += NEW_KEY_BYTES + key_length
@@ -230,7 +254,8 @@ def apply_plain_puts(
         added_bytes += len(record)
         set_in_index(key, key_meta, old_meta)
 
-        if seq:  # store the answer, as `Sessions.store_answer` does
+        if seq:
+            # The put is a session call, so store its result, as `Sessions.store_answer` does.
             changed_answers[last_session] = answers
             answer_by_seq[seq] = answer = _pack_answer(seq, PUT_DONE_BYTES, PUT_DONE_TAG, revision)
             answers.bytes += PUT_DONE_BYTES
@@ -253,7 +278,10 @@ def apply_plain_puts(
 
 
 def _is_held_guard(field: bytes, overlay: Overlay, readable_keys: KeyRanges) -> bool:
-    """Return whether the rest of a put is exactly one guard, whose lock is held and has a readable key."""
+    """Return whether `field`, the bytes after a put's value, is exactly one guard, and that guard passes.
+
+    A guard names a lock. It passes if the lock is still held, and the lock's key is in `readable_keys`.
+    """
     if not (2 < len(field) < 131 and field.startswith(_GUARD_TAG) and field[2] == len(field) - 3):
         return False
     try:

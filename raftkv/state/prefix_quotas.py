@@ -71,12 +71,15 @@ class PrefixQuotas:
         }
         self.prefixes: tuple[bytes, ...] = ()
         """The prefixes that have a quota, sorted."""
-        self._prefix_lengths: list[int] = []  # the distinct lengths of the prefixes, sorted
-        self._incomplete_quotas: list[StoredQuota] = []  # quotas with uncounted keys, sorted by prefix
+        # The distinct lengths of the prefixes, sorted.
+        self._prefix_lengths: list[int] = []
+        # The quotas that still have uncounted keys, sorted by prefix.
+        self._incomplete_quotas: list[StoredQuota] = []
         # A cache for `check_and_count_put`: the quotas that applied to the key of its latest call.
         # Each item is (`StoredQuota`, its `quota` field, its database key).
         self._cached_quotas: list[tuple[StoredQuota, PrefixQuota, bytes]] = []
-        # That key, cut to the length of the longest prefix. Keys with the same start have the same quotas.
+        # The key of the latest `check_and_count_put` call, cut to the length of the longest prefix. Keys with the same
+        # start have the same quotas, and can reuse `_cached_quotas`.
         self._cached_key_start = b""
         self._rebuild_index()
 
@@ -110,7 +113,7 @@ class PrefixQuotas:
         deleted = self.by_prefix.pop(prefix, None) is not None
         if deleted:
             self._rebuild_index()
-            overlay.set_internal_entry(QUOTA_PREFIX + prefix, None)  # None deletes the database key
+            overlay.set_internal_entry(QUOTA_PREFIX + prefix, None)
         return QuotaDeleteResponse(deleted=deleted)
 
     def check_writes(
@@ -127,7 +130,8 @@ class PrefixQuotas:
             key_meta = reader.live(key) if quotas else None
             old_size = 0 if key_meta is None else _record_size(reader, key_meta)
             for stored in quotas:
-                added_keys[stored.quota.prefix] += bool(size) - bool(old_size)  # size 0: the key does not exist
+                # A size of 0 means that the key does not exist.
+                added_keys[stored.quota.prefix] += bool(size) - bool(old_size)
                 added_bytes[stored.quota.prefix] += size - old_size
             yield (1 + len(quotas) + old_size // BYTES_PER_COST) if key else size
         for prefix in added_keys:
@@ -158,7 +162,8 @@ class PrefixQuotas:
             record_key = RECORD_PREFIX + replaced_change_id
             old_record = pending[record_key] if record_key in pending else overlay.get_from_store(record_key)
             if old_record is None:
-                return None  # a missing record means that the database is damaged, which the general path reports
+                # A missing record means that the database is damaged. The general path reports that.
+                return None
             added_keys = 0
             added_bytes = size - (len(old_record) - RECORD_HEAD_BYTES)
         # Protobuf creates a wrapper object on each access to `stored.quota`, so the loops use cached references.
@@ -168,30 +173,34 @@ class PrefixQuotas:
             self._cached_quotas = [
                 (stored, stored.quota, QUOTA_PREFIX + stored.quota.prefix) for stored in self._quotas_of(key)
             ]
-        # Use the general path if one of the quotas still has uncounted keys, or if the put would exceed it.
+        # Return None, so that the caller uses the general path, if one of the quotas still has uncounted keys or if the
+        # put would exceed it.
         for stored, quota, _ in self._cached_quotas:
             if (self._incomplete_quotas and stored.uncounted) or _exceeded_limit(quota, added_keys, added_bytes):
                 return None
         hash_input = []
         for stored, quota, store_key in self._cached_quotas:
             quota.used_keys += added_keys
-            quota.used_bytes = max(0, quota.used_bytes + added_bytes)  # see `update_usage`
+            # As in `update_usage`, keep the usage from dropping below 0 after a storage fault.
+            quota.used_bytes = max(0, quota.used_bytes + added_bytes)
             pending[store_key] = encoded = stored.SerializeToString(deterministic=True)
             hash_input.append(store_key + encoded)
         return hash_input
 
     def update_usage(self, overlay: Overlay, reader: Reader, after_revision: int) -> Steps[None]:
-        """Add the changes made after `after_revision` to the usage."""
+        """Add the changes made after `after_revision` to the usage of the quotas that cover their keys."""
         changed: dict[bytes, StoredQuota] = {}
         for record in _records_after(overlay, after_revision):
             flags, replaced_id, _, _, _, key_length, value_length = RECORD_HEAD.unpack_from(record)
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
-            # `count_step` will count the keys from `uncounted` on.
+            # Skip a quota whose initial count has not reached this key yet. `count_step` will count the keys from
+            # `uncounted` on.
             quotas = [stored for stored in self._quotas_of(key) if not stored.uncounted or key < stored.uncounted]
             size = 0 if flags & TOMBSTONE else key_length + value_length
             old_size = _record_size(reader, replaced_id) if quotas and replaced_id != NO_CHANGE_ID else 0
             for stored in quotas:
-                # A key that a storage fault has brought back is subtracted twice.
+                # Keep the usage from dropping below 0. If a storage fault has brought back a deleted key, that key is
+                # subtracted twice.
                 stored.quota.used_keys = max(0, stored.quota.used_keys + bool(size) - bool(old_size))
                 stored.quota.used_bytes = max(0, stored.quota.used_bytes + size - old_size)
                 changed[stored.quota.prefix] = stored
@@ -200,7 +209,7 @@ class PrefixQuotas:
             _save_quota(overlay, stored)
 
     def count_step(self, overlay: Overlay, reader: Reader) -> int:
-        """Count the next keys of the first quota that has uncounted keys, and return what that has cost."""
+        """Count a few more existing keys towards the first quota with uncounted keys, and return the cost."""
         if not self._incomplete_quotas:
             return 0
         stored = self._incomplete_quotas[0]
@@ -237,8 +246,8 @@ def _exceeded_limit(quota: PrefixQuota, added_keys: int, added_bytes: int) -> Re
 def _sizes_after(reader: Reader, writes: list[PutRequest | DeleteRangeRequest]) -> Iterator[tuple[bytes, int]]:
     """Yield each key that the writes would change, with its new size (key plus value), or 0 if they delete it.
 
-    The keys come in the order of their first write, which decides the error if several quotas are exceeded. An item
-    with an empty key only reports the cost of a step.
+    The keys come in the order of their first write. This order decides which error is reported if several quotas are
+    exceeded. An item with an empty key is not a change: its number is the cost of the work since the last item.
     """
     put_sizes: dict[bytes, int] = {}
     for write in writes:

@@ -30,12 +30,15 @@ from raftkv.state.mvcc import Reader
 from raftkv.state.steps import BYTES_PER_COST, STEP_COST, Steps, finish
 
 KEY_VALUE_BYTES_MIN = 10
-"""The least that an encoded `KeyValue` needs besides its key and value. Replicas agree on which results a session
-keeps only as long as this is a lower bound."""
+"""A lower bound for the bytes that an encoded `KeyValue` needs besides its key and value. If this were too high,
+replicas could disagree on which results are small enough for a session to store.
+"""
 VALUES_AT_ONCE = 2048
 """The values of this many keys are read together; see `Output.add`."""
 LISTED_KEYS_PER_COST = 16
-"""Keys in memory are this much cheaper if they are only passed on in lists."""
+"""This many in-memory keys count as one unit of cost (see `raftkv.state.steps`) if they are only passed on in lists,
+and not processed one by one.
+"""
 _LIMIT_MAX = 1 << 62
 _VALUE_START_BYTES = 64
 _SORT_FIELD = {RangeRequest.VERSION: 3, RangeRequest.CREATE: 2, RangeRequest.MOD: 0}
@@ -47,11 +50,11 @@ class TooLarge(Exception):
 
 
 class Output:
-    """Takes the keys that the reads of one request have found, and adds them to its response."""
+    """Adds the keys that one request's reads have found to its response, and limits their size to `bytes_max`."""
 
     __slots__ = ("bytes", "bytes_max")
     sorted_key_bytes = KEY_VALUE_BYTES_MIN
-    """How much of `bytes_max` a key uses up while it is being sorted."""
+    """The number of bytes that each key counts towards `bytes_max` while the key is held in memory for sorting."""
 
     def __init__(self, bytes_max: float = float("inf")) -> None:
         self.bytes = 0
@@ -88,7 +91,9 @@ class Output:
 
 
 def read_range(reader: Reader, request: RangeRequest, cost_max: float = float("inf")) -> RangeResponse:
-    """Serve a range read at once. The header has only `revision`, which is the latest even for a historical read.
+    """Serve a range read without pausing.
+
+    The response's header has only `revision` set, which is the latest revision even for a read of a past revision.
 
     Raises:
         Refused: the requested revision is too new (FUTURE_REVISION) or too old (COMPACTED).
@@ -109,7 +114,7 @@ def read_range(reader: Reader, request: RangeRequest, cost_max: float = float("i
 def fill_range(
     reader: Reader, request: RangeRequest, cutoff: bytes, response: RangeResponse, output: Output
 ) -> Steps[None]:
-    """Read a range as of `cutoff`, and fill in all of `response` but its header.
+    """Read a range as it was just before the change id `cutoff`, and fill in all of `response` except its header.
 
     Raises:
         TooLarge: see `Output`.
@@ -118,7 +123,8 @@ def fill_range(
         if (key_meta := _find_key(reader, request, cutoff, response)) is not None:
             yield from output.add(reader, [(request.key, key_meta)], request.keys_only, response.kvs)
         return
-    start, stop = key_interval(request.key, request.range_end)  # stop is exclusive, or None if unbounded
+    # `stop` is exclusive, or None if the range has no upper bound.
+    start, stop = key_interval(request.key, request.range_end)
     if request.count_only:
         response.count = yield from reader.count(start, stop, cutoff)
     elif (
@@ -132,7 +138,10 @@ def fill_range(
 
 
 def _find_key(reader: Reader, request: RangeRequest, cutoff: bytes, response: RangeResponse) -> bytes | None:
-    """Count the one key of a request. Return its metadata if the key belongs in the response."""
+    """Look up the key of a single-key request, and set `response.count`.
+
+    Return the key's metadata if the key belongs in the response, and otherwise None.
+    """
     key_meta = reader.key_meta_at(request.key, cutoff)
     if key_meta is None:
         return None
@@ -174,7 +183,10 @@ def _fill_in_key_order(
 
 
 def _first_in_index(reader: Reader, request: RangeRequest, limit: int) -> Steps[list[Pair] | None]:
-    """Return the first live keys of a sorted read, if the index has them in that order."""
+    """Return the first `limit` live keys of a sorted read from the in-memory index.
+
+    Return None if the index cannot provide them in the requested order.
+    """
     start, stop = key_interval(request.key, request.range_end)
     if request.sort_target == RangeRequest.KEY and not _has_filters(request):
         pairs = reader.index.last(start, stop, limit)
@@ -233,11 +245,12 @@ def _fill_sorted(
 
 
 class _Values:
-    """Reads values for a sort, and counts what that costs."""
+    """Reads values for a sort by value, and adds up the cost of these reads."""
 
     def __init__(self, reader: Reader, sign: int) -> None:
         self._reader = reader
-        self.sign = sign  # 1 if greater values come first, otherwise -1
+        # The sign is 1 if greater values come first, and -1 otherwise.
+        self.sign = sign
         self.cost = 0
 
     def read(self, key_length: int, key_meta: bytes) -> bytes:
@@ -251,20 +264,23 @@ class _Values:
 
 
 class _Best:
-    """The first `limit` keys in a request's sort order. Ties are in key order, even in a descending sort.
+    """Selects the first `limit` keys in a request's sort order. Ties are in key order, even in a descending sort.
 
-    A heap sorts a little at a time, which `sorted` cannot. Long keys and values are not kept, but read again.
+    It uses a heap, which can sort a little at a time, unlike `sorted`. Long keys and values are not kept in memory, but
+    are read again when they are needed.
     """
 
     def __init__(self, reader: Reader, request: RangeRequest, limit: int) -> None:
-        self.heap: list[tuple[Any, int, bytes | None, bytes]] = []  # (rank, -position, key, metadata); the worst first
+        # Each item is (rank, -position, key, metadata). The top of the heap is the item that comes last in the sort
+        # order.
+        self.heap: list[tuple[Any, int, bytes | None, bytes]] = []
         self.offered = 0
         self._values = _Values(reader, sign=1 if request.sort_order == RangeRequest.DESCEND else -1)
         self._target = request.sort_target
         self._limit = limit
 
     def offer(self, pairs: list[Pair]) -> Steps[None]:
-        """Consider the next keys in key order."""
+        """Add `pairs` to the heap, keeping only the first `limit` in the sort order. Offer pairs in key order."""
         heap = self.heap
         values = self._values
         field = _SORT_FIELD.get(self._target)
@@ -281,7 +297,10 @@ class _Best:
                 yield values.take_cost()
 
     def take(self) -> Steps[list[tuple[bytes | None, bytes]]]:
-        """Return (key, metadata) in the requested order. The key is None if it is long."""
+        """Empty the heap, and return its (key, metadata) pairs in the requested order.
+
+        The key is None if it was too long to keep in memory.
+        """
         found = []
         values = self._values
         while self.heap:
@@ -294,7 +313,10 @@ class _Best:
 
 
 class _ValueRank:
-    """Compares keys by their values, of which it keeps only the start."""
+    """A sort key that orders keys by their values.
+
+    It keeps only the start of a value in memory, and reads the whole value again to break a tie.
+    """
 
     __slots__ = ("_key_length", "_key_meta", "_start", "_values")
 

@@ -39,15 +39,20 @@ _meta_of = itemgetter(1)
 
 
 class ResponseBuilder:
-    """Fills in the keys of one response, as long as they fit into `bytes_max`. With 0 it reads nothing."""
+    """Adds the keys and values to the response of one command, as long as they fit into `bytes_max`.
+
+    If `bytes_max` is 0, nothing is read, and the reads are only recorded for `to_lazy`.
+    """
 
     __slots__ = ("_responses", "is_complete", "output", "reads")
 
     def __init__(self, bytes_max: float) -> None:
         self.output = Output(bytes_max)
         self.is_complete = True
-        self.reads: list[Read | None] = []  # one for each operation
-        self._responses: list[PutResponse | DeleteRangeResponse | RangeResponse] = []  # those with a read
+        # One item for each put, delete and range of the request. The item is None if the operation returns no keys.
+        self.reads: list[Read | None] = []
+        # The responses of the operations that return keys.
+        self._responses: list[PutResponse | DeleteRangeResponse | RangeResponse] = []
 
     def read(
         self,
@@ -55,7 +60,10 @@ class ResponseBuilder:
         request: RangeRequest | PutRequest | DeleteRangeRequest,
         response: PutResponse | DeleteRangeResponse | RangeResponse,
     ) -> Steps[None]:
-        """Read a range, or the previous values of a write that is about to be made."""
+        """Record a read, and add its keys to `response` unless the size limit has been reached.
+
+        For a put or a delete, this reads the previous values, so call it before the write is made.
+        """
         cutoff = reader.now
         if not isinstance(request, RangeRequest):
             request = RangeRequest(key=request.key, range_end=getattr(request, "range_end", b""))
@@ -73,10 +81,10 @@ class ResponseBuilder:
                 self.is_complete = False
 
     def to_lazy(self, response: ReadResponse) -> LazyResponse:
-        """Return a lazy response in place of the response that this object has been filling."""
+        """Remove the keys that have been added to `response`, and return a `LazyResponse` to read them later."""
         for each in self._responses:
             each.ClearField(_KEYS_FIELD[type(each)])  # type: ignore[arg-type]  # the field is that of the type
-        # Protobuf frees the memory of a cleared field only together with the whole message.
+        # Copy the response, because protobuf frees the memory of a cleared field only together with the whole message.
         return LazyResponse(type(response).FromString(response.SerializeToString()), self.reads)
 
 
@@ -108,10 +116,10 @@ def keys_in(response: ReadResponse) -> Iterator[bytes]:
 
 
 class Encoder(Output):
-    """Encodes a lazy response with its keys, as a list of pieces that protobuf reads as one message.
+    """Reads the keys of a `LazyResponse`, and encodes the response as byte strings that together form one message.
 
-    Beyond `kept_bytes_max`, it drops what it has encoded and only measures the rest. The caller then knows how much
-    memory the response needs, and can encode it again once that much is free.
+    Once the response exceeds `kept_bytes_max`, the encoder drops what it has encoded and only measures the rest. The
+    caller then knows how much memory the response needs, and can encode it again when that much is free.
     """
 
     __slots__ = ("_is_list", "_kept_bytes_max", "_keys_tag", "_parts")
@@ -120,12 +128,16 @@ class Encoder(Output):
     def __init__(self, bytes_max: int, kept_bytes_max: int) -> None:
         super().__init__(bytes_max)
         self._kept_bytes_max = kept_bytes_max
-        self._is_list = False  # whether the current read is one that may be repeated, unlike that of a write
-        self._parts: list[bytes] = []  # the keys of the current read
-        self._keys_tag = b""  # precedes each of them
+        # Whether the current read is a range read, which clients may repeat, so that its encoded keys are worth
+        # caching. A read of a write's previous values is not repeated.
+        self._is_list = False
+        # The encoded keys of the current read.
+        self._parts: list[bytes] = []
+        # The protobuf tag that precedes each encoded key of the current read.
+        self._keys_tag = b""
 
     def encode(self, reader: Reader, lazy_response: LazyResponse) -> Steps[list[bytes] | None]:
-        """Return the pieces, or None if the response was only measured.
+        """Return the encoded response in pieces, or None if it exceeds `kept_bytes_max` and so was only measured.
 
         Raises:
             TooLarge: the response exceeds `bytes_max`.
@@ -155,20 +167,24 @@ class Encoder(Output):
 
     @property
     def keeps_values(self) -> bool:
-        """Whether the response is still being encoded, and not only measured."""
+        """Whether the response is still within `kept_bytes_max`, so that it is being encoded and not only measured."""
         return self.bytes <= self._kept_bytes_max
 
     def add(
         self, reader: Reader, pairs: list[Pair], keys_only: bool, target: RepeatedCompositeFieldContainer[KeyValue]
     ) -> Steps[None]:
-        """Like `Output.add`, but add the keys to the pieces, and take from the index those that it has encoded."""
+        """Encode `pairs` with their values, and append them to `_parts` instead of `target`.
+
+        Keys that the index has cached in encoded form are not read again.
+        """
         known = reader.index.encoded
         key_metas = list(map(_meta_of, pairs))
         encoded = [b""] * len(pairs) if keys_only else list(map(known.by_meta.get, key_metas, repeat(b"")))
         missing = [] if all(encoded) else [position for position, each in enumerate(encoded) if not each]
         bytes_before = self.bytes
         self._count(known_bytes := sum(map(len, encoded)))
-        # All is paid in advance, so that a read which is too much for the event loop gives up before it has done it.
+        # Yield the cost of the keys before reading them, so that a read that is too expensive for the event loop is
+        # abandoned before it has done the work.
         yield len(missing) + (len(pairs) + known_bytes // BYTES_PER_COST) // (2 * LISTED_KEYS_PER_COST)
         cost = 0
         for number, position in enumerate(sorted(missing, key=key_metas.__getitem__), 1):
@@ -198,7 +214,8 @@ class Encoder(Output):
         pieces: list[bytes | memoryview] = []
         size = 0
         encoded.reverse()
-        while encoded:  # the part replaces its keys in memory
+        # Remove each key from `encoded` as it is joined into a part, so that the keys are not held in memory twice.
+        while encoded:
             pieces += (self._keys_tag, memoryview(each := encoded.pop())[1:])
             if (size := size + len(each)) >= PART_BYTES or not encoded:
                 self._parts.append(b"".join(pieces))
@@ -211,5 +228,5 @@ def _embedded(field_number: int, parts: list[bytes]) -> list[bytes]:
 
 
 def field_header(field_number: int, length: int) -> bytes:
-    """Return what protobuf puts before a bytes or message field of this length. The number must be below 16."""
+    """Return the tag and length that protobuf puts before a bytes or message field. `field_number` must be below 16."""
     return bytes((field_number << 3 | 2,)) + varint(length)

@@ -64,8 +64,11 @@ from raftkv.state.sessions import ENTRY_INDEX_MAX
 from raftkv.state.store import KeyValueStore, StateDamaged
 
 BUMP_MAX = 1_000_000_000_000
-"""The largest bump. Bumps add up over restores, and eight bumps of this size fit before `BumpOverflow` is raised."""
-_NUMBER_MAX = 1 << 62  # the highest new revision or term; their protobuf fields hold 63 bits
+"""The largest amount (*bump*) that a restore may add to the revision, index and term. Bumps add up over restores, and
+eight bumps of this size fit before `BumpOverflow` is raised.
+"""
+# The highest revision or term after a restore. Their protobuf fields hold 63 bits.
+_NUMBER_MAX = 1 << 62
 
 
 class BumpOverflow(Exception):
@@ -87,8 +90,8 @@ def read_state_header(store: KeyValueStore) -> StateHeader:
 def replay(machine: StateMachine, entries: Iterable[Entry]) -> None:
     """Apply entries of a log in one write, as if all of them had been committed.
 
-    Changes of the membership are ignored, because the new cluster has its own members. A jump of the revision that
-    comes with such a change is applied, because the old cluster has counted on from there.
+    Changes of the membership are ignored, because the new cluster has its own members. But a REVISION_JUMP that comes
+    with such a change is applied, because the old cluster's later revisions have continued from that jump.
     """
     machine.apply_many([(entry.index, entry.term, _groups_to_replay(entry)) for entry in entries])
 
@@ -135,7 +138,8 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
     try:
         for key, value in store.iterate(LEASE_PREFIX, LEASE_END):
             ttl_ms, _ = LEASE_RECORD.unpack(value)
-            puts.append((key, LEASE_RECORD.pack(ttl_ms, 0)))  # a remaining time of 0 means the full TTL
+            # A remaining time of 0 means the full TTL.
+            puts.append((key, LEASE_RECORD.pack(ttl_ms, 0)))
         if (encoded_auth_revisions := store.get(AUTH_REVISIONS_KEY)) is not None:
             # `enabled_at` is the auth revision at which authentication was enabled, or 0 if it is off. Auth tokens
             # from before that revision are refused, so advancing `enabled_at` invalidates the old tokens.
@@ -144,7 +148,8 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
             puts.append((AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(auth_revision, auth_revision if enabled_at else 0)))
     except struct.error as error:
         raise StateDamaged(f"is damaged: a lease or the auth revision cannot be decoded ({error})") from error
-    deletes = [CONF_KEY, DISPUTED_KEY]  # the new cluster reads its membership from its log
+    # Delete the stored membership, because the new cluster reads its membership from its log.
+    deletes = [CONF_KEY, DISPUTED_KEY]
     # Also delete the sessions, and the information that each old member has published about itself.
     for start, stop in ((SESSION_DATA_PREFIX, SESSION_DATA_END), (MEMBER_PREFIX, MEMBER_END)):
         deletes += [key for key, _ in store.iterate(start, stop)]
@@ -171,7 +176,8 @@ def summarize(pairs: Iterable[tuple[bytes, bytes]]) -> StateSummary:
     key_count = 0
     encoded_header: bytes | None = None
     for key, value in pairs:
-        if key.startswith(LIVE_KEY_PREFIX):  # each live key has one store entry with this prefix
+        # Each live key has one database entry with this prefix.
+        if key.startswith(LIVE_KEY_PREFIX):
             key_count += 1
         elif key == STATE_KEY:
             encoded_header = value

@@ -96,7 +96,8 @@ class Refusal:
     """Why the state machine has refused a command or a read."""
 
     code: RefusalCode
-    revision: int  # the store's revision at the time of the refusal
+    revision: int
+    """The revision of the key space at the time of the refusal."""
     compact_revision: int  # -1 if never compacted
 
     def __str__(self) -> str:
@@ -134,8 +135,10 @@ class HashKVResult:
     """The result of HashKV."""
 
     hash: int  # 32 bits
-    compact_revision: int  # -1 if never compacted, as in etcd
-    hash_revision: int  # the revision that was hashed
+    compact_revision: int
+    """The compact revision, or -1 if there has been no compaction, as in etcd."""
+    hash_revision: int
+    """The revision that was hashed."""
 
 
 ReadResponse = PutResponse | DeleteRangeResponse | RangeResponse | TxnResponse
@@ -143,7 +146,7 @@ ReadResponse = PutResponse | DeleteRangeResponse | RangeResponse | TxnResponse
 
 
 class Read(NamedTuple):
-    """A read within a request. It sees the changes before the change id `cutoff`."""
+    """One range read within a request. The read sees exactly the changes before the change id `cutoff`."""
 
     request: RangeRequest
     cutoff: bytes
@@ -151,22 +154,32 @@ class Read(NamedTuple):
 
 @dataclass(slots=True)
 class LazyResponse:
-    """The result of a command that was executed, but whose keys are still to be read; see `raftkv.state.responses`."""
+    """The result of a command that was executed, but whose response does not contain its keys and values yet.
+
+    They are read later, when the response is sent; see `raftkv.state.responses`.
+    """
 
     response: ReadResponse
     reads: list[Read | None]
     """One item for each put, delete and range of `response`, in order. None if that operation returns no keys."""
     reader: Reader | None = None
-    """A view of the state from just after the command. It is set only on the node that answers."""
+    """A reader of the state just after the command's batch was applied. It is set only on the node that responds to the
+    client.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Withheld:
-    """The result of a retried call whose stored result this node does not hand out. Replicas need not agree on it."""
+    """The result of a retried session call whose stored result this node does not return to the client.
+
+    Replicas need not agree on this result.
+    """
 
     revision: int
     is_forbidden: bool
-    """True: it is another caller's, with keys that the user may not read. False: there is no room for it now."""
+    """Why the stored result is withheld. True means that it belongs to another caller, and has keys that this user may
+    not read. False means that the node currently has no memory to spare for it.
+    """
 
 
 Result = (
@@ -207,7 +220,8 @@ _TAGS: Final = {message: bytes((tag,)) for tag, message in enumerate(_MESSAGE_TY
 PUT_DONE_TAG: Final = 253
 _REFUSAL_TAG: Final = 254
 _DONE_TAG: Final = 255
-_REFUSAL_FIELDS = struct.Struct(">BBqq")  # tag, code, revision, compact revision
+# The fields are the tag, the refusal code, the revision and the compact revision.
+_REFUSAL_FIELDS = struct.Struct(">BBqq")
 _DONE_FIELDS = struct.Struct(">Bq")  # tag, revision
 PUT_DONE_BYTES: Final = _DONE_FIELDS.size
 """The size of a stored `PutDone`."""

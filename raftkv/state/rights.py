@@ -69,7 +69,8 @@ class KeyRanges:
 
     def covers_span(self, start: bytes, stop: bytes | None) -> bool:
         """Return whether all keys in [start, stop) are in the set."""
-        key_range = self.range_containing(start or b"\0")  # keys cannot be empty, so "\0" is the smallest key
+        # Keys cannot be empty, so "\0" is the smallest key.
+        key_range = self.range_containing(start or b"\0")
         if key_range is None:
             return False
         _, range_stop = key_range
@@ -92,7 +93,8 @@ LeaseIsWithin = Callable[[int, KeyRanges], bool]
 class Rights:
     """The combined rights of all of a user's roles. Each `allow_*` method returns whether they permit a request."""
 
-    user_id: int  # 0 if the rights do not belong to a user, as in ALL_RIGHTS
+    # The id is 0 if the rights do not belong to a user, as in ALL_RIGHTS.
+    user_id: int
     read: KeyRanges
     write: KeyRanges
     is_root: bool = False
@@ -111,7 +113,8 @@ class Rights:
         may_read = self.read.covers
         if request.guards and not self._allow_guards(request):
             return False
-        for compare in request.compare[:]:  # a list is much faster to iterate
+        # The slice makes a list, which is much faster to iterate than a repeated protobuf field.
+        for compare in request.compare[:]:
             if not may_read(compare.key, compare.range_end):
                 return False
         for op in request.success[:] + request.failure[:]:

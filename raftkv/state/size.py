@@ -20,17 +20,17 @@ from raftkv.state.keys import (
     CHANGE_ID_BYTES,
     HISTORY_END,
     HISTORY_PREFIX,
-    INDEX_AND_SIZE,  # the struct of the value of `m/size`
+    INDEX_AND_SIZE,
     KEY_META_BYTES,
     LIVE_KEY_END,
     LIVE_KEY_PREFIX,
     RECORD_PREFIX,
-    SIZE_KEY,  # `m/size`
+    SIZE_KEY,
 )
 from raftkv.state.store import KeyValueStore, KeyValueView
 
 LIVE_KEY_OVERHEAD = 1 + KEY_META_BYTES
-"""A live key's database entry adds a one-byte prefix and metadata to the user's key."""
+"""The bytes that a live key's database entry needs besides the user's key: a one-byte prefix and the metadata."""
 RECORD_STORE_KEY_BYTES = 1 + CHANGE_ID_BYTES
 """A record's database key consists of a one-byte prefix and the change's id."""
 
@@ -43,7 +43,8 @@ class KeySpaceSize:
     def __init__(self, store: KeyValueStore, applied_index: int) -> None:
         """Load the size from `store`. An empty database has size 0."""
         self.bytes = self._freed_bytes = 0
-        self.known = not applied_index  # if nothing was applied yet, the database is empty
+        # If no entry has been applied yet, the database is empty, so its size is known.
+        self.known = not applied_index
         """Whether `bytes` is the total size. If False, `bytes` is only the growth since the node started, and the key
         space has to be recounted.
         """
@@ -56,7 +57,7 @@ class KeySpaceSize:
 
     @property
     def written_bytes(self) -> int:
-        """A counter that grows with each change, and that a compaction does not lower."""
+        """The size plus all bytes that compactions have freed since loading, so that only changes of keys affect it."""
         return self.bytes + self._freed_bytes
 
     def free(self, size: int) -> None:

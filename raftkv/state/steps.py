@@ -1,7 +1,7 @@
-"""Work that can be interrupted, because a request may touch any number of keys.
+"""Support for work that can be interrupted, which is needed because a request may touch any number of keys.
 
-Such work is a generator. After each short step it yields the step's *cost*, in units of about one small key. Whoever
-runs it decides what a step means: the event loop lets heartbeats through, and a thread checks for a cancellation. The
+Such work is a generator. After each short step it yields the step's *cost*, in units of about one small key. The caller
+decides what happens between steps: the event loop handles heartbeats, and a thread checks for a cancellation. The
 result never depends on where the work was interrupted.
 """
 
@@ -14,22 +14,22 @@ T = TypeVar("T")
 Steps = Generator[int, None, T]
 
 STEP_COST = 128
-"""A step ends once it has cost this much."""
+"""The cost after which a step of interruptible work ends. One unit of cost is about the work for one small key."""
 BYTES_PER_COST = 1024
-"""Reading or writing this many bytes costs as much as one more key."""
+"""The number of bytes whose reading or writing counts as one unit of cost, which is the work for one small key."""
 SEEK_COST = 16
-"""The cost of beginning to read a range."""
+"""The cost of the database seek that begins a range read. One unit of cost is about the work for one small key."""
 
 
 class TooMuchWork(Exception):
-    """The work costs more than the caller allows. The caller should do it in a thread."""
+    """An operation costs more than the caller's `cost_max` allows. The caller should run it in a thread instead."""
 
 
 def finish(steps: Steps[T], cost_max: float = float("inf")) -> T:
-    """Run all steps, and return their result.
+    """Run the generator `steps` to its end without pausing, and return its result.
 
     Raises:
-        TooMuchWork: they cost more than `cost_max`.
+        TooMuchWork: the steps together cost more than `cost_max`.
     """
     try:
         while (cost_max := cost_max - next(steps)) >= 0:
@@ -42,7 +42,10 @@ def finish(steps: Steps[T], cost_max: float = float("inf")) -> T:
 
 
 def in_steps(found: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[list[tuple[bytes, bytes]], int]]:
-    """Group the keys that a read of the store finds into steps, each with its cost. Leave out those with None."""
+    """Group the (key, metadata) pairs in `found` into steps, and yield each step's pairs together with its cost.
+
+    A pair whose metadata is None adds to the cost, but is left out.
+    """
     pairs: list[tuple[bytes, bytes]] = []
     cost = SEEK_COST
     for key, key_meta in found:

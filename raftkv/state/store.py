@@ -26,11 +26,11 @@ class StateDamaged(SafeToLog):
 
 
 class StateFormatUnknown(StateDamaged):
-    """The database is intact as far as is known, but a later version has written it."""
+    """The database is not known to be damaged, but a later version of raftkv has written it in an unknown format."""
 
 
 class ReadableStore(Protocol):
-    """What a reader reads: a database, a view of it, or an overlay."""
+    """The read-only interface that a database, a view of a database and an `Overlay` have in common."""
 
     def get(self, key: bytes) -> bytes | None: ...
 
@@ -52,7 +52,10 @@ class KeyValueView(Protocol):
         ...
 
     def close(self) -> None:
-        """Release the resources of the view, which must not be used afterwards. Dropping it does the same."""
+        """Release the resources of the view, which must not be used afterwards.
+
+        Dropping the last reference to the view has the same effect.
+        """
         ...
 
 
@@ -89,7 +92,10 @@ def write_all(store: KeyValueStore, writes: Mapping[bytes, bytes | None]) -> Non
 
 
 class BorrowedView:
-    """One of several users of a view. The view is released when nothing refers to it any more."""
+    """A wrapper for a view that several users share.
+
+    `close` only drops this wrapper's reference. The view itself is released when nothing refers to it any more.
+    """
 
     def __init__(self, view: KeyValueView) -> None:
         self._view = view
@@ -110,8 +116,10 @@ class MemoryStore:
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
         self._keys: list[bytes] = []
-        self._shared = False  # whether a view or a copy shares `_values` and `_keys`
-        self._write_count = 0  # used to detect writes during an iteration
+        # Whether a view or a copy shares `_values` and `_keys`.
+        self._shared = False
+        # This counter is used to detect writes during an iteration.
+        self._write_count = 0
 
     def get(self, key: bytes) -> bytes | None:
         return self._values.get(key)

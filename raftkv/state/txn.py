@@ -57,8 +57,11 @@ _META_FIELD = {Compare.VERSION: 3, Compare.CREATE: 2, Compare.MOD: 0, Compare.LE
 class Branch(NamedTuple):
     """The chosen branch of a transaction."""
 
-    succeeded: bool  # whether all compares held, so this is the `success` branch
-    ops: list[tuple[RequestOp, Branch | None]]  # a nested transaction is paired with its own chosen branch
+    # Whether all compares held, so that this is the `success` branch.
+    succeeded: bool
+    # The operations of the branch. A nested transaction is paired with its own chosen branch, and any other operation
+    # with None.
+    ops: list[tuple[RequestOp, Branch | None]]
 
 
 def is_read_only(request: TxnRequest) -> bool:
@@ -166,11 +169,13 @@ def apply_txn(
     if quotas.prefixes and (code := (yield from quotas.check_writes(reader, _writes(branch)))):
         return reader.refusal(code)
     if requires_keys and (yield from _deletes_required_key(branch)):
-        # Sessions store this refusal. Older versions notice it after the delete, so they name that delete's revision.
+        # Sessions store this refusal, so it must be the same as in older versions of raftkv. They notice the missing
+        # key only after the delete, and so report the revision of that delete.
         return Refusal(RefusalCode.KEY_NOT_FOUND, overlay.revision + 1, compact_revision)
     response = TxnResponse()
     yield from _run_branch(overlay, branch, compact_revision, response, builder)
-    response.header.revision = overlay.read_revision  # this revision includes the transaction's writes
+    # `read_revision` includes the transaction's writes.
+    response.header.revision = overlay.read_revision
     overlay.operations.add_txn(request, response, is_read_only=False)
     return response
 
@@ -187,7 +192,8 @@ def read_txn(reader: Reader, request: TxnRequest, builder: ResponseBuilder) -> S
     if request.guards and not guards_hold(reader, request.guards):
         raise Refused(reader.refusal(RefusalCode.GUARD_FAILED))
     branch = yield from _choose_branch(reader, request)
-    refusal, _ = _check_operations(reader, branch, lease_exists=bool)  # there are no puts
+    # A read-only transaction has no puts, so `lease_exists` is never called.
+    refusal, _ = _check_operations(reader, branch, lease_exists=bool)
     if refusal is not None:
         raise Refused(refusal)
     response = TxnResponse()
@@ -214,7 +220,7 @@ def leases_of(request: TxnRequest) -> set[int]:
 
 
 def ranges_of(request: TxnRequest) -> list[Compare | RangeRequest | DeleteRangeRequest]:
-    """Return the compares, reads and deletes of a transaction that cover a range, whichever branch they are in."""
+    """Return the compares, reads and deletes of a transaction that have a `range_end`, from all of its branches."""
     ranges: list[Compare | RangeRequest | DeleteRangeRequest]
     ranges = [compare for compare in request.compare[:] if compare.range_end]
     for op in request.success[:] + request.failure[:]:
@@ -227,24 +233,33 @@ def ranges_of(request: TxnRequest) -> list[Compare | RangeRequest | DeleteRangeR
 
 
 def rehearse(reader: Reader, request: TxnRequest) -> Steps[None]:
-    """Do at least the work that the ranges of a transaction can cause, apart from reading what they return."""
+    """Scan the ranges of a transaction without applying it, so that the caller can measure their cost.
+
+    The yielded costs are an upper bound for the work that these ranges can cause, apart from reading the values that
+    the response returns.
+    """
     put_count = sum(op.HasField("request_put") for op in _all_operations(request))
-    # The index makes the past cheap only while little has changed since, and the transaction may change much.
+    # The in-memory index makes a read of a past revision cheap only while little has changed since that revision. A
+    # transaction that writes may change many keys, so measure its reads of the past without the index.
     past_reader = reader if is_read_only(request) else reader.without_index()
     for each in ranges_of(request):
-        yield put_count  # its own puts may lie in the range
+        # The transaction's own puts may add keys to this range, so count them too.
+        yield put_count
         cutoff = reader.now
         reads_values = isinstance(each, Compare) and each.target == Compare.VALUE
         if isinstance(each, RangeRequest):
             reads_values = each.sort_target == RangeRequest.VALUE
-            if each.revision > 0:  # it will be a past revision by then, and reading that also visits deleted keys
+            if each.revision > 0:
+                # Measure a read of the past, which also visits deleted keys. The requested revision will be in the past
+                # by the time that the transaction is applied.
                 cutoff = CHANGE_ID.pack(min(each.revision, reader.revision), 0)
         source = reader if cutoff == reader.now else past_reader
         for pairs, cost in source.scan(*key_interval(each.key, each.range_end), cutoff):
             yield cost
             if reads_values:
                 for _, key_meta in pairs:
-                    record = reader.get(RECORD_PREFIX + key_meta[:CHANGE_ID_BYTES])  # None if it was compacted
+                    # The record is None if a compaction has removed it.
+                    record = reader.get(RECORD_PREFIX + key_meta[:CHANGE_ID_BYTES])
                     yield 1 + len(record or b"") // BYTES_PER_COST
 
 
@@ -293,16 +308,20 @@ def _evaluate_compare(reader: Reader, compare: Compare) -> Steps[bool]:
 
 
 def compare_value(compare: Compare, value: bytes) -> bool:
-    """Return whether a compare of values holds for a key with this value."""
+    """Return whether a compare with the target VALUE holds for a key with this value."""
     return _compare(compare, value, compare.value)
 
 
 def compare_meta(compare: Compare, key_meta: bytes | None) -> bool:
-    """Return whether any other compare holds for a key with this metadata. None stands for a missing key."""
+    """Return whether a compare with a target other than VALUE holds for a key with this metadata.
+
+    A `key_meta` of None stands for a missing key.
+    """
     target = compare.target
     field = _META_FIELD.get(target)
     if field is None:
-        return _compare(compare, 0, 0)  # unknown target: treat both sides as equal, as etcd does
+        # The target is unknown, so treat both sides as equal, as etcd does.
+        return _compare(compare, 0, 0)
     expected = (
         compare.mod_revision
         if target == Compare.MOD
@@ -325,7 +344,8 @@ def _compare(compare: Compare, actual: _Comparable, expected: _Comparable) -> bo
         return actual > expected
     if operator == Compare.LESS:
         return actual < expected
-    return True  # unknown operator: the compare succeeds, as in etcd
+    # As in etcd, a compare with an unknown operator succeeds.
+    return True
 
 
 def _operations(branch: Branch) -> Iterator[RequestOp]:
@@ -346,9 +366,10 @@ def _writes(branch: Branch) -> Iterator[PutRequest | DeleteRangeRequest]:
 
 
 def _check_operations(reader: Reader, branch: Branch, lease_exists: LeaseExists) -> tuple[Refusal | None, bool]:
-    """Return the refusal of a branch, if any, and whether any put requires its key to exist.
+    """Return the refusal of a branch, if any, and whether any of its puts requires its key to exist.
 
-    Such a put can pass this check and still fail; see `_deletes_required_key`.
+    A put with `ignore_value` or `ignore_lease` requires its key to exist. It can pass this check and still fail, if an
+    earlier operation deletes the key; see `_deletes_required_key`.
     """
     requires_key = False
     range_refusal = None
@@ -365,7 +386,8 @@ def _check_operations(reader: Reader, branch: Branch, lease_exists: LeaseExists)
             try:
                 reader.check_revision(revision)
             except Refused as refused:
-                range_refusal = refused.refusal  # that of a later put takes precedence
+                # Do not return yet, because the refusal of a later put takes precedence over that of a range.
+                range_refusal = refused.refusal
     return range_refusal, requires_key
 
 
@@ -374,9 +396,13 @@ def _requires_key(request: PutRequest) -> bool:
 
 
 def _deletes_required_key(branch: Branch) -> Steps[bool]:
-    """Return whether the branch deletes a key and then needs it to exist. Validation rejects most of these, not all."""
+    """Return whether the branch deletes a key that a later put with `ignore_value` or `ignore_lease` requires to exist.
+
+    The validation of requests rejects most such transactions, but not all.
+    """
     deletes: list[tuple[bytes, bytes | None]] = []
-    deletes_before_put: dict[bytes, int] = {}  # by key: how many deletes came before its latest put
+    # For each key, the number of deletes that came before the latest put of that key.
+    deletes_before_put: dict[bytes, int] = {}
     for write in _writes(branch):
         key = write.key
         if isinstance(write, DeleteRangeRequest):
@@ -392,7 +418,7 @@ def _deletes_required_key(branch: Branch) -> Steps[bool]:
 
 
 def _put(overlay: Overlay, request: PutRequest, compact_revision: int) -> int:
-    """Make a put that has passed all checks, and return its cost."""
+    """Execute a put that has passed all checks, and return its cost in the units of `raftkv.state.steps`."""
     key = request.key
     value = request.value
     lease = request.lease

@@ -1,11 +1,11 @@
-"""Keeps a command atomic that is too large for one write to the store.
+"""Provides atomicity for a command that is too large for one write to the database.
 
-Such a command *spills* its changes of keys into the store piece by piece, while readers use a view from before the
-first piece. The applied index and everything else are written last, together. Until then the state's header has the
-flag `UNFINISHED`, which also keeps older versions from opening it.
+Such a command *spills* its changes of keys into the database piece by piece, while readers use a view from before the
+first piece. The applied index and everything else are written last, together. Until then, the state's header has the
+flag `UNFINISHED`, which also keeps older versions of raftkv from opening the database.
 
-At a clean stop or after a crash, `undo` takes the pieces back, and the node applies the entries again. It needs no log
-of its own, because each change has a record with its key and a history entry with the key's previous metadata.
+At a clean stop or after a crash, `undo` reverts the pieces, and the node applies the entries again. `undo` needs no log
+of its own, because each change has a record with its key, and a history entry with the key's previous metadata.
 """
 
 from __future__ import annotations
@@ -33,12 +33,15 @@ _WRITE_BYTES = 1 << 20
 
 
 def flagged(header: bytes) -> bytes:
-    """Return the encoded `header` with the flag."""
+    """Return the encoded state `header` with the flag `UNFINISHED` set."""
     return bytes((header[0] | UNFINISHED,)) + header[1:]
 
 
 def undo(store: KeyValueStore) -> None:
-    """Take back what an unfinished batch has spilled, if anything. After a crash in here, call it again."""
+    """Revert the changes that an unfinished batch of log entries has written to the database, if there are any.
+
+    If the process crashes during this call, call it again.
+    """
     stored = store.get(STATE_KEY)
     if not stored or not stored[0] & UNFINISHED:
         return

@@ -1,6 +1,7 @@
-"""Measures what keys take of the storage quota, in the bytes that `raftkv.state.size` counts.
+"""Measures how much of the storage quota keys use, in the bytes that `raftkv.state.size` counts.
 
-A scan reads a record for each key, so it is done in parts. Each part may read another view, and no view stays open.
+A scan has to read a record for each key, so it is done in parts. Each part may read a different view of the database,
+so that no view stays open between the parts.
 """
 
 from __future__ import annotations
@@ -19,18 +20,20 @@ from raftkv.state.steps import BYTES_PER_COST
 from raftkv.state.store import ReadableStore
 
 LARGE_SHARE: Final = 1 / 20
-"""A folder is large if it has this share of all bytes."""
+"""A folder (a key prefix that ends with "/") counts as large if it holds at least this fraction of all bytes."""
 _HIDDEN_KINDS_MAX: Final = 8
 _DEPTH_MAX: Final = 8
 _NAME_BYTES_MAX: Final = 256
 
 
 class Position(NamedTuple):
-    """A place in a scan. A key's current version comes first, and then its history."""
+    """A position in a scan of all versions of keys. Each key's current version comes before its earlier versions."""
 
     key: bytes
     change_id: bytes = b""
-    """Of the change that has made a version history."""
+    """For an earlier version of `key`, the id of the change that replaced or deleted it. Empty for
+    the current version.
+    """
 
 
 def scan_part(
@@ -42,11 +45,17 @@ def scan_part(
     *,
     with_history: bool,
 ) -> Position | None:
-    """Call `add(key, bytes, is_current)` for each version, in key order. Return where to continue, if anywhere."""
+    """Call `add(key, bytes, is_current)` for each version of a key from `start` on, until the scan has cost `cost_max`.
 
-    @functools.lru_cache(2)  # the change that ends one version is usually the next version
+    The versions come in key order. Return the position at which to continue, or None if the scan has reached `stop`.
+    """
+
+    # The change that ends one version of a key usually creates the next version, so its record is needed twice in a
+    # row.
+    @functools.lru_cache(2)
     def record_of(change_id: bytes) -> tuple[int, int]:
-        record = view.get(keys.RECORD_PREFIX + change_id)  # the sweep may have removed it
+        # The record is None if a compaction has removed it.
+        record = view.get(keys.RECORD_PREFIX + change_id)
         return (RECORD_STORE_KEY_BYTES + len(record), record[0]) if record else (0, 0)
 
     versions = _current(view, start, stop)
@@ -81,30 +90,40 @@ def _replaced(view: ReadableStore, start: Position, stop: bytes | None) -> Itera
 
 @dataclass(slots=True)
 class Folder:
-    """The keys with a prefix that ends with "/", or all keys."""
+    """The number and size of the keys under a prefix that ends with "/". The empty prefix stands for all keys."""
 
     prefix: bytes
     keys: int = 0
     size: int = 0
     hidden: Counter[bytes] = field(default_factory=Counter)
-    """`size` by `_hidden_part`, such as b".saga/states/". Recipes keep their records in such folders."""
+    """The bytes in hidden folders (whose names begin with a dot), by the end of their prefix, such as b".saga/states/".
+    Recipes keep their records in such folders.
+    """
 
 
 class LargestFolders:
-    """Finds the innermost folders that are large, in one pass over sorted keys and in bounded memory."""
+    """Finds the innermost folders (key prefixes that end with "/") that hold at least `LARGE_SHARE` of all bytes.
+
+    It needs one pass over the sorted keys, and a bounded amount of memory.
+    """
 
     def __init__(self) -> None:
         self.count = self.size = 0
-        self._open = [Folder(b"")]  # the folders of the last key, from the outside in
-        self._large: list[Folder] = []  # by the size so far, so this is a superset; subfolders come first
+        # The folders that contain the most recently added key, from the outermost to the innermost.
+        self._open = [Folder(b"")]
+        # The closed folders that were large relative to the bytes counted until then, so not all of them are large in
+        # the end. Subfolders come before their parents.
+        self._large: list[Folder] = []
 
     def add(self, key: bytes, size: int, is_current: bool = True) -> None:
-        """Count the next key."""
+        """Add a key of `size` bytes to the totals of its folder. Keys must be added in sorted order."""
         while not key.startswith(self._open[-1].prefix):
             self._close()
         folder = self._open[-1]
         while len(self._open) <= _DEPTH_MAX and (end := key.find(b"/", len(folder.prefix), _NAME_BYTES_MAX) + 1):
-            if _hidden_part(folder.prefix).count(b"/") > 1:  # below that, a recipe has ids
+            # Do not descend more than one level below a hidden folder, as in ".saga/states/". The deeper names are a
+            # recipe's ids.
+            if _hidden_part(folder.prefix).count(b"/") > 1:
                 break
             self._open.append(folder := Folder(key[:end]))
         folder.keys += 1
@@ -126,7 +145,7 @@ class LargestFolders:
             self._large.append(folder)
 
     def finish(self) -> list[Folder]:
-        """Return the large folders, the largest first. The numbers of each leave out its large subfolders."""
+        """Return the large folders, the largest first. Each folder's count and size exclude its large subfolders."""
         while len(self._open) > 1:
             self._close()
         found: list[Folder] = []
@@ -142,6 +161,6 @@ class LargestFolders:
 
 
 def _hidden_part(prefix: bytes) -> bytes:
-    """Return the end of `prefix`, from the first folder whose name begins with a dot."""
+    """Return the end of `prefix`, from the first subfolder whose name begins with a dot, or b"" if there is none."""
     start = prefix.find(b"/.")
     return b"" if start < 0 else prefix[start + 1 :]

@@ -100,8 +100,9 @@ class InvalidRequest(Exception):
 
 DEFAULT_LIMITS = RequestLimits()
 NESTED_OPS_FACTOR = 64
-"""A transaction has at most this many times `txn_ops_max` compares and operations in all. By etcd's rule alone, nesting
-would allow so many that merely checking them delays heartbeats."""
+"""A transaction may have at most this many times `txn_ops_max` compares and operations in total, including nested ones.
+Under etcd's limit alone, nesting would allow so many that merely validating them would delay heartbeats.
+"""
 
 
 def check_size(request_bytes: int, limits: RequestLimits = DEFAULT_LIMITS) -> None:
@@ -168,7 +169,9 @@ def check_txn(request: TxnRequest, limits: RequestLimits = DEFAULT_LIMITS) -> No
     _check_txn(request, limits, limits.txn_ops_max, depth=1, total_left=NESTED_OPS_FACTOR * limits.txn_ops_max)
     for ops in (request.success[:], request.failure[:]):
         writes = [op for op in ops if not op.HasField("request_range")]
-        if len(writes) > 1 or (writes and writes[0].HasField("request_txn")):  # the search takes a third of the time
+        # Search for duplicate writes only if there can be any, because the search takes a third of the time of all
+        # checks.
+        if len(writes) > 1 or (writes and writes[0].HasField("request_txn")):
             _check_duplicate_writes(writes)
     if request.guards:
         check_guards(request.guards, limits)
@@ -255,7 +258,11 @@ def _check_key(key: bytes, range_end: bytes, limits: RequestLimits, field: str =
 
 
 def _check_txn(request: TxnRequest, limits: RequestLimits, ops_max: int, depth: int, total_left: int) -> int:
-    """Return how many compares and operations the rest of the outermost transaction may have."""
+    """Check a transaction and its nested transactions, and raise `InvalidRequest` if any is invalid.
+
+    `total_left` is the number of compares and operations that the outermost transaction may still have. Return that
+    number after subtracting those of `request`.
+    """
     op_count = max(len(request.compare), len(request.success), len(request.failure))
     if depth > limits.txn_depth_max:
         raise InvalidRequest(InvalidCode.TOO_MANY_OPS, "txn", limit=limits.txn_depth_max)
@@ -295,7 +302,8 @@ class _Spans:
 
     def __init__(self) -> None:
         self.starts: list[bytes] = []
-        self.stops: list[bytes | None] = []  # only the last stop may be None, which means no upper bound
+        # Only the last stop may be None, which means that there is no upper bound.
+        self.stops: list[bytes | None] = []
 
     def add(self, start: bytes, stop: bytes | None) -> None:
         if stop is not None and start >= stop:
