@@ -63,9 +63,19 @@ class Role:
 
 
 class Auth:
-    """`client.auth`: the methods of etcd's v3 `Auth` service.
+    """Manages authentication, users, roles and permissions. It is available as `client.auth`.
 
-    While authentication is on, any user may look up their own account and roles. Everything else needs the root role.
+    The methods are those of etcd's v3 `Auth` service. While authentication is on, any user may look up their own
+    account and roles. Everything else needs the root role.
+
+    This class is for asyncio. Its blocking twin is `raftkv.BlockingAuth`.
+
+    ```python
+    await client.auth.add_role("reader")
+    await client.auth.grant_permission("reader", "read", "reports/", prefix=True)
+    assert "reader" in await client.auth.roles()
+    await client.auth.delete_role("reader")
+    ```
 
     All methods raise:
         ConfigError: a name or password is empty, or is not text.

@@ -111,7 +111,20 @@ class Connectivity:
 
 
 class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
-    """A client of a raftkv (or etcd) cluster. `AsyncClient` is for asyncio, and `Client` for threads.
+    """A client of a raftkv or etcd cluster, for keys, transactions, watches, leases, locks and elections.
+
+    Reads are linearizable by default. When a node fails, the client retries a call on another node until the call's
+    timeout. A raftkv cluster applies a retried write only once. If the client cannot learn whether a write was applied,
+    it raises `OutcomeUnknown`.
+
+    This class is for asyncio. Its blocking twin is `raftkv.Client`.
+
+    ```python
+    async with raftkv.AsyncClient() as client:  # or pass the endpoints
+        await client.put("color", "green")
+        item = await client.get("color")
+        assert item.text == "green"
+    ```
 
     Args:
         endpoints: "h1:2379,h2:2379", a sequence, or a URL as for `from_url`. The default is RAFTKV_ENDPOINTS, or else

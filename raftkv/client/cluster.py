@@ -26,7 +26,15 @@ from raftkv.client.results import EndpointStatus, Member, Status
 
 
 class Cluster:
-    """`client.cluster`: the calls about members, nodes and the leader."""
+    """Shows and changes the members and the leader of the cluster. It is available as `client.cluster`.
+
+    This class is for asyncio. Its blocking twin is `raftkv.BlockingCluster`.
+
+    ```python
+    for member in await client.cluster.members():
+        print(member.id, member.name)
+    ```
+    """
 
     __slots__ = ("_context",)
 

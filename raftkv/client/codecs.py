@@ -23,17 +23,26 @@ class Decoder(Protocol[T_co]):
 class Json(Generic[T]):
     """A codec that stores values as JSON, and checks them against a type when it reads them.
 
-        await client.put_json("orders/17", Order(item="tea", due=date.today()))
-        order = (await client.get("orders/17")).decode(Json(Order))
-
     It handles dataclasses, pydantic models, TypedDicts, enums, dates, UUIDs, decimals, and containers of them. `dumps`
     warns if a part of the value is lost, such as NaN, which is stored as null.
 
-    With a `type`, `dumps` also reads back what it writes. So the type's validators run on a write, and a difference,
-    such as a subclass in a field of its base class, gives a warning too.
+    ```python
+    from dataclasses import dataclass
+
+    @dataclass
+    class Order:
+        item: str
+        count: int
+
+    client.put_json("orders/17", Order("tea", 2))
+    assert client.get("orders/17").decode(raftkv.Json(Order)) == Order("tea", 2)
+    ```
 
     Args:
         type: what `loads` returns, for example `Order` or `list[Order]`. Without it, `loads` returns plain JSON values.
+
+    With a `type`, `dumps` also reads back what it writes. So the type's validators run on a write, and a difference,
+    such as a subclass in a field of its base class, gives a warning too.
     """
 
     @overload

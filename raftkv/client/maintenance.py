@@ -28,7 +28,17 @@ class SnapshotDamaged(RaftkvError):
 
 
 class Maintenance:
-    """`client.maintenance`: the calls that maintain nodes and their stored data."""
+    """Saves snapshots, manages alarms, and hashes or defragments data. It is available as `client.maintenance`.
+
+    This class is for asyncio. Its blocking twin is `raftkv.BlockingMaintenance`.
+
+    ```python
+    import time
+
+    saved = await client.maintenance.save_snapshot(f"backup-{time.time_ns()}.snapshot")
+    print(saved.size_bytes, saved.sha256)
+    ```
+    """
 
     __slots__ = ("_context",)
 

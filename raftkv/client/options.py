@@ -44,9 +44,14 @@ DEFAULT: Final = Default.DEFAULT  # pass this as an argument to use the client's
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeout:
-    """Timeouts in seconds. None means no timeout.
+    """The time limits of a call, in seconds. None means no limit.
 
     A call also accepts a plain number, which sets `total` and keeps the client's other timeouts.
+
+    ```python
+    client.get("color", timeout=raftkv.Timeout(total=10, attempt=2))
+    client.get("color", timeout=10)
+    ```
     """
 
     total: float | None = 5.0

@@ -31,7 +31,17 @@ class Quota:
 
 
 class Quotas:
-    """The quota calls, available as `client.quotas`. A write that would exceed a quota raises QuotaExceeded.
+    """Limits the number of keys and bytes under a prefix. It is available as `client.quotas`.
+
+    A write that would exceed a quota changes nothing, and raises `QuotaExceeded`. etcd has no such quotas.
+
+    This class is for asyncio. Its blocking twin is `raftkv.BlockingQuotas`.
+
+    ```python
+    await client.quotas.set("uploads/", max_keys=1000, max_bytes=10_000_000)
+    for quota in await client.quotas.list():
+        print(quota.prefix, quota.used_keys, quota.max_keys)
+    ```
 
     If the client has a namespace (a prefix for all its keys), that namespace is prepended to each quota's prefix too.
     While authentication is on, `set` and `delete` need the root role.

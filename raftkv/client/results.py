@@ -39,7 +39,14 @@ def set_age(items: Iterable[KeyValue], age_s: float) -> None:
 
 @dataclass(frozen=True, slots=True)
 class KeyValue(_HasAge):
-    """One key and its value, as of some revision."""
+    """One key with its value and metadata, as of some revision. Reads return it, and each event of a watch holds one.
+
+    ```python
+    written = client.put("color", "green")
+    item = client.get("color")
+    assert (item.value, item.text, item.mod_revision) == (b"green", "green", written.revision)
+    ```
+    """
 
     key: bytes
     value: bytes
@@ -74,7 +81,14 @@ class KeyValue(_HasAge):
 @loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """The result of a range read. Iterating over it yields its items."""
+    """The keys that a range read has found, all from the same revision. Iterating over it yields its items.
+
+    ```python
+    client.put("stock/tea", "3")
+    for item in client.range("stock/", prefix=True):
+        print(item.key_text, item.text)
+    ```
+    """
 
     items: tuple[KeyValue, ...]
     count: int

@@ -130,7 +130,15 @@ class _Field:
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """A key to compare. With `end` or `prefix` the condition must hold for every key in that range.
+    """A key whose value, version, revisions or lease a transaction compares. Each comparison is one condition.
+
+    With `end` or `prefix`, the condition must hold for every key in that range.
+
+    ```python
+    client.put("stock/tea", "3")
+    result = client.txn().when(raftkv.Key("stock/tea").value == "3").then(raftkv.Put("stock/tea", "2")).commit()
+    assert result.succeeded
+    ```
 
     The protocol has no `>=` for values. The SDK's substitute is exact unless a value contains 64 consecutive 0xff
     bytes, which text never does.
@@ -168,7 +176,16 @@ class Key:
 
 @dataclass(frozen=True, slots=True)
 class Guard:
-    """Makes a write depend on a lock: the write does nothing if the lock is no longer held. See `Lock.guard`."""
+    """The condition that a lock is still held, for the `guards` of a write. `Lock.guard` returns it.
+
+    The cluster checks the condition together with the write. If the lock was lost, the write changes nothing and raises
+    `LockLost`.
+
+    ```python
+    with client.lock("report") as lock:
+        client.put("reports/latest", "done", guards=[lock.guard()])
+    ```
+    """
 
     key: bytes
     """The lock's full key, which already starts with the client's namespace prefix."""
@@ -225,7 +242,12 @@ def _guard_of(given: Any) -> Guard:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Put a key, in a transaction. The arguments are those of `AsyncClient.put`."""
+    """An operation of a transaction that writes a key. The arguments are those of `AsyncClient.put`.
+
+    ```python
+    client.txn().then(raftkv.Put("from", "90"), raftkv.Put("to", "10")).commit()  # both or neither
+    ```
+    """
 
     key: Text
     value: Text = b""
@@ -257,7 +279,13 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Read a key or a range, in a transaction. The arguments are those of `AsyncClient.range`."""
+    """An operation of a transaction that reads a key or a range. The arguments are those of `AsyncClient.range`.
+
+    ```python
+    result = client.txn().then(raftkv.Get("orders/", prefix=True), raftkv.Get("stock/", prefix=True)).commit()
+    orders, stock = result.results  # from the same revision
+    ```
+    """
 
     key: Text
     end: Text | None = None
@@ -287,7 +315,12 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Delete a key or a range, in a transaction. The arguments are those of `AsyncClient.delete`."""
+    """An operation of a transaction that deletes a key or a range. The arguments are those of `AsyncClient.delete`.
+
+    ```python
+    client.txn().then(raftkv.Delete("pending/17"), raftkv.Put("done/17", "tea")).commit()  # both or neither
+    ```
+    """
 
     key: Text
     end: Text | None = None
@@ -308,7 +341,15 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Branches:
-    """A whole transaction, as data for `commit`. It can be an operation of another transaction (etcd >= 3.3)."""
+    """A whole transaction, as data for `commit`. It can be an operation of another transaction (etcd >= 3.3).
+
+    The operations in `then` run if all conditions in `when` hold, and otherwise those in `otherwise` run.
+
+    ```python
+    create = raftkv.Branches(when=(raftkv.Key("color").version == 0,), then=(raftkv.Put("color", "green"),))
+    client.txn().then(create, raftkv.Get("color")).commit()
+    ```
+    """
 
     when: tuple[Comparison, ...] = ()
     then: tuple[Op, ...] = ()

@@ -74,7 +74,18 @@ class _Sender(threading.Thread):
 
 
 class Scheduler(beat.Scheduler):
-    """Sends the entries of `beat_schedule` from one of several instances, and keeps last run times in the cluster.
+    """A scheduler for Celery beat, of which several instances can run. One of them sends the tasks at a time.
+
+    The schedule is `beat_schedule`, as usual. The time of each entry's last run is kept in the cluster, so that another
+    instance can take over.
+
+    ```python
+    from celery import Celery
+
+    app = Celery("shop")
+    app.conf.beat_scheduler = "raftkv.integrations.celery:Scheduler"
+    app.conf.beat_schedule = {"report": {"task": "report", "schedule": 3600}}
+    ```
 
     The scheduler connects using the `RAFTKV_` variables, and reads these Celery settings:
 

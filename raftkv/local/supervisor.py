@@ -74,7 +74,21 @@ _clusters_to_kill: weakref.WeakSet[AsyncLocalCluster] = weakref.WeakSet()  # clu
 
 
 class AsyncLocalCluster:
-    """A cluster of node processes on this machine.
+    """A cluster of real node processes on this machine, for development and tests.
+
+    Entering the block starts the nodes and waits until they serve requests. Leaving it stops them. In between, you can
+    kill, pause and restart nodes, and inject faults. Methods that take a `target` accept a node name, a comma-separated
+    list of names, "leader", "followers" or "all".
+
+    This class is for asyncio. Its blocking twin is `raftkv.local.LocalCluster`.
+
+    ```python
+    async with AsyncLocalCluster(3) as cluster, raftkv.AsyncClient(cluster.endpoints) as client:
+        await client.put("color", "green")
+        await cluster.kill("leader")
+        item = await client.get("color", timeout=30)
+        assert item.text == "green"
+    ```
 
     Args:
         nodes: the number of nodes. Defaults to the size of the existing cluster in `directory`, or five.

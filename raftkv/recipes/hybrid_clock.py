@@ -43,7 +43,17 @@ class Timestamp(NamedTuple):
 
 
 class HybridClock:
-    """A per-process clock. Send `now()` with each message, and pass received timestamps to `update`.
+    """A hybrid logical clock, whose timestamps stay close to wall time and never put an effect before its cause.
+
+    Create one clock per process. Send `now()` with each message, and pass each received timestamp to `update`. The
+    clock needs no cluster, and works with both asyncio and threads.
+
+    ```python
+    sender = HybridClock()
+    receiver = HybridClock()
+    sent = sender.now()
+    assert receiver.update(sent) > sent
+    ```
 
     Args:
         max_offset: a received timestamp may move this clock at most this many seconds into the future. None means no

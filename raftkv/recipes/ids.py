@@ -53,18 +53,26 @@ class IdParts(NamedTuple):
 
 
 class Ids(Named):
-    """Generates ids that are unique across all processes using `name`. The ids of one instance strictly increase.
+    """Generates 64-bit ids that are unique across all processes using `name`. One instance's ids strictly increase.
 
     Create one instance per process. The instance claims a worker number on first use, and keeps the number until the
     instance or the client is closed.
 
-    If the clock steps back, the time in the ids runs ahead until the clock catches up. It may also start up to `ttl`
-    ahead if the number's previous owner did not close. After a lost lease, the next id takes a new worker number. If
-    the process forks after its first id, the child raises `Closed`.
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Ids`.
+
+    ```python
+    async with Ids(client) as ids:
+        first = await ids.next()
+        assert await ids.next() > first
+    ```
 
     Args:
         ttl: seconds until a dead process's worker number is released. Also how far ahead each reservation reaches.
         epoch: the zero point of the ids' timestamps. Must match in all processes. Timestamps overflow 69 years later.
+
+    If the clock steps back, the time in the ids runs ahead until the clock catches up. It may also start up to `ttl`
+    ahead if the number's previous owner did not close. After a lost lease, the next id takes a new worker number. If
+    the process forks after its first id, the child raises `Closed`.
     """
 
     def __init__(

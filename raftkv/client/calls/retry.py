@@ -37,6 +37,11 @@ UNCLASSIFIED_ATTEMPTS_MAX = 3  # for errors of no known kind; enough to try each
 class Retry:
     """Backoff settings for retries. Retries always stop when the call's timeout expires.
 
+    ```python
+    with raftkv.Client(retry=raftkv.Retry(backoff_max_s=0.5, attempts_max=10)) as client:
+        client.put("color", "green")
+    ```
+
     Watches, waits for locks and lease renewals pause in the same way, but ignore `attempts_max`. A renewal shortens a
     pause that would endanger its lease.
     """

@@ -38,7 +38,13 @@ class BreakerState(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BreakerConfig:
-    """Settings for the circuit breaker of each endpoint."""
+    """The settings of a circuit breaker. A client has one breaker for each endpoint, to avoid nodes that keep failing.
+
+    ```python
+    with raftkv.Client(breaker=raftkv.BreakerConfig(failures_max=3, reset_s=10)) as client:
+        client.put("color", "green")
+    ```
+    """
 
     failures_max: int = 5
     """Consecutive failures that open the breaker. With a lower value, brief packet loss could exclude a healthy

@@ -38,7 +38,16 @@ _MARKERS: Final = {"ca": CERTIFICATE, "cert": CERTIFICATE, "key": PRIVATE_KEY}
 @loads_older_pickles
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TLS:
-    """How a client secures its connections. `ca`, `cert` and `key` are each a file's path, or the PEM text as bytes.
+    """The certificates with which a client verifies the nodes and identifies itself.
+
+    `ca`, `cert` and `key` are each a file's path, or the PEM text as bytes. `cert` and `key` are needed only if the
+    nodes require a client certificate.
+
+    ```python
+    tls = raftkv.TLS(ca="ca.pem", cert="client.pem", key="client-key.pem")
+    with raftkv.Client(tls=tls) as client:
+        client.put("color", "green")
+    ```
 
     `ca` may be an intermediate CA, and keys may be Ed25519.
 

@@ -1,9 +1,5 @@
 """Leader election among clients. Each named election has at most one leader, which publishes a value.
 
-    election = client.election("scheduler", ttl=10)
-    async with election.campaign("host-1") as leadership:
-        ...  # if leadership is lost, this body is cancelled, and `async with` raises NotLeading
-
 Candidates wait in a queue of keys, like the waiters for a lock. The candidate with the oldest key is the leader, and
 that key holds the published value. `etcdctl elect` uses the same queue.
 """
@@ -52,7 +48,20 @@ class ElectionCalls:
 
 
 class Election:
-    """An election, created by `client.election`."""
+    """An election among processes, with at most one leader at a time. `AsyncClient.election` creates it.
+
+    Candidates become the leader in the order of their arrival. The leader publishes a value, such as its address, which
+    any process can read or observe.
+
+    This class is for asyncio. Its blocking twin is `raftkv.BlockingElection`.
+
+    ```python
+    election = client.election("scheduler", ttl=10)
+    async with election.campaign("10.0.0.7:8080"):  # waits until elected
+        leader = await election.leader()
+        assert leader.text == "10.0.0.7:8080"
+    ```
+    """
 
     def __init__(self, context: ClientContext, name: Text, ttl_s: Duration) -> None:
         ttl_s = check_ttl(ttl_s)
@@ -110,10 +119,19 @@ class Election:
 
 
 class Leadership(Lock):
-    """A candidacy, created by `election.campaign`.
+    """One process's candidacy in an election. `Election.campaign` creates it.
 
-    A candidacy works like a lock, but raises NotLeading, a subclass of LockLost. The candidate that holds the lock is
-    the leader, and publishes a value.
+    A candidacy works like a `Lock`, and the candidate that holds it is the leader. If the leadership is lost, the body
+    of the `async with` is cancelled, and the block raises `NotLeading`, a subclass of `LockLost`. The cluster rejects a
+    former leader's write if the write has the leadership in its `guards`.
+
+    This class is for asyncio. Its blocking twin is `raftkv.BlockingLeadership`.
+
+    ```python
+    async with client.election("scheduler").campaign("10.0.0.7:8080") as leadership:
+        await client.put("schedule/next", "02:30", guards=[leadership])
+        await leadership.proclaim("10.0.0.7:9090")  # changes the published value
+    ```
     """
 
     # The inherited `_acquisition` is a `Contender`: this candidate's queue entry, with its key and lease.

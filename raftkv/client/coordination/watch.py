@@ -107,7 +107,22 @@ class WatchCalls:
 
 
 class Watch:
-    """The result of `client.watch`. Enter it with `async with`, then iterate over it for events, or use `batches()`."""
+    """A stream of the changes to a key or a range of keys. `AsyncClient.watch` creates it.
+
+    Events arrive in the order of their revisions. After a failure, the watch resumes on another node, so no event is
+    lost or repeated. If the next events have been compacted, the iteration raises `Compacted`. Iterate over the watch
+    for single events, or over `batches()` for whole revisions.
+
+    This class is for asyncio. Its blocking twin is `raftkv.BlockingWatch`.
+
+    ```python
+    async with client.watch("config/", prefix=True) as watch:
+        await client.put("config/color", "green")
+        async for event in watch:
+            assert (event.key_text, event.text) == ("config/color", "green")
+            break
+    ```
+    """
 
     def __init__(self, pool: PoolSlot, feed: WatchStream, limit_s: float | None, progress: bool) -> None:
         """

@@ -36,9 +36,27 @@ LOG: Final = logging.getLogger("apscheduler.jobstores.raftkv")
 
 
 class JobStore(BaseJobStore):
-    """Keeps jobs in the cluster. One of the schedulers that share the job store runs the jobs. The others stand by.
+    """An APScheduler job store that keeps its jobs in the cluster, so that several processes can share them.
 
-    Jobs are stored as pickles: whoever may write below `<name>/` can run code in all of these processes.
+    One of the schedulers that share the job store runs the jobs, and the others stand by. Jobs are stored as pickles,
+    so whoever may write below `<name>/` can run code in all of these processes.
+
+    ```python
+    from apscheduler.schedulers.background import BackgroundScheduler
+
+    scheduler = BackgroundScheduler(jobstores={"default": JobStore("shop/scheduler")})
+    scheduler.add_job(print, "cron", hour=2, args=["nightly report"], id="report", replace_existing=True)
+    scheduler.start()
+    assert scheduler.get_job("report")
+    scheduler.shutdown()
+    ```
+
+    Args:
+        name: schedulers that use the same name share the jobs. All keys begin with `<name>/`.
+        client: a blocking client, which you must close. By default, the job store creates a client from the `RAFTKV_`
+            variables.
+        ttl: the seconds until a dead or hung process is replaced.
+        pickle_protocol: the protocol for storing jobs. All processes must be able to read it.
 
     A job never runs for a scheduled time at or before that of its last run, even if a worker stores such a time again.
     The job store remembers the last run for a day after a job has finished or was removed.
@@ -49,13 +67,6 @@ class JobStore(BaseJobStore):
     A forked child can manage jobs through the scheduler that it inherited, but never becomes the active process. The
     exception is gevent's monkey patching, under which the scheduler keeps running in the child. With
     `gunicorn --preload`, gevent then prints harmless tracebacks for the copied greenlets.
-
-    Args:
-        name: schedulers that use the same name share the jobs. All keys begin with `<name>/`.
-        client: a blocking client, which you must close. By default, the job store creates a client from the `RAFTKV_`
-            variables.
-        ttl: the seconds until a dead or hung process is replaced.
-        pickle_protocol: the protocol for storing jobs. All processes must be able to read it.
     """
 
     def __init__(

@@ -72,26 +72,22 @@ def is_final(status: int) -> bool:
 
 
 class IdempotencyMiddleware:
-    """Runs each request with an `Idempotency-Key` once, across all processes. docs/build/web.md has the details.
+    """ASGI middleware that runs a request with an `Idempotency-Key` header once, across all processes.
 
-    Pass it to `add_middleware`, or write `app = IdempotencyMiddleware(app)`. WebSockets, lifespan events and requests
+    A retry with the same key gets the stored response of the first request. WebSockets, lifespan events and requests
     without a key pass through. The statuses 400, 409 and 422 are those of the IETF draft *The Idempotency-Key HTTP
-    Header Field*.
+    Header Field*. docs/build/web.md has the details.
 
-    A key has 1 to 255 printable ASCII characters. It needs quotes only if it contains a space, a comma or a quote.
+    ```python
+    from fastapi import FastAPI
 
-    A retry gets 422 if it differs from the first request in its method, path, query or body, or in one of these:
+    app = FastAPI()
+    app.add_middleware(IdempotencyMiddleware, name="shop/once")  # or app = IdempotencyMiddleware(app)
 
-    - The host, which is the name in `X-Forwarded-Host` or `Forwarded`, or else in `Host`.
-    - The organization: headers such as `X-Tenant`, `X-Org-Id` and `OpenAI-Project`.
-    - Without `user`, the credentials: the TLS client certificate, cookies, and headers such as `Authorization`,
-      `X-Api-Key` and `X-Consumer-Id`.
-
-    The boundary of a multipart body may differ, because clients choose a new boundary for each attempt.
-
-    A handler keeps running after its caller has disconnected, so that a retry finds the response. A shutdown waits up
-    to 10 s for such handlers. A request that is waiting for a thread, such as a `def` handler or Django's synchronous
-    middleware, is not cancelled by `cancel_after`, and its response is stored.
+    @app.post("/payments")
+    def pay(cents: int) -> dict[str, int]:
+        return {"paid": cents}
+    ```
 
     Args:
         app: the ASGI application.
@@ -123,6 +119,21 @@ class IdempotencyMiddleware:
 
     Raises:
         ConfigError: an argument or a variable is wrong.
+
+    A key has 1 to 255 printable ASCII characters. It needs quotes only if it contains a space, a comma or a quote.
+
+    A retry gets 422 if it differs from the first request in its method, path, query or body, or in one of these:
+
+    - The host, which is the name in `X-Forwarded-Host` or `Forwarded`, or else in `Host`.
+    - The organization: headers such as `X-Tenant`, `X-Org-Id` and `OpenAI-Project`.
+    - Without `user`, the credentials: the TLS client certificate, cookies, and headers such as `Authorization`,
+      `X-Api-Key` and `X-Consumer-Id`.
+
+    The boundary of a multipart body may differ, because clients choose a new boundary for each attempt.
+
+    A handler keeps running after its caller has disconnected, so that a retry finds the response. A shutdown waits up
+    to 10 s for such handlers. A request that is waiting for a thread, such as a `def` handler or Django's synchronous
+    middleware, is not cancelled by `cancel_after`, and its response is stored.
     """
 
     def __init__(

@@ -39,7 +39,16 @@ ALARM_TYPES: Final = {"none": etcdrpc.NONE, "no space": etcdrpc.NOSPACE}
 
 
 class Etcd3Client(WatchCalls):
-    """A thread-safe client of etcd or raftkv that fails over between the members.
+    """A client with the interface of python-etcd3, for existing programs. It works with raftkv and with etcd.
+
+    The client is thread-safe, and fails over between the members of the cluster.
+
+    ```python
+    with Etcd3Client() as etcd:
+        etcd.put("color", "green")
+        value, metadata = etcd.get("color")
+        assert value == b"green"
+    ```
 
     Args:
         host: one host or several, as a sequence or with commas; each may have its own `:port`. Without `host` and

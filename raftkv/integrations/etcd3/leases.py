@@ -13,7 +13,19 @@ __all__ = ["Lease"]
 
 
 class Lease:
-    """A lease, which expires `ttl` seconds after its grant or its last `refresh`."""
+    """A lease with the interface of python-etcd3. `Etcd3Client.lease` grants it.
+
+    Nothing renews the lease in the background. It expires `ttl` seconds after its grant or its last `refresh`, and its
+    keys are then deleted.
+
+    ```python
+    with Etcd3Client() as etcd:
+        lease = etcd.lease(ttl=10)
+        etcd.put("workers/7", "alive", lease=lease)
+        lease.refresh()
+        lease.revoke()
+    ```
+    """
 
     def __init__(self, lease_id: int, ttl: int, etcd_client: Etcd3Client | None = None) -> None:
         self.id = lease_id

@@ -30,7 +30,17 @@ ATTEMPTS_MAX: Final = 3  # of a write whose response is lost; etcd does not dedu
 
 
 class Lock:
-    """A lock that is held until `release`, or until `ttl` seconds have passed without a `refresh`."""
+    """A lock with the interface of python-etcd3. `Etcd3Client.lock` creates it.
+
+    Nothing renews the lock in the background. It is held until `release`, or until `ttl` seconds have passed without a
+    `refresh`.
+
+    ```python
+    with Etcd3Client() as etcd, etcd.lock("stocktaking", ttl=30) as lock:
+        assert lock.is_acquired()
+        lock.refresh()
+    ```
+    """
 
     lock_prefix: Text = PREFIX
 

@@ -80,7 +80,18 @@ def Txn(
 
 
 class Transactions:
-    """`client.transactions`."""
+    """Creates the conditions and operations for `Etcd3Client.transaction`. It is available as `client.transactions`.
+
+    ```python
+    with Etcd3Client() as etcd:
+        etcd.put("stock/tea", "3")
+        sold, _ = etcd.transaction(
+            compare=[etcd.transactions.value("stock/tea") == "3"],
+            success=[etcd.transactions.put("stock/tea", "2")],
+        )
+        assert sold
+    ```
+    """
 
     value = Value
     version = Version

@@ -49,10 +49,16 @@ _open_stores: Final[set[Store]] = set()
 
 
 class Store(dist.Store):
-    """A thread-safe store that is shared by all processes that give the same prefix.
+    """A PyTorch store in the cluster, which all processes with the same prefix share. It is thread-safe.
 
     It has the methods of `torch.distributed.Store`, except those for queues. Each write is applied exactly once, on
     etcd too. A value must fit the cluster's size limit for a request (see docs/operate/limits.md).
+
+    ```python
+    with Store("shop/jobs/17/") as store:
+        store.set("epoch", "3")
+        assert store.get("epoch") == b"3"
+    ```
 
     Args:
         prefix: the prefix of the store's keys in the cluster.

@@ -197,7 +197,12 @@ class WriteBehind(Generic[V]):
 
 
 class CacheOptions(TypedDict, total=False):
-    """The keyword arguments of all caches.
+    """The keyword arguments of `Cache` and `KeyCache`, which set their expiry times, capacity and write buffering.
+
+    ```python
+    with KeyCache(client, "config/", ttl=30, max_items=1000) as config:
+        print(config.get("config/color"))
+    ```
 
     Attributes:
         ttl: seconds to serve a value, counted from the start of its load; 60 by default. While the watch is

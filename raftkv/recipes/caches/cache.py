@@ -39,12 +39,25 @@ from raftkv.recipes.support.names import recipe_key_prefix
 
 
 class Cache(BaseCache[V]):
-    """A cache of the results of `load`, kept coherent with all caches of the same name.
+    """An in-memory cache in front of a source such as a database, whose invalidations reach all processes.
 
-    The cache uses one watch for invalidations. It stays correct when a slow load finishes after an invalidation, and
-    when a writer dies before it invalidates. A cache inherited by a forked child raises `Closed`.
+    A change made through one cache invalidates the key in all caches with the same name, shortly afterwards. The caches
+    stay correct when a slow load finishes after an invalidation, and when a writer dies before it invalidates.
 
-    In the blocking version, loads and write-behind stores run in a pool of 64 threads.
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Cache`.
+
+    ```python
+    database = {"42": "Ada"}
+
+    async def load(key: str) -> str | None:
+        return database.get(key)
+
+    async with Cache(client, "users", load) as users:
+        assert await users.get("42") == "Ada"
+        async with users.changing("42"):
+            database["42"] = "Ada L."
+        assert await users.get("42") == "Ada L."
+    ```
 
     Args:
         client: a raftkv or etcd client.
@@ -53,6 +66,8 @@ class Cache(BaseCache[V]):
         store: writes a value to the source, or deletes the key if the value is None. `put` and `delete` need it.
         writer_ttl: if a writer dies while changing a key, the key is invalidated after this many seconds.
         options: see `CacheOptions`.
+
+    The cache uses one watch for the invalidations. A cache that a forked child has inherited raises `Closed`.
     """
 
     def __init__(

@@ -16,16 +16,26 @@ from raftkv.recipes.support.transactions import commit_with_retries, pause_after
 
 
 class KeyCache(BaseCache[bytes]):
-    """The values of the keys that begin with `prefix`, each loaded when it is first read.
+    """An in-memory cache of the cluster's keys that begin with `prefix`. Each value is loaded when it is first read.
 
-    The cache uses one watch to see every client's writes, so its reads are not linearizable. It stays correct when a
-    slow load finishes after a write. A cache inherited by a forked child raises `Closed`.
+    The cache follows every client's writes with one watch, so its reads can lag behind and are not linearizable. It
+    stays correct when a slow load finishes after a write.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.KeyCache`.
+
+    ```python
+    async with KeyCache(client, "config/") as config:
+        await config.put("config/color", "green")
+        assert await config.get("config/color") == b"green"
+    ```
 
     Args:
         client: a raftkv or etcd client.
         prefix: the key prefix to cache; "" means all keys. Methods take full keys, including the prefix.
         options: expiry times such as `ttl`, size limits such as `max_items`, and write buffering. See
             `CacheOptions`.
+
+    A cache that a forked child has inherited raises `Closed`.
     """
 
     _measuring: asyncio.Task[None] | None = None

@@ -1,10 +1,5 @@
 """A distributed barrier. Processes wait while it is closed, and all continue when it opens.
 
-    barrier = Barrier(client, "migration")
-    await barrier.close()
-    ...                                # others: await barrier.wait()
-    await barrier.open()
-
 The barrier is closed while the key `<name>/.barrier/closed` exists. After `close(lease=...)`, the barrier opens by
 itself when the lease expires, for example because the lease's owner has died. Without a lease, the barrier stays closed
 until `open`.
@@ -30,7 +25,21 @@ from raftkv.recipes.support.waiting import is_delete, raise_on_timeout, wait_for
 
 
 class Barrier(Named):
-    """A named barrier.
+    """A barrier at which processes wait while it is closed. All of them continue when it opens.
+
+    The barrier stays closed until `open` is called. If it was closed with a lease, it also opens when the lease
+    expires.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Barrier`.
+
+    ```python
+    barrier = Barrier(client, "migration")
+    await barrier.close()
+    assert await barrier.is_closed()
+    await barrier.open()  # after the migration
+
+    await barrier.wait(timeout=60)  # in the other processes
+    ```
 
     Args:
         client: a client of a raftkv or etcd cluster.

@@ -1,8 +1,5 @@
 """A bulkhead: services share one budget of permits, and none can take more than its share.
 
-    async with Bulkhead(client, "database", 20, service="reports", share=5).permit():
-        ...
-
 A caller acquires two semaphores. The first belongs to the caller's service and has `share` permits. The second is the
 budget, which all services use. At most `share` callers of a service can therefore queue for the budget, so one
 service's backlog cannot delay the other services.
@@ -21,7 +18,18 @@ from raftkv.recipes.support.sync_async_checks import check_client
 
 
 class Bulkhead(Named):
-    """One service's access to a common budget.
+    """A budget of permits that several services share, and of which each service may hold only its share.
+
+    One service's backlog therefore cannot use up a common resource, such as the connections of a database. Each permit
+    is acquired, released and lost like a lock.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Bulkhead`.
+
+    ```python
+    database = Bulkhead(client, "postgres", 20, service="reports", share=5)
+    async with database.permit(timeout=10):
+        print("at most 5 of the 20 permits are used for reports")
+    ```
 
     Args:
         client: a client of a raftkv or etcd cluster.

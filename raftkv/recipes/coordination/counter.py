@@ -1,8 +1,5 @@
 """A counter that many processes can change at the same time, within bounds.
 
-    stock = Counter(client, "stock")
-    left = await stock.add(-1, at_least=0)      # ConditionFailed when nothing is left
-
 The key `<name>/.counter/value` holds the number as decimal text. Each change is a compare-and-swap. If another process
 changed the number first, the change is retried with the new number.
 """
@@ -40,11 +37,23 @@ from raftkv.recipes.support.waiting import Deadline
 
 
 class Counter(Named):
-    """A named counter. Share one instance within a process: it runs its `add` calls one at a time, to avoid conflicts.
+    """An integer that many processes can change at the same time, without losing a change.
+
+    `add` can keep the number within bounds. If a change would cross a bound, it raises `ConditionFailed` instead.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Counter`.
+
+    ```python
+    stock = Counter(client, "stock/tea")
+    await stock.set(10)
+    assert await stock.add(-3, at_least=0) == 7
+    ```
 
     Args:
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the counter.
+
+    Share one instance within a process. It runs its `add` calls one at a time, so that they do not conflict.
     """
 
     def __init__(self, client: AsyncClient, name: Text) -> None:

@@ -1,8 +1,5 @@
 """A double barrier makes a fixed number of processes, called *parties*, begin together and end together.
 
-    async with DoubleBarrier(client, "round-1", parties=3) as party:
-        ...                            # begins when all three have arrived; ends when all three are done
-
 To enter, each party puts a key `<name>/.double-barrier/party/<lease id in hex>`. The last party to arrive also puts
 `<name>/.double-barrier/ready`, which the other parties wait for.
 
@@ -29,9 +26,23 @@ PARTIES_MAX: Final = 10_000
 
 
 class DoubleBarrier(RecipeLock):
-    """One party of a double barrier. Use `async with`, or `acquire` and `leave`.
+    """Makes a fixed number of processes, called *parties*, begin a piece of work together and end it together.
 
-    Entering the barrier works like acquiring a lock. The base class provides `acquire` and manages the party's lease.
+    The `async with` block begins when all parties have arrived, and ends when all have finished. `acquire` and `leave`
+    do the same without a block. Each party holds a lease. If that is lost inside the block, the body is cancelled and
+    the block raises `LockLost`.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.DoubleBarrier`.
+
+    ```python
+    import asyncio
+
+    async def take_part() -> None:  # usually in separate processes
+        async with DoubleBarrier(client, "round-1", parties=2, timeout=60):
+            print("both parties have arrived")
+
+    await asyncio.gather(take_part(), take_part())
+    ```
 
     Args:
         client: a raftkv or etcd client.
@@ -43,9 +54,9 @@ class DoubleBarrier(RecipeLock):
         owner: identifies this process. It is stored as the value of the party's key. The default is HOST:PID.
         timeout: seconds to wait when entering. None waits forever.
 
-    Entering raises LockTimeout if the others do not arrive in time, and ConditionFailed (code BARRIER_FULL) if there
-    are enough parties already. If the lease is lost inside the block, the body is cancelled and the block raises
-    LockLost. If the body raises an error, the party leaves immediately, without waiting for the others.
+    Entering raises `LockTimeout` if the other parties do not arrive in time, and `ConditionFailed` (code BARRIER_FULL)
+    if there are enough parties already. If the body raises an error, the party leaves immediately, without waiting for
+    the others.
     """
 
     _noun_in_errors = "double barrier"

@@ -95,17 +95,34 @@ class _Run:
 
 
 class JobGroup(Named):
-    """The jobs of another scheduler, of which several processes run a copy. The adapters for schedulers use it.
+    """Lets several processes run a copy of another scheduler, of which only the leader starts jobs.
 
-    Inside `async with group:`, this process campaigns in the background, and again after each loss. The scheduler reads
-    `states`, calls `publish`, and `claim`s each due job before it starts it. It calls `resign` when it cannot start
-    jobs, and `campaign` when it can again. `Jobs` shows the jobs as `<name>/<job>`.
+    The adapters for APScheduler and Celery beat are built on it. Inside `async with group:`, this process campaigns for
+    the leadership in the background, and again after each loss. The scheduler reads `states`, calls `publish`, and
+    calls `claim` for each due job before it starts the job. Only one claim for a given state of a job succeeds.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.JobGroup`.
+
+    ```python
+    import uuid
+
+    async with JobGroup(client, "shop/scheduler") as group:
+        while (states := await group.states()) is None:  # until this process leads
+            await group.wait(1)
+        group.publish({"report": JobPlan("every hour")})
+        revision = states["report"].mod_revision if "report" in states else 0
+        if await group.claim("report", revision, str(uuid.uuid4())):
+            print("this process runs the report")
+    ```
 
     Args:
         client: a raftkv or etcd client.
         name: processes that use the same name share the jobs. All keys begin with `<name>/`.
         owner: the name of this process in `Jobs`; by default `HOST:PID`.
         ttl: seconds after which another process takes over from an unresponsive leader.
+
+    The scheduler calls `resign` when it cannot start jobs, and `campaign` when it can again. `Jobs` shows the jobs as
+    `<name>/<job>`.
     """
 
     def __init__(self, client: AsyncClient, name: Text, *, owner: Text = b"", ttl: Duration = 10.0) -> None:

@@ -42,9 +42,19 @@ READS_AT_ONCE: Final = 16
 
 
 class Jobs:
-    """The jobs that processes have run with `ScheduledTask`, `LeaderTask` or `JobGroup`.
+    """Shows and controls the jobs that any process runs with `ScheduledTask`, `LeaderTask` or `JobGroup`.
 
-    If a scheduled job and a leader-only job have the same name, the name refers to the scheduled job.
+    It reports each job's schedule, runner and recent runs. It can also pause, resume, trigger or remove a job.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Jobs`.
+
+    ```python
+    for job in await Jobs(client).list():
+        print(job.name_text, job.schedule, job.runner, job.next_time)
+    ```
+
+    Args:
+        client: a raftkv or etcd client, with the same namespace as the jobs' clients.
 
     The methods that change a job return the updated job. They can raise ConditionFailed with these codes:
 
@@ -52,8 +62,7 @@ class Jobs:
     - NOT_SCHEDULED: the method applies only to scheduled jobs.
     - OTHER_SCHEDULER: only the scheduler behind the job's `JobGroup` can make this change.
 
-    Args:
-        client: a raftkv or etcd client, with the same namespace as the jobs' clients.
+    If a scheduled job and a leader-only job have the same name, the name refers to the scheduled job.
     """
 
     def __init__(self, client: AsyncClient) -> None:

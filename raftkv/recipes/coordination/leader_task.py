@@ -1,12 +1,5 @@
 """`LeaderTask`: runs a function in only one process at a time, the leader of an election.
 
-    async def schedule(leadership: Leadership) -> None:
-        while True:
-            await client.put("tick", now(), guards=[leadership.guard()])
-            await asyncio.sleep(1)
-
-    await LeaderTask(client, "scheduler", schedule, value="host-1").run()
-
 All processes run the same code, and one process leads. If the leader loses its leadership, its work is cancelled and it
 becomes a candidate again. `LeaderTask` uses the ordinary election `client.election(name)`. `etcdctl elect NAME` can
 therefore compete in it, and `election.observe()` shows the leader.
@@ -210,24 +203,29 @@ async def leave_before_death(client: AsyncClient, lease: int) -> None:
 
 
 class LeaderTask(Named, Generic[T]):
-    """Campaigns in an election, and runs `work` while this process is the leader.
+    """Runs the function `work` in only one of many processes, the leader of an election.
+
+    If this process loses the leadership, `work` is cancelled, and the process becomes a candidate again. If the
+    application does not handle SIGTERM, that signal also cancels `work`. The process then resigns and exits.
 
     Await `run`, or use `async with LeaderTask(...):` to run the task in the background until the block ends, for
     example in a web framework's lifespan. In the background, an error of `work` is logged, and the task starts again.
 
-    If the application does not handle SIGTERM, the signal cancels `work`. The process then resigns and exits.
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.LeaderTask`.
 
-    Each call of `work` gets a fresh copy of the context variables with which the task was started, such as an ORM's
-    connections or bound log fields. An enclosing `deadline` is not copied. The copy is shallow, so the calls share
-    objects such as a database session or the `decimal` context. Start the task outside any request or transaction, or
-    have `work` open its own session.
+    ```python
+    async def clean_up(leadership: raftkv.Leadership) -> None:
+        await client.delete("tmp/", prefix=True, guards=[leadership])
+
+    await LeaderTask(client, "cleanup", clean_up).run()
+    ```
 
     Args:
         client: a client of a raftkv or etcd cluster.
         name: the name of the election.
-        work: called with the `Leadership` each time this process becomes leader, and cancelled when the leadership
-            is lost. A process that was paused may write before it notices the loss. `work` should therefore pass
-            `leadership.guard()` with each write. This condition makes the cluster reject a former leader's writes.
+        work: called with the leadership each time this process becomes the leader. A process that was paused may write
+            before it notices that it no longer leads. `work` should therefore pass the leadership in the `guards` of
+            each write, which makes the cluster reject a former leader's writes.
         value: what `election.observe()` shows while this process is the leader; by default `HOST:PID`.
         ttl: the time to live of this process's lease, in seconds. An unresponsive leader loses its leadership when
             the lease expires.
@@ -235,6 +233,11 @@ class LeaderTask(Named, Generic[T]):
         keep: seconds to keep the run records after the task has stopped. None keeps them until the job is removed.
             Under a quota, records that would expire are deleted at once, unless the task has failed and the quota is
             less than half full. Each client leaves behind the records of at most 1,000 stopped tasks.
+
+    Each call of `work` gets a fresh copy of the context variables with which the task was started, such as an ORM's
+    connections or bound log fields. An enclosing `deadline` is not copied. The copy is shallow, so the calls share
+    objects such as a database session or the `decimal` context. Start the task outside any request or transaction, or
+    have `work` open its own session.
     """
 
     def __init__(

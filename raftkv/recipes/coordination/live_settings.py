@@ -1,10 +1,4 @@
-"""`LiveSettings`: the typed value of one key, kept up to date by a watch.
-
-    settings = LiveSettings(client, "web/settings", Settings)
-    print((await settings.get()).greeting)
-
-Nothing connects before the first `get`, so the object can be created at import time, and before a server forks.
-"""
+"""`LiveSettings`: the typed value of one key, kept up to date by a watch."""
 
 from __future__ import annotations
 
@@ -45,14 +39,25 @@ RETRY_DELAY_S: Final = 1.0
 
 
 class LiveSettings(Named, Generic[T]):
-    """Settings that are stored as JSON in one key. Every process has a copy in memory, which follows the changes.
+    """Typed settings that are stored as JSON in one key. Every process has a copy in memory, which follows the changes.
 
-    An invalid value is logged as an error with its key, revision and field, and the previous settings stay in use. They
-    also stay in use during an outage. A field that `type` does not have is ignored. It is logged as a warning, because
-    it may be a misspelled setting. The value may have a byte-order mark, or be UTF-16.
+    The previous settings stay in use during an outage, and if the new value is invalid. Nothing connects before the
+    first `get`, so the object can be created at import time, and before a server forks.
 
-    An `AsyncClient` belongs to one event loop, so the blocking class suits a module's global and FastAPI's
-    `TestClient`.
+    This class is for asyncio, and belongs to its client's event loop. Its blocking twin is
+    `raftkv.recipes.blocking.LiveSettings`, which also suits a module's global variable and FastAPI's `TestClient`.
+
+    ```python
+    from dataclasses import dataclass
+
+    @dataclass
+    class Settings:
+        greeting: str = "hello"
+
+    await client.put_json("web/settings", {"greeting": "hi"})
+    settings = LiveSettings(client, "web/settings", Settings)
+    assert await settings.get() == Settings("hi")
+    ```
 
     Args:
         client: a raftkv or etcd client. Closing it stops the updates.
@@ -60,6 +65,10 @@ class LiveSettings(Named, Generic[T]):
             field has no default.
         type: a dataclass, a pydantic model, or another type that `raftkv.Json` can read.
         fallback: what `get` returns, instead of raising, until valid settings have been read.
+
+    An invalid value is logged as an error with its key, revision and field. A field that `type` does not have is
+    ignored. It is logged as a warning, because it may be a misspelled setting. The value may have a byte-order mark, or
+    be UTF-16.
     """
 
     def __init__(self, client: AsyncClient, key: Text, type: type[T], *, fallback: T | None = None) -> None:

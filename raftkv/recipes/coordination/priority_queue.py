@@ -19,7 +19,22 @@ PRIORITY_DEFAULT: Final = 0x8000  # the middle of the range
 
 
 class PriorityQueue(Queue):
-    """A `Queue` with priorities. It shares no items with a plain `Queue` of the same name."""
+    """A `Queue` that hands out the items with the lowest priority number first, and equal ones in order of arrival.
+
+    It has the delivery guarantees and the arguments of `Queue`.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.PriorityQueue`.
+
+    ```python
+    queue = PriorityQueue(client, "mails")
+    await queue.put("newsletter", priority=9)
+    await queue.put("password reset", priority=0)
+    items = [await queue.get(), await queue.get()]
+    assert [item.text for item in items] == ["password reset", "newsletter"]
+    ```
+
+    It shares no items with a plain `Queue` of the same name.
+    """
 
     _key_kind = "priority-queue"  # the queue's keys start with `<name>/.priority-queue/`
 

@@ -1,16 +1,5 @@
 """`Queue`: a distributed FIFO queue. Each item goes to one consumer.
 
-    queue = Queue(client, "jobs")
-    await queue.put("resize 17")
-    async with queue.take() as job:               # the item stays queued if the body raises or the process dies
-        await client.put("done/17", work(job.value), guards=[job.guard()])
-
-A consumer can choose among three guarantees:
-- At most once: `get` removes an item immediately.
-- At least once: `take` claims an item, and removes it only if the `async with` body succeeds. `job.guard()`
-  returns a condition for a write: the cluster rejects the write if the claim was lost.
-- Exactly once: `job.done(...)` writes the results and removes the item in one transaction.
-
 An item id is `<priority>/<revision before the put><random suffix>`. The priority is always 0, except in the subclass
 `PriorityQueue`. The queue uses these keys:
 
@@ -122,12 +111,23 @@ class Item:
 
 
 class Queue(Named):
-    """A named queue.
+    """A first-in, first-out work queue that gives each item to one consumer. A consumer chooses its guarantee:
 
-    Under a quota, the queue reserves one key and 300 bytes for a claim. At the limit, consumers take turns, an item in
-    its `retry_delay` blocks the others, and each idle consumer uses a key. The reserve is lost if a consumer dies while
-    the prefix is over its quota, or if other writers fill it. Consumers then log a warning and wait. To unblock them,
-    raise the quota, or remove items with `get`.
+    - At least once: `take` claims an item, and removes it only if the `async with` body succeeds. If the body raises or
+      the process dies, the item is delivered again.
+    - Exactly once, for results that are stored in the cluster: `job.done(...)` writes the results and removes the
+      claimed item in one transaction.
+    - At most once: `get` removes an item immediately.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Queue`.
+
+    ```python
+    queue = Queue(client, "mails", retry_delay=30, max_deliveries=5)
+    await queue.put("ada@example.org")
+    async with queue.take(timeout=10) as job:
+        print("sending to", job.item.text)
+    assert await queue.size() == 0
+    ```
 
     Args:
         client: a client of a raftkv or etcd cluster.
@@ -137,6 +137,11 @@ class Queue(Named):
             and a dead consumer's item is free after the claim's `ttl`.
         max_deliveries: an item that was taken this often without success moves to `dead_letters`. Crashes and
             cancellations count. None is no limit.
+
+    If the queue's prefix has a quota, the queue reserves one key and 300 bytes of it for a claim. When the quota is
+    full, consumers take turns, an item in its `retry_delay` blocks the others, and each idle consumer uses a key. The
+    reserve is lost if a consumer dies while the prefix is over its quota, or if other writers fill the quota. Consumers
+    then log a warning and wait. To unblock them, raise the quota, or remove items with `get`.
     """
 
     _key_kind = "queue"  # part of the key prefix
@@ -451,12 +456,21 @@ class _ClaimAcquisition(RecipeAcquisition):
 
 
 class Claim(RecipeLock):
-    """A claim on an item, created by `Queue.take`: while it is held, no other consumer gets the item.
+    """A consumer's exclusive right to one item of a queue. `Queue.take` creates it.
 
-    If the `async with` body ends without an error, the item is removed. After an error, or if the claim is lost, the
-    item is free again. `Queue` can delay it, or move it to the dead letters.
+    A claim is acquired, released and lost like a lock. If the `async with` body ends without an error, the item is
+    removed. After an error, or if the claim is lost, the item is free again, unless the queue delays it or moves it to
+    the dead letters. `done` writes a result and removes the item in one transaction. Once the claim is lost, the
+    cluster rejects each write that has the claim in its `guards`.
 
-    A claim works like a lock. The base class provides `acquire`, `guard` and `async with`.
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.BlockingClaim`.
+
+    ```python
+    queue = Queue(client, "images")
+    await queue.put("17.png")
+    async with queue.take(timeout=10) as job:
+        await job.done(raftkv.Put(f"resized/{job.item.text}", "yes"))
+    ```
     """
 
     _noun_in_errors = "queue"

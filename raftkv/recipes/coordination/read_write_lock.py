@@ -1,11 +1,5 @@
 """`ReadWriteLock`: a lock for many readers or one writer. It is granted in arrival order, so no caller starves.
 
-    lock = ReadWriteLock(client, "catalogue")
-    async with lock.read():
-        ...
-    async with lock.write() as held:
-        await client.put("catalogue", text, guards=[held.guard()])  # the guard makes the put fail if the lock was lost
-
 Each reader puts a key `<name>/.rwlock/read/<lease id in hex>`; the key of a writer has `write` in place of `read`.
 
 - A reader holds the lock when no writer's key is older than its own. Until then, it watches the last writer that
@@ -26,7 +20,19 @@ from raftkv.recipes.support.waiting import is_delete
 
 
 class ReadWriteLock(Named):
-    """A named read-write lock.
+    """A distributed lock that is held either by any number of readers or by one writer.
+
+    The lock is granted in the order of arrival, so neither readers nor writers starve.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.ReadWriteLock`.
+
+    ```python
+    catalog = ReadWriteLock(client, "catalog")
+    async with catalog.write() as lock:
+        await client.put("products/tea", "900", guards=[lock])
+    async with catalog.read():
+        print(await client.get("products/tea"))
+    ```
 
     Args:
         client: a raftkv or etcd client.
@@ -76,7 +82,19 @@ class _ReadOrWriteLock(RecipeLock):
 
 
 class ReadLock(_ReadOrWriteLock):
-    """The lock for a reader, created by `ReadWriteLock.read`. Several readers can hold it together."""
+    """The lock of one reader. `ReadWriteLock.read` creates it.
+
+    Several readers can hold their locks together, but never together with a writer. The lock is acquired, released and
+    lost like a `raftkv.Lock`.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.BlockingHolding`.
+
+    ```python
+    catalog = ReadWriteLock(client, "catalog")
+    async with catalog.read() as first, catalog.read() as second:
+        assert first.held and second.held
+    ```
+    """
 
     def _place(self) -> Place:
         return self._place_at(self._key_prefix, math.inf)
@@ -95,9 +113,17 @@ class ReadLock(_ReadOrWriteLock):
 
 
 class WriteLock(_ReadOrWriteLock):
-    """The lock for a writer, created by `ReadWriteLock.write`. One writer holds it alone.
+    """The lock of one writer, which excludes all readers and other writers. `ReadWriteLock.write` creates it.
 
-    Its fencing token (`fence`) is larger than that of every earlier holder.
+    It is acquired, released and lost like a `raftkv.Lock`. Its fencing token (`fence`) is larger than that of every
+    earlier holder.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.BlockingHolding`.
+
+    ```python
+    async with ReadWriteLock(client, "catalog").write() as lock:
+        await client.put("products/tea", "900", guards=[lock])
+    ```
     """
 
     def _place(self) -> Place:

@@ -1,13 +1,5 @@
 """`Registry`: service discovery. It tracks the live instances of each service and their addresses.
 
-    registry = Registry(client)
-    async with registry.register("billing", "10.0.0.7:8080", metadata={"zone": "b"}):
-        ...                                               # registered while the block runs and the process lives
-    for instance in await registry.instances("billing"):
-        print(instance.address)
-    async for instances in registry.follow("billing"):    # now, and after every change
-        ...
-
 An instance is the key `<name>/.registry/<service>/<id>`, where `<name>` is the registry's name. The key has a JSON
 value and is bound to a lease. If the lease is lost, the client registers the instance again. The body of the
 `async with` block keeps running meanwhile.
@@ -83,7 +75,19 @@ class Instance:
 
 
 class Registry(Named):
-    """A named service registry.
+    """A registry for service discovery, which lists the live instances of each service and their addresses.
+
+    Each instance is registered under a lease, so it disappears when its process dies. `instances` reads the current
+    list, and `follow` yields the list again after each change.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Registry`.
+
+    ```python
+    registry = Registry(client)
+    async with registry.register("billing", "10.0.0.7:8080", metadata={"zone": "a"}):
+        instances = await registry.instances("billing")
+        assert [instance.address for instance in instances] == ["10.0.0.7:8080"]
+    ```
 
     Args:
         client: a raftkv or etcd client.
@@ -168,7 +172,17 @@ class Registry(Named):
 
 
 class Registration:
-    """Keeps an instance registered for the duration of an `async with` block. Created by `Registry.register`.
+    """Keeps an instance of a service registered during an `async with` block. `Registry.register` creates it.
+
+    If the registration is lost, for example because its lease has expired, the client registers the instance again. The
+    body of the block keeps running meanwhile.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Registration`.
+
+    ```python
+    async with Registry(client).register("billing", "10.0.0.7:8080") as registration:
+        await registration.update(metadata={"state": "draining"})
+    ```
 
     Attributes:
         registered: set while the instance is known to be registered.

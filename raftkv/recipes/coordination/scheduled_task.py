@@ -1,12 +1,7 @@
 """`ScheduledTask`: a periodic job that runs once per scheduled time across all processes.
 
-    async def report(run: ScheduledRun) -> None:
-        await client.put("report", await build_report(run.time), guards=[run.guard])
-
-    await ScheduledTask(client, "report", report, every=3600).run()     # in each process
-
 The processes elect a leader, which runs the job. If the leader dies or hangs, another process takes over after the
-seconds given in the argument `ttl`. If the old leader then reaches the put above, `run.guard` makes the put fail.
+seconds given in the argument `ttl`. If the old leader then writes with `run.guard`, the write fails.
 
 The key `<name>/.schedule/done` holds the scheduled time of the last run that was marked as done. A new leader continues
 from that time. So even if its clock differs from the old leader's, it neither repeats that run nor forgets the next.
@@ -452,28 +447,30 @@ class Shift:
 
 
 class ScheduledTask(Named):
-    """Work that is done once per scheduled time by one of many processes.
+    """Runs the function `work` on a schedule, in only one of many processes for each scheduled time.
 
-    Await `run`, or use `async with ScheduledTask(...):` to run the task in the background until the block exits. A
-    process that is stopping leaves a run that has not begun to the next leader. Context variables are passed to `work`
-    as in `LeaderTask`.
+    The processes elect a leader, which runs `work`. If the leader dies, another process takes over. `work` is cancelled
+    if this process loses the leadership, or if the run exceeds `max_runtime`.
 
-    The leader's clock decides when a run is due. A slow clock delays a run, but never repeats it.
+    Await `run`, or use `async with ScheduledTask(...):` to run the task in the background until the block exits.
 
-    When a process with a different schedule becomes the leader, these rules apply:
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.ScheduledTask`.
 
-    - A time that is on both schedules runs as usual, even after an outage.
-    - The first time that is only on the new schedule is skipped if it comes at most half a period after the last run.
-      If the two schedules have different periods, the shorter period counts. The skipped time is recorded at once as
-      `missed`, with `by_change=True`. A restart with `skip_after_change=False` does not bring it back.
-    - A past time that is only on the new schedule runs if it came after this process created the task, and at most a
-      minute ago.
-    - A past time that is only on the old schedule, and has not run, is recorded as `missed`.
+    ```python
+    import asyncio
+
+    async def report(run: ScheduledRun) -> None:
+        await client.put("reports/latest", str(run.time), guards=[run.guard])
+
+    async with ScheduledTask(client, "report", report, every=1):  # or cron="30 2 * * *"
+        await asyncio.sleep(1.5)  # a service stays here
+    ```
 
     Args:
         client: a raftkv or etcd client.
         name: processes that use the same name share the schedule.
-        work: called with a `ScheduledRun`. Cancelled if another process has become leader.
+        work: called with a `ScheduledRun`. Pass `run.guard` in the `guards` of each write, so that the cluster rejects
+            a former leader's writes.
         every: seconds from one scheduled time to the next. The times are counted from 1970-01-01 00:00 UTC, so
             `every=3600` runs on the hour.
         offset: shifts all scheduled times by this many seconds. `every=86400, offset=9000` is daily at 02:30 UTC.
@@ -486,12 +483,27 @@ class ScheduledTask(Named):
         at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
             incomplete. If True, the next leader repeats the whole run.
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.
-        max_runtime: after this many seconds, the work is cancelled and the run has failed. If the work has not ended 5
-            seconds later, this process resigns, so that another runs the next times.
+        max_runtime: a run that takes more than this many seconds has failed, and `work` must end. If it has not ended 5
+            seconds later, this process resigns, so that another process takes over the later runs.
         skip_after_change: after a change of the schedule, skip its first time if the last run was at most half a period
             earlier, so that a daily job which moves by a few hours does not run twice that day.
         owner: the name of this process in the election `<name>/.schedule/leader` and in `Jobs`; by default `HOST:PID`.
         ttl: seconds after which another process takes over from an unresponsive leader.
+
+    A process that is stopping leaves a run that has not begun to the next leader. Context variables are passed to
+    `work` as in `LeaderTask`.
+
+    The leader's clock decides when a run is due. A slow clock delays a run, but never repeats it.
+
+    When a process with a different schedule becomes the leader, these rules apply:
+
+    - A time that is on both schedules runs as usual, even after an outage.
+    - The first time that is only on the new schedule is skipped if it comes at most half a period after the last run.
+      If the two schedules have different periods, the shorter period counts. The skipped time is recorded at once as
+      `missed`, with `by_change=True`. A restart with `skip_after_change=False` does not bring it back.
+    - A past time that is only on the new schedule runs if it came after this process created the task, and at most a
+      minute ago.
+    - A past time that is only on the old schedule, and has not run, is recorded as `missed`.
     """
 
     def __init__(

@@ -1,8 +1,5 @@
 """`Semaphore`: a distributed counting semaphore. Permits are granted in request order.
 
-    async with Semaphore(client, "database", 5).permit() as permit:
-        ...                       # if the permit is lost, the body is cancelled and the block raises LockLost
-
 Each process takes a *place* in a queue, by putting the key `<name>/.semaphore/place/<lease id in hex>`. The processes
 with the oldest keys hold the permits. When a holder leaves, only two waiters wake, however long the queue is:
 
@@ -27,15 +24,18 @@ PERMITS_MAX: Final = 10_000  # limited because a waiter reads the keys of all ho
 
 
 class Semaphore(Named):
-    """A named semaphore.
+    """A distributed semaphore, of which at most `permits` callers hold a permit at a time.
 
-    Without contention, a permit costs a lease and a transaction, and its release revokes the lease. A waiter reads up
-    to `permits` + 2 keys each time it checks.
+    Permits are granted in the order of the requests. Each permit is acquired, released and lost like a lock, so the
+    permit of a dead process becomes free after `ttl`.
 
-    With `allow_change`, processes can use different numbers of permits. A waiter with the lower number may then wait
-    until the holder directly ahead of it releases its permit, even if other permits are free. The waiters behind it may
-    be delayed too. `raftkv locks` and the dashboard use the stored number to tell holders from waiters, whereas
-    `holders` uses this object's number.
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Semaphore`.
+
+    ```python
+    database = Semaphore(client, "database", permits=5)
+    async with database.permit(timeout=10):
+        print("at most 5 callers are here at a time")
+    ```
 
     Args:
         client: a raftkv or etcd client.
@@ -45,6 +45,14 @@ class Semaphore(Named):
         ttl: seconds after which an unresponsive holder loses its permit.
         allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
             ConfigError. The stored limit does not change.
+
+    Without contention, a permit costs a lease and a transaction, and its release revokes the lease. A waiter reads up
+    to `permits` + 2 keys each time it checks.
+
+    With `allow_change`, processes can use different numbers of permits. A waiter with the lower number may then wait
+    until the holder directly ahead of it releases its permit, even if other permits are free. The waiters behind it may
+    be delayed too. `raftkv locks` and the dashboard use the stored number to tell holders from waiters, whereas
+    `holders` uses this object's number.
     """
 
     _allows_change = False  # for older pickles
@@ -102,10 +110,17 @@ class Semaphore(Named):
 
 
 class Permit(RecipeLock):
-    """One permit of a semaphore, created by `Semaphore.permit`.
+    """One permit of a semaphore. `Semaphore.permit` creates it.
 
-    It is acquired and released like a lock. Its fencing token (`fence`) is larger than that of every permit requested
-    earlier.
+    It is acquired, released and lost like a `raftkv.Lock`. Its fencing token (`fence`) is larger than that of every
+    permit requested earlier.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.BlockingHolding`.
+
+    ```python
+    async with Semaphore(client, "database", 5).permit() as permit:
+        await client.put("status", "busy", guards=[permit])
+    ```
     """
 
     _noun_in_errors = "semaphore"

@@ -57,13 +57,40 @@ _BEFORE_ID: Final = b" #"
 class ShardedTask(Named):
     """Spreads shards evenly over the processes that run this task, and runs `work` for each shard of this process.
 
-    Await `run`, or use `async with ShardedTask(...):` to run the task in the background until the block exits. Entering
-    the block does not wait for shards. Leaving it stops each call of `work` and hands the shards over. Context
-    variables are passed to `work` as in `LeaderTask`. Unlike a job, a sharded task keeps no run records.
+    Each shard has at most one owner. It moves only after its `work` has stopped, or after its owner has lost its lease.
+    `work` is cancelled when its shard is to move or is lost, when the task stops, and on a SIGTERM that the application
+    does not handle.
 
-    A shard moves only after its `work` has stopped, or after its owner has lost its lease. The lease expires `ttl`
-    seconds after the process dies or freezes, and is revoked when the client is closed. Shards that need not move are
-    not interrupted, and a failover of the cluster moves no shards.
+    Await `run`, or use `async with ShardedTask(...):` to run the task in the background until the block exits. Entering
+    the block does not wait for shards. Leaving it stops each call of `work` and hands the shards over.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.ShardedTask`.
+
+    ```python
+    import asyncio
+
+    async def poll(shard: int, lock: raftkv.Lock) -> None:
+        while True:
+            await client.put(f"offsets/{shard}", "17", guards=[lock])
+            await asyncio.sleep(1)
+
+    async with ShardedTask(client, "feeds", 4, poll):
+        await asyncio.sleep(0.5)  # a service stays here
+    ```
+
+    Args:
+        client: a client of a raftkv or etcd cluster.
+        name: processes that use the same name share the shards.
+        shards: a number, for the shards 0, 1 and so on, or their names of up to 200 bytes. The limit is 1,024 shards.
+            If processes have different lists, as during a deployment, each takes only shards from its own list.
+        work: called with a shard and its lock. Pass the lock in the `guards` of each write. If `work` raises or
+            returns, the process keeps the shard and calls `work` again after a pause. The pause doubles from 0.1 s to 5
+            s, and is reset once a call has lasted 10 s. Exceptions are logged.
+        owner: what `owners` and `raftkv locks` show for this process; by default `HOST:PID`.
+        ttl: seconds after which an unresponsive process loses its shards.
+
+    The owner's lease expires `ttl` seconds after the process dies or freezes, and is revoked when the client is closed.
+    Shards that need not move are not interrupted, and a failover of the cluster moves no shards.
 
     When processes join, shards move once no process has joined for 0.3 s, or after 3 s if processes keep joining. A
     shard whose owner has left is taken at once, and a process that is alone does not wait.
@@ -74,20 +101,8 @@ class ShardedTask(Named):
     The task logs each shard that it gains or hands over at level INFO. It logs an error if `work` is still running
     `ttl` seconds after it was asked to stop.
 
-    If the application does not handle SIGTERM, the signal cancels `work`. The process exits once it has handed its
-    shards over, or after 20 s.
-
-    Args:
-        client: a client of a raftkv or etcd cluster.
-        name: processes that use the same name share the shards.
-        shards: a number, for the shards 0, 1 and so on, or their names of up to 200 bytes. The limit is 1,024 shards.
-            If processes have different lists, as during a deployment, each takes only shards from its own list.
-        work: called with a shard and its lock, and cancelled when the shard moves or is lost. Pass the lock in the
-            `guards` of each write. If `work` raises or returns, the process keeps the shard and calls `work` again
-            after a pause. The pause doubles from 0.1 s to 5 s, and is reset once a call has lasted 10 s. Exceptions are
-            logged.
-        owner: what `owners` and `raftkv locks` show for this process; by default `HOST:PID`.
-        ttl: seconds after which an unresponsive process loses its shards.
+    After a SIGTERM that the application does not handle, the process exits once it has handed its shards over, or after
+    20 s. Context variables are passed to `work` as in `LeaderTask`. Unlike a job, a sharded task keeps no run records.
     """
 
     def __init__(

@@ -1,12 +1,5 @@
 """`CircuitBreaker`: protects any call with the client SDK's circuit breaker. Safe to share among threads and tasks.
 
-    payments = CircuitBreaker("payments")
-
-    with payments.call():  # raises BreakerOpen while the breaker is open
-        ...
-
-You can also use `async with`, or decorate a function with `@payments`.
-
 A closed breaker allows all calls, and an open breaker rejects them. A half-open breaker allows a few *trial calls*,
 whose outcomes decide whether it closes or opens again.
 
@@ -57,7 +50,21 @@ class _Breaker(Breaker):
 
 
 class CircuitBreaker:
-    """Rejects calls for a while after several have failed in a row.
+    """Protects a failing dependency, by rejecting calls to it for a while after several have failed in a row.
+
+    An open breaker raises `BreakerOpen` instead of making the call. Later it allows a few trial calls, and closes if
+    they succeed. The breaker needs no cluster, and threads and tasks may share it. Use it as a decorator, or use
+    `call()` as a context manager.
+
+    ```python
+    payments = CircuitBreaker("payments", on=OSError)
+
+    @payments
+    def charge(cents: int) -> str:
+        return f"charged {cents}"
+
+    assert charge(900) == "charged 900"
+    ```
 
     Args:
         name: the name of the protected dependency, used in errors and logs.

@@ -89,7 +89,15 @@ def raise_if_expired() -> None:
 
 
 class DeadlineBlock(DualContextManager, DeadlineScope):
-    """The decorator and context manager returned by `deadline`. An instance can be entered only once."""
+    """A time limit for a block or a function. `deadline` returns it, and describes what happens when the time is up.
+
+    ```python
+    with deadline(5):
+        client.get("color", timeout=time_left())
+    ```
+
+    As a context manager, an instance can be entered only once.
+    """
 
     def __init__(self, seconds: float, *, interrupt: bool = False) -> None:
         # The SDK's calls find this block through the context variable `current_scope`. They read four attributes, which

@@ -159,11 +159,35 @@ _NO_BUCKET: Final = _StoredBucket(value=b"", revision=0)  # stands for a key tha
 
 
 class RateLimit(Named):
-    """Allows `rate` tokens every `per` seconds across all processes. Create one instance per process and reuse it.
+    """A token bucket that allows `rate` tokens every `per` seconds across all processes.
 
-    In any `t` seconds, at most `burst + t * rate / per` tokens are spent, even when processes or nodes die. If the
-    clocks of two processes differ by `d` seconds, the bucket can gain `d` seconds' worth of extra tokens, up to one
-    `burst`.
+    In any `t` seconds, at most `burst + t * rate / per` tokens are spent, even when processes or nodes die. `allow`
+    takes tokens only if they are available, and `acquire` waits for them. Create one instance per process, and reuse
+    it.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.RateLimit`.
+
+    ```python
+    limit = RateLimit(client, "api", rate=100, per=60)
+    if await limit.allow():
+        print("serving the request")
+    else:
+        print("try again in", limit.retry_after(), "seconds")
+    ```
+
+    Args:
+        client: a client of a raftkv or etcd cluster.
+        name: processes that use the same name share the limit. By default, they must agree on rate and burst.
+        rate, per: how quickly the bucket fills.
+        burst: the bucket's capacity. Defaults to `rate`.
+        timeout: seconds allowed for an update of the bucket. After a timeout, the cluster counts as unreachable until
+            it responds again. Meanwhile, `allow` immediately returns `fail_open`.
+        fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable.
+        allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
+            ConfigError. The stored limit does not change.
+
+    If the clocks of two processes differ by `d` seconds, the bucket can gain `d` seconds' worth of extra tokens, up to
+    one `burst`.
 
     A busy process prefetches up to 0.1 seconds' worth of tokens. They keep their space in the bucket, so they never add
     to a burst, and unused ones are returned after 0.25 seconds. There is no prefetching below ten tokens per second or
@@ -179,17 +203,6 @@ class RateLimit(Named):
 
     The bucket's key expires after ten idle minutes, or once the bucket would be full again if that takes longer. The
     next caller recreates the bucket and stores its own limit, which processes without `allow_change` must then match.
-
-    Args:
-        client: a client of a raftkv or etcd cluster.
-        name: processes that use the same name share the limit. By default, they must agree on rate and burst.
-        rate, per: how quickly the bucket fills.
-        burst: the bucket's capacity. Defaults to `rate`.
-        timeout: seconds allowed for an update of the bucket. After a timeout, the cluster counts as unreachable until
-            it responds again. Meanwhile, `allow` immediately returns `fail_open`.
-        fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable.
-        allow_change: use this process's limit even if the cluster stores a different limit, instead of raising
-            ConfigError. The stored limit does not change.
     """
 
     def __init__(

@@ -87,7 +87,22 @@ def retry(
 
 @dataclass(frozen=True, slots=True)
 class Retrying:
-    """The result of `retry`: both a decorator and an iterable of attempts. Threads and tasks may share it."""
+    """The rules for retrying an operation, which `retry` returns. Threads and tasks may share them.
+
+    Use the object as a decorator, or iterate over it to retry a block; see `RetryAttempt`.
+
+    ```python
+    failures = [ConnectionResetError()]
+
+    @retry(idempotent=True)
+    def fetch_price() -> int:
+        if failures:
+            raise failures.pop()
+        return 900
+
+    assert fetch_price() == 900
+    ```
+    """
 
     policy: Retry
     matches_on: Callable[[Exception], bool]  # whether an error matches the `on` argument of `retry`
@@ -148,7 +163,16 @@ class Retrying:
 
 
 class RetryAttempt:
-    """A context manager that wraps each attempt. It swallows the error if another attempt follows."""
+    """One attempt of a block that is retried. Iterating over the result of `retry` yields it.
+
+    As a context manager, it suppresses the block's error if another attempt follows.
+
+    ```python
+    for attempt in retry(idempotent=True):
+        with attempt:
+            client.put("color", "green")
+    ```
+    """
 
     def __init__(self, config: Retrying) -> None:
         self.number = 1

@@ -41,9 +41,21 @@ BAD_CALLS_MAX: Final = 1_000_000
 
 
 class SafeMode:
-    """Monitors the calls to one dependency, and decides when to bypass it.
+    """Switches a service to a fallback while the calls to one of its dependencies are slow or fail.
 
-    Used directly as a decorator, an instance only monitors calls. Use `fallback` to redirect them too.
+    Safe mode begins after several such *bad* calls, and ends when all calls have been good for a while. It needs no
+    cluster, and is thread-safe. Used directly as a decorator, an instance only monitors calls. `fallback` also
+    redirects them.
+
+    ```python
+    mode = SafeMode("prices", slow=0.5, on=raftkv.Unavailable)
+
+    @mode.fallback(lambda key: client.get(key, max_staleness=600))
+    def price(key: str) -> raftkv.KeyValue | None:
+        return client.get(key, timeout=1)
+
+    print(price("prices/tea"), mode.active)
+    ```
 
     Args:
         name: identifies the dependency in log messages.

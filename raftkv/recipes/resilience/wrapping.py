@@ -63,7 +63,15 @@ def decorate(
 
 
 class DualContextManager(abc.ABC):
-    """Base class for a context manager that wraps one call, and supports both `with` and `async with`."""
+    """The base class of the context managers that wrap one call, and that support both `with` and `async with`.
+
+    `deadline`, `CircuitBreaker.call` and `SafeMode.call` return such a context manager.
+
+    ```python
+    with CircuitBreaker("prices").call():
+        client.get("prices/tea")
+    ```
+    """
 
     @abc.abstractmethod
     def _begin(self) -> None: ...

@@ -15,7 +15,17 @@ VALUE_BYTES_MAX: Final = 1 << 20  # a request is limited to 1.5 MiB, and must al
 
 
 class Codec(Protocol):
-    """Anything with `dumps` and `loads`, such as `raftkv.Json(Order)` and the modules `json` and `pickle`."""
+    """The interface through which a recipe stores your values: any object with `dumps` and `loads`.
+
+    `raftkv.Json(Order)` and the modules `json` and `pickle` are codecs.
+
+    ```python
+    import json
+
+    log = EventLog(client, "accounts/17", codec=json)
+    log.append({"amount": 30})
+    ```
+    """
 
     def dumps(self, value: Any, /) -> str | bytes:
         """Encode `value`."""

@@ -18,11 +18,21 @@ from raftkv.client.for_recipes import BaseLock, BlockingBaseLock, GuardArg, guar
 
 
 class Attempt:
-    """Buffers the function's writes.
+    """One run of a function that is decorated with `once`. `current_attempt` returns it.
 
-    After the function returns, one transaction commits the writes and stores the function's result, exactly once.
+    It collects the function's writes to the cluster. After the function has returned, one transaction commits those
+    writes and stores the function's result, exactly once. No method blocks, so the same class serves asyncio and
+    threads.
 
-    No method blocks, so the same class serves asyncio and threads.
+    ```python
+    @once(client, key="order", name="once/pay")
+    def pay(order: str) -> None:
+        current_attempt().write(raftkv.Put(f"paid/{order}", "yes"))
+
+    pay("order-17")
+    pay("order-17")
+    assert client.get("paid/order-17").version == 1  # written only once
+    ```
 
     Attributes:
         id: stays the same when the function is retried. Pass it to other services as an idempotency key.

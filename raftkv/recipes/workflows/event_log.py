@@ -1,9 +1,5 @@
 """`EventLog`: an append-only sequence of numbered events, from which state can be rebuilt.
 
-    account = EventLog(client, "accounts/17")
-    balance = await account.rebuild(apply, initial=0)  # calls `state = apply(state, event)` for each event
-    await account.append({"withdrawn": 30}, expected_version=balance.version)
-
 An event's number is its *version*. The log's version is the version of its last event. `rebuild` returns a `LogState`:
 the state together with its version.
 
@@ -116,13 +112,26 @@ class Page(NamedTuple):
 
 
 class EventLog(Named):
-    """One sequence of events. Instances are cheap, so every account or order can have its own log.
+    """An append-only sequence of events, from which the state of something like an account can be rebuilt.
 
-    The cost of a read does not depend on the log's length. Finding a time takes up to 20 reads in a million events.
+    Each event has a consecutive number, its *version*. An append with `expected_version` raises `VersionConflict` if
+    another writer was first. All instances with the same `name` share one log. They are cheap, so every account or
+    order can have its own.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.EventLog`.
+
+    ```python
+    account = EventLog(client, "accounts/17")
+    balance = await account.rebuild(lambda total, event: total + event.data["amount"], 0)
+    await account.append({"amount": 30}, expected_version=balance.version)
+    assert await account.version() == balance.version + 1
+    ```
 
     Args:
         codec: serializes each batch of events as a list, and each state passed to `save_snapshot`. `Json(Deposit)`
             gives the type of one event instead, and states are then plain JSON.
+
+    The cost of a read does not depend on the log's length. Finding a time takes up to 20 reads in a million events.
     """
 
     def __init__(self, client: AsyncClient, name: Text, *, codec: Codec = json) -> None:

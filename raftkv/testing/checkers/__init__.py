@@ -1,13 +1,5 @@
 """Checks a recording of client operations against raftkv's consistency guarantees.
 
-    history = History()
-    with history.call("put", "color", "green") as call:
-        call.answer(client.put("color", "green"))  # records the result
-    with history.call("get", "color") as call:
-        call.answer(client.get("color"))
-    verdict = check(history)
-    assert verdict.ok, str(verdict)
-
 The checkers use only what clients observed, and no server state. They order changes by revision, so they need no
 search. A recording (the class `History`) must meet these conditions:
 

@@ -113,7 +113,22 @@ class _LeaseLike(Protocol):
 
 
 class History:
-    """A recording: an unordered collection of operations. Tasks and threads may record into it concurrently.
+    """A recording of the operations of clients, which `check` compares with raftkv's consistency guarantees.
+
+    Tasks and threads may record into it concurrently, and the order of recording does not matter. The keys must be
+    absent at first, and the recording must contain every write to them.
+
+    ```python
+    import uuid
+
+    history = History()
+    key = f"test/{uuid.uuid4()}"
+    with history.call("put", key, "green") as call:
+        call.answer(client.put(key, "green"))
+    with history.call("get", key) as call:
+        call.answer(client.get(key))
+    assert check(history).ok
+    ```
 
     Args:
         clock: the time source, which all clients must share. All processes on one machine share the default clock.

@@ -1,5 +1,6 @@
 """The real torchrun with gloo, on raftkv and on etcd. PyTorch is in `.venv-torch`, so it runs in other processes."""
 
+import ast
 import contextlib
 import os
 import re
@@ -15,6 +16,7 @@ from raftkv import Client
 from tests.compat.installed import installed
 from tests.support import ROOT
 from tests.support.clusters import running_cluster
+from tests.support.docstrings import example_in
 from tests.support.ports import own_port
 from tests.support.proxies import AnswerLost, Gate
 from tests.support.users import PASSWORD, QUICK_HASHES
@@ -131,6 +133,14 @@ def test_the_examples_of_the_manual(cluster, machines):
 
     workers = [machines.start("python", "-c", WITH_STORE, JOB_ID="7", RANK=rank, **address(cluster)) for rank in "01"]
     assert all("workers: 2" in worker.output() for worker in workers)
+
+
+def test_docstring_example_of_the_store_runs(cluster, machines):
+    module = ast.parse((ROOT / "raftkv/integrations/torch/store.py").read_text())
+    [store] = [node for node in module.body if isinstance(node, ast.ClassDef) and node.name == "Store"]
+    example = example_in(ast.get_docstring(store))
+    program = f"from raftkv.integrations.torch import Store\n{example}\nprint('finished', store)"
+    assert "finished" in machines.start("python", "-c", program, **address(cluster)).output()
 
 
 @pytest.mark.parametrize(

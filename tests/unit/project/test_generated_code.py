@@ -101,15 +101,25 @@ def test_a_docstring_that_holds_only_for_asyncio_is_not_copied(checkout: Path) -
 
 
 @pytest.mark.slow
+def test_blocking_docstring_is_not_reworded_where_a_task_is_cancelled(checkout: Path) -> None:
+    edit(checkout / "raftkv/recipes/coordination/scheduled_task.py", "work: called with", "work: Cancelled if late;")
+    code, output = run_blocking(checkout)
+    assert code == 1
+    assert "the docstring of `ScheduledTask` would say 'Cancelled'; write it by hand" in output
+
+
+@pytest.mark.slow
 def test_what_is_not_generated_must_match_its_twin_too(checkout: Path) -> None:
     method = "    async def holders("
     edit(checkout / "raftkv/recipes/coordination/semaphore.py", method, f"    async def drain(self): ...\n\n{method}")
     edit(checkout / "raftkv/client/blocking/client.py", "grace_s: float = 0.0", "grace_s: float = 1.0")
     edit(checkout / "raftkv/local/blocking.py", "tls: bool | None = None", "tls: bool | None = True")
+    edit(checkout / "raftkv/client/coordination/lock.py", "`raftkv.BlockingLock`", "elsewhere")
     code, output = run_blocking(checkout, "--check")
     assert code == 1
     assert output.splitlines() == [
         "scripts/blocking: Client.close has other parameters than its twin",
+        "scripts/blocking: the docstring of raftkv.Lock does not name its twin `raftkv.BlockingLock`",
         "scripts/blocking: Semaphore lacks `drain`, which its twin has",
         "scripts/blocking: LocalCluster has other parameters than its twin",
     ]

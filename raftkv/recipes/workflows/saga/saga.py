@@ -5,10 +5,6 @@ A `Saga` object defines the steps. Each execution of those steps is called a sag
 A saga is *finished* once it is completed or compensated. A saga that cannot proceed without an operator's decision is
 *stuck*. Any other saga is *open*. At most one worker, the *owner*, runs a saga at a time.
 
-    orders = Saga(client, "orders", [Step(reserve, release), Step(charge, refund, external=True), Step(ship)])
-    state = await orders.run("order-17", {"item": "tea"})
-    await orders.work()  # in each worker: resumes the sagas of dead workers
-
 A `Step` consists of an action, and optionally a compensation that undoes the action. Both are functions that receive a
 `StepAttempt`. They can queue writes to the cluster with `StepAttempt.write`. An `external` action also has other side
 effects.
@@ -170,7 +166,33 @@ class Backlog:
 
 
 class Saga(Named):
-    """Starts, runs and inspects the sagas stored under one name.
+    """Runs a sequence of steps that is either completed or undone, even if the process that runs it crashes.
+
+    Each run of the steps is called a saga, and has its own id. If a step fails for good, the earlier steps are
+    compensated in reverse order. A process that calls `work` resumes the sagas of dead workers. A saga that cannot go
+    on without an operator is *stuck* until `resolve` is called.
+
+    This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Saga`.
+
+    ```python
+    async def reserve(step: StepAttempt) -> None:
+        step.write(raftkv.Put(f"reserved/{step.saga_id}", step.data["item"]))
+
+    async def release(step: StepAttempt) -> None:
+        step.write(raftkv.Delete(f"reserved/{step.saga_id}"))
+
+    async def charge(step: StepAttempt) -> None:
+        raise StepRefused("card declined")
+
+    orders = Saga(client, "orders", [Step(reserve, release), Step(charge)])
+    state = await orders.run("order-17", {"item": "tea"})
+    assert state.status == "compensated"
+    ```
+
+    Args:
+        steps: the steps in execution order. May be empty in a process that only reads sagas or calls `resolve`.
+        ttl: seconds after which other workers take over the sagas of a dead worker.
+        keep: seconds to retain a finished saga; None retains it forever. Once a saga is deleted, its id can be reused.
 
     All processes that use the same `name` share its sagas, and should pass the same steps. If a worker lacks one of a
     saga's steps, `work` logs a warning and leaves that saga to other workers.
@@ -185,11 +207,6 @@ class Saga(Named):
     A run takes two round trips plus one per step. A saga's `history` keeps up to 250 entries. A quota on keys bounds
     the pending sagas, and at the limit they run one at a time. A quota on bytes can block a saga whose results outgrow
     it.
-
-    Args:
-        steps: the steps in execution order. May be empty in a process that only reads sagas or calls `resolve`.
-        ttl: seconds after which other workers take over the sagas of a dead worker.
-        keep: seconds to retain a finished saga; None retains it forever. Once a saga is deleted, its id can be reused.
     """
 
     def __init__(

@@ -31,10 +31,18 @@ class NeedsPerson(Exception):
 
 
 class StepAttempt(Attempt):
-    """The argument of an action or a compensation.
+    """One attempt of a saga's action or compensation, which gets this object as its argument.
 
     The inherited `write` method queues writes to the cluster. They commit after the action or compensation has
     returned, and only if the worker still owns the saga.
+
+    ```python
+    def reserve(step: StepAttempt) -> None:
+        step.write(raftkv.Put(f"reserved/{step.saga_id}", step.data["item"]))
+
+    Saga(client, "reservations", [Step(reserve)]).run("order-17", {"item": "tea"})
+    assert client.get("reserved/order-17").text == "tea"
+    ```
 
     Attributes:
         id: the UUID of this action or compensation. It stays the same across attempts.
@@ -70,7 +78,20 @@ class StepAttempt(Attempt):
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One step of a saga. Its functions take a `StepAttempt`, and are async unless the blocking `Saga` is used."""
+    """One step of a saga: an action, and optionally a compensation that undoes the action.
+
+    Both functions take a `StepAttempt`. They are async functions, unless the blocking `Saga` is used.
+
+    ```python
+    def charge(step: StepAttempt) -> None:
+        print("charging the card with the idempotency key", step.id)
+
+    def refund(step: StepAttempt) -> None:
+        print("refunding the charge", step.action_id)
+
+    Saga(client, "payments", [Step(charge, refund, external=True)]).run("payment-17", {"cents": 900})
+    ```
+    """
 
     action: Callable[[StepAttempt], object]
     """Performs the step. The return value must be JSON-serializable."""
