@@ -1,4 +1,4 @@
-"""The `cron` command: its arguments and their checks. `cron_runner` does the work."""
+"""Defines the `cron` command and validates its arguments. The module `cron_runner` runs the job."""
 
 from __future__ import annotations
 
@@ -13,15 +13,19 @@ from raftkv.cli.common.ranges import argument_bytes
 from raftkv.common.durations import parse_seconds
 
 _USAGE = "cron NAME 'SCHEDULE' -- COMMAND …"
-# The arguments of `ScheduledTask` that a ConfigError can name, and what the user knows them as.
+# Maps each `ScheduledTask` argument that a `ConfigError` can name to the name that it has on the command line.
 _PARAMETER_OF_FIELD = {"name": "NAME", "cron": "SCHEDULE", "every": "SCHEDULE", "timezone": "--timezone"}
 
 
 class CronCommand(ClientCommand):
-    """Requires `--`, so that no option of COMMAND is taken for one of raftkv's, and no word of SCHEDULE is run."""
+    """The click class of `raftkv cron`, which requires `--` before COMMAND.
+
+    Without `--`, an option of COMMAND could be taken for an option of raftkv, and a word of an unquoted SCHEDULE could
+    be run as the command.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments, and check that exactly COMMAND follows `--`."""
+        """Parse the arguments, and check that the words after `--` are exactly those that click parsed as COMMAND."""
         warn_of_options_after_command(ctx, args, own_arguments=2)
         try:
             unparsed = super().parse_args(ctx, list(args))
@@ -29,7 +33,7 @@ class CronCommand(ClientCommand):
             if "--" in args:
                 raise
             raise click.UsageError(f"{error.format_message()} COMMAND goes after --: {_USAGE}", ctx) from None
-        if ctx.resilient_parsing:  # shell completion
+        if ctx.resilient_parsing:  # during shell completion
             return unparsed
         if "--" not in args:
             raise click.UsageError(f"COMMAND goes after --: {_USAGE}", ctx)
@@ -156,7 +160,7 @@ def _has_command_timeout(ctx: click.Context | None) -> bool:
 
 
 def _times(schedule: str, timezone: str | None) -> dict[str, Any]:
-    """Return the arguments of `ScheduledTask` that say when it runs."""
+    """Convert SCHEDULE and --timezone to the `every`, `cron` and `timezone` arguments of `ScheduledTask`."""
     words = schedule.split()
     if not words or words[0].lower() != "@every":
         return {"every": None, "cron": schedule, "timezone": timezone}

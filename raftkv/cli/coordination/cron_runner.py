@@ -1,7 +1,8 @@
-"""Implements `raftkv cron`: a `ScheduledTask` whose work is a child process.
+"""Implements `raftkv cron`, which runs a `ScheduledTask` whose work is to run a child process.
 
-The task is cancelled to stop it, which resigns. While a child runs, a signal goes to the child instead, and the task is
-cancelled only when the run has ended. This process thus leads, and the child's guard stays valid, until then.
+A signal normally cancels the task, which then gives up its leadership. While a child runs, the signal goes to the child
+instead, and the task is cancelled only when the run has ended. Until then, this process remains the leader, so the
+child's guard (RAFTKV_GUARD) stays valid.
 """
 
 from __future__ import annotations
@@ -40,16 +41,19 @@ from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed, 
 from raftkv.recipes.coordination.leader_task import BACKOFF
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
 
-STDERR_BYTES_MAX = ERROR_BYTES_MAX - 50  # leaves room for the exit code
+# The most bytes of the child's stderr that a run's recorded error includes. The other 50 bytes are for the exit code.
+STDERR_BYTES_MAX = ERROR_BYTES_MAX - 50
 KILL_WAIT_S = 5.0
 
 
 class Limits(NamedTuple):
-    """How long the child may run, in seconds."""
+    """The time limits for the child process, in seconds."""
 
     runtime_s: float | None
-    drain_s: float | None  # from a signal to its forwarding
-    grace_s: float  # from SIGTERM to SIGKILL
+    drain_s: float | None
+    """The delay before a signal is forwarded to the child (--drain). None forwards the signal at once."""
+    grace_s: float
+    """The time between SIGTERM and SIGKILL (--grace)."""
 
 
 def run_on_schedule(
@@ -60,16 +64,16 @@ def run_on_schedule(
     task_options: Mapping[str, Any],
     warning: str,
 ) -> None:
-    """Take part in the job `name` until a signal arrives.
+    """Campaign for the job `name`, and run `command` on schedule while leading, until a signal arrives.
 
     Args:
         task_options: keyword arguments for `ScheduledTask`.
-        warning: printed after the line that announces the next time, which comes first.
+        warning: text to print after the first line of output, which announces the next scheduled time.
     """
 
     async def run() -> None:
         signals = Signals()
-        # As a container's first process, raftkv becomes the parent of all orphans, and must reap them.
+        # If raftkv is a container's first process, it becomes the parent of all orphaned processes and must reap them.
         with signals.handlers_installed(), adopting_orphans() as reaper:
             async with create_client(settings) as client:
                 environment = {**settings.child_environment(client.endpoints), "RAFTKV_JOB": name}
@@ -78,26 +82,28 @@ def run_on_schedule(
 
     log = logging.getLogger("raftkv")
     handler = _Warnings(logging.WARNING)
-    handler.addFilter(lambda record: not is_about_another_cluster(record))  # every command has a warning for that
+    # Skip the SDK's report of an endpoint in another cluster, because `several_clusters` prints its own warning.
+    handler.addFilter(lambda record: not is_about_another_cluster(record))
     log.addHandler(handler)
     try:
         run_coroutine(run())
     finally:
         log.removeHandler(handler)
-        write_in_background(b"").result()  # so that an error message comes last
+        # Wait for the pending background writes to stderr, so that any error message is printed after them.
+        write_in_background(b"").result()
 
 
 class _Warnings(logging.Handler):
     """Prints what the SDK logs, such as a skipped run."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        # The text of JobFailed would repeat the child's stderr.
+        # Skip records that contain a `JobFailed`, because its text would repeat the child's stderr.
         if not any(isinstance(argument, JobFailed) for argument in record.args or ()):
             say(f"{record.levelname.capitalize()}: {self.format(record)}")
 
 
 class _Runner:
-    """Runs the command for a `ScheduledTask`, and stops both on a signal."""
+    """Runs the user's command as the work of a `ScheduledTask`, and stops the command and the task on a signal."""
 
     def __init__(
         self,
@@ -115,10 +121,16 @@ class _Runner:
         self._task: asyncio.Task[None]
         self._child: Child | None = None
         self._is_stopping = False
-        self._has_cancelled = False  # `Task.cancelling` also counts a loss of leadership, which does not end the task
-        self._is_in_run = False  # from before the child's start until its outcome is recorded
-        self._signal = 0  # that has arrived while the child was being started
-        self._was_signalled = False  # whether a child has got a signal
+        # True once `_cancel` has cancelled the task. `Task.cancelling` cannot replace this flag, because it also counts
+        # the cancellation after a loss of leadership, which does not end the task.
+        self._has_cancelled = False
+        # True from just before the child is started until the outcome of its run has been recorded.
+        self._is_in_run = False
+        # The last signal passed to `_forward`, or 0. If it arrives while the child is being started, `_work` forwards
+        # it afterwards.
+        self._signal = 0
+        # True once a signal has been forwarded to a child.
+        self._was_signalled = False
 
     async def run_until_signal(
         self, client: AsyncClient, name: bytes, task_options: Mapping[str, Any], signals: Signals
@@ -161,7 +173,8 @@ class _Runner:
         self._task.cancel()
 
     async def _serve(self, client: AsyncClient, name: bytes, task_options: Mapping[str, Any]) -> None:
-        # The task's own limit is for a child that even SIGKILL does not end, as on a network file system that hangs.
+        # `_wait` enforces --max-runtime. The `ScheduledTask` gets a longer limit, for a child that even SIGKILL does
+        # not end, such as one that is blocked on a hung network file system.
         limit_s = self._limits.runtime_s and self._limits.runtime_s + self._limits.grace_s + KILL_WAIT_S
         scheduled = ScheduledTask(client, name, self._work, max_runtime=limit_s, **task_options)
         scheduled._after_run = self._after_run
@@ -170,7 +183,8 @@ class _Runner:
         was_permitted = False
         while not self._is_stopping:
             try:
-                next_time = await schedule.next_time(client)  # the task would not mention a wrong endpoint
+                # This read also reveals a wrong endpoint, which `scheduled.run` would not report.
+                next_time = await schedule.next_time(client)
                 if not has_announced:
                     has_announced = True
                     say(f"{os.fsdecode(name)}: {schedule.settings}; the next time is {next_time:%Y-%m-%d %H:%M:%S} UTC")
@@ -182,7 +196,8 @@ class _Runner:
                 is_role_edited = was_permitted and isinstance(error, PermissionDenied)
                 if isinstance(error, AuthError | Closed | ConfigError) and not is_role_edited:
                     raise
-                # An error such as NOSPACE hits all of the job's processes. If they exited, the job would never resume.
+                # Keep retrying, because an error such as NOSPACE affects all of the job's processes. If they all
+                # exited, the job would never resume.
                 say(f"Warning: {error}; trying again")
                 if not self._is_stopping:
                     await asyncio.sleep(BACKOFF.max_s)
@@ -196,7 +211,9 @@ class _Runner:
                 self._command,
                 {**self._environment, **variables},
                 inherit_stdin=False,
-                inherit_terminal=False,  # so that signals reach all of its processes
+                # Without the terminal, the child gets its own session, so that forwarded signals reach all its
+                # processes.
+                inherit_terminal=False,
                 stderr=stderr.write_end,
                 reaper=self._reaper,
             )
@@ -207,7 +224,8 @@ class _Runner:
         try:
             exit_code = await self._wait(child, run)
         except asyncio.CancelledError as cancelled:
-            raise cancelled from _describe(await child.wait(), stderr)  # the text of the interrupted run
+            # The exception's cause becomes the error text in the record of the interrupted run.
+            raise cancelled from _describe(await child.wait(), stderr)
         await stderr.flush()
         what = f"the run for {run.time:%Y-%m-%d %H:%M:%S} UTC"
         if exit_code is None:
@@ -219,21 +237,28 @@ class _Runner:
             raise _describe(exit_code, stderr)
 
     async def _wait(self, child: Child, run: ScheduledRun) -> int | None:
-        """Return the child's exit code, or None after the time limit. If it got a signal, raise CancelledError."""
-        # Ctrl-Z does not reach the child, which would run on next to the command of the next leader.
+        """Wait for the child and return its exit code, or None if it was terminated for exceeding --max-runtime.
+
+        Raise `CancelledError` if a signal was forwarded to the child, or if leadership was lost.
+        """
+        # Refuse Ctrl-Z. It would suspend only raftkv, and the child would keep running while the next leader starts its
+        # own command.
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTSTP, say, "Warning: not suspended, because the command is running")
         try:
             try:
                 async with time_limits.timeout(self._limits.runtime_s):
                     exit_code = await child.wait()
-                    if self._was_signalled:  # whatever the exit code, the next leader may repeat this run
+                    # After a signal, the run counts as interrupted whatever its exit code, and the next leader may
+                    # repeat it. The child's remaining processes must therefore be stopped.
+                    if self._was_signalled:
                         await child.stop_remaining(self._limits.grace_s)
             except TimeoutError:
                 await child.terminate(self._limits.grace_s)
                 return None
         except asyncio.CancelledError:
-            # The grace period may be longer than the time that the SDK allows for a cleanup after a loss.
+            # After a loss of leadership, the SDK logs an error if the work has not ended within one TTL. Disable that
+            # check and any further cancellation, because the child's grace period may be longer.
             if isinstance(run._leadership, Leadership) and not run._leadership.held:
                 body_of(run._leadership).stop()
             say("Warning: leadership was lost; sending SIGTERM to the command")
@@ -244,12 +269,17 @@ class _Runner:
             self._child = None
             if self._was_signalled:
                 self._cancel()
-                await asyncio.sleep(0)  # delivers the cancellation
+                # Yield to the event loop, so that the cancellation is raised here as `CancelledError`.
+                await asyncio.sleep(0)
         return exit_code
 
 
 async def _is_permitted(client: AsyncClient, keys: JobKeys) -> bool:
-    """Return whether the user may run the job. The cluster also checks the branch that it does not take."""
+    """Return whether the user has the permissions that the job needs.
+
+    The probe is a transaction whose condition is never true. It writes nothing, but the cluster checks the permissions
+    of both branches.
+    """
     never = Key(keys.done).version < 0
     candidates = keys.election + b"/"
     try:

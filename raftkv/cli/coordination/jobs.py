@@ -22,7 +22,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 JOB_COLUMNS = ("NAME", "SCHEDULE", "STATE", "RUNNER", "STANDBY", "LAST RUN", "NEXT (UTC)", "ATTENTION")
 RUN_COLUMNS = ("SCHEDULED (UTC)", "STARTED (UTC)", "TOOK", "RUNNER", "OUTCOME", "ERROR")
-ATTENTION_WIDTH = 60  # in the list; `show` and `check` print all of it
+# The maximum width of the ATTENTION column in the table of jobs. `jobs show` and `jobs check` print the full text.
+ATTENTION_WIDTH = 60
 
 
 class JobsGroup(SuggestingGroup):
@@ -146,7 +147,8 @@ def check(settings: Settings, names: tuple[str, ...], prefix: bool) -> int:
             results += [(job.name, job.attention) for job in found if job and not (prefix and job.retired)] or [missing]
         return list(dict.fromkeys(results))
 
-    results = sorted(_call(settings, examine), key=lambda result: result[1] is None)  # monitors show the first line
+    # Sort the jobs that need attention first, because monitoring systems show the first line of the output.
+    results = sorted(_call(settings, examine), key=lambda result: result[1] is None)
     if not results:
         click.echo(_no_jobs(""), err=True)
     is_ok = not any(attention for _, attention in results)
@@ -187,7 +189,8 @@ def _no_jobs(prefix: str) -> str:
 def _print(
     settings: Settings, lines: Iterable[str], data: object, columns: Sequence[str], rows: Sequence[Sequence[str]]
 ) -> None:
-    if settings.output == "json":  # in ASCII, and so safe on a terminal
+    if settings.output == "json":
+        # `json.dumps` produces ASCII, which is safe to print on a terminal.
         click.echo(json.dumps(data, separators=(",", ":"), default=datetime.isoformat))
         return
     labels = [column.partition(" (")[0].title().replace(" ", "") for column in columns]
@@ -208,7 +211,8 @@ def _job_json(job: Job) -> dict[str, Any]:
 def _name_json(name: bytes) -> dict[str, str]:
     try:
         return {"name": name.decode()}
-    except UnicodeDecodeError:  # as in `raftkv ls`
+    except UnicodeDecodeError:
+        # `raftkv ls` also prints a name that is not UTF-8 in a `_base64` field.
         return {"name_base64": base64.b64encode(name).decode()}
 
 
@@ -255,7 +259,10 @@ def _name(settings: Settings, name: bytes) -> str:
 
 
 def _text(text: str | None) -> str:
-    """Escape control characters, also for a pipe: a line break in an error must not pass for another job's line."""
+    """Return `text` with its control characters escaped, even if stdout is a pipe.
+
+    Otherwise, the text after a line break in an error could be mistaken for the line of another job.
+    """
     return output.printable_text((text or "").encode(errors="backslashreplace"), hex_=False)
 
 

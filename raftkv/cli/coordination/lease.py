@@ -108,7 +108,8 @@ def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
     responses = renewals(settings, lease_id)
     click.get_current_context().call_on_close(responses.close)
     for response in responses:
-        is_alive = response.TTL > 0 or response.ttl_ms > 0  # `TTL` is 0 for a sub-second lease
+        # `TTL` is in whole seconds, so it is 0 for a sub-second lease.
+        is_alive = response.TTL > 0 or response.ttl_ms > 0
         if not is_alive and once:
             raise click.ClickException("etcdserver: requested lease not found")
         if not is_alive:

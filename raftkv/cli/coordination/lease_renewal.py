@@ -30,7 +30,8 @@ from raftkv.common import time_limits
 from raftkv.common.cancelling import being_cancelled
 from raftkv.rpc.grpc_library import grpc
 
-# The timeout of a call to one node is at least the minimum. When all nodes time out, it doubles, up to the maximum.
+# The bounds for the timeout of a renewal call to one node. The timeout is never below the minimum. When all nodes time
+# out, it doubles, up to the maximum.
 CALL_TIMEOUT_MIN_S = 1.0
 CALL_TIMEOUT_MAX_S = 10.0
 
@@ -48,8 +49,10 @@ def renewals(settings: Settings, lease_id: int) -> Generator[lease_pb2.LeaseKeep
         RaftkvError: the first renewal timed out, or the cluster rejected the request.
     """
     client = AsyncClient(settings.endpoints, discover="none", **settings.tls_and_login_arguments)
-    timeout_s: float | None = settings.timeout_s  # for one renewal, which may need calls to several nodes
-    call_timeout_s = settings.timeout_s / 4  # leaves time to try other nodes
+    # The timeout for one whole renewal, which may need calls to several nodes.
+    timeout_s: float | None = settings.timeout_s
+    # A call to one node gets only a part of the timeout, which leaves time to try other nodes.
+    call_timeout_s = settings.timeout_s / 4
     try:
         while True:
             started_at = time.monotonic()
@@ -69,7 +72,7 @@ def renewals(settings: Settings, lease_id: int) -> Generator[lease_pb2.LeaseKeep
 async def _renew(
     pool: Pool, lease_id: int, call_timeout_s: float, timeout_s: float | None
 ) -> lease_pb2.LeaseKeepAliveResponse:
-    """Renew the lease once, at whichever node answers."""
+    """Renew the lease once, trying the nodes until one of them responds."""
     pool.ensure_open()
     retries = Retries(pool, None)
     fault = NO_ANSWER
@@ -87,7 +90,8 @@ async def _renew(
                     if not attempt.failed(fault := outcome) and fault.kind.is_final:
                         raise error_from_fault(fault, endpoint=address, attempts=retries.count + 1)
                 await asyncio.sleep(retries.stream_pause_s(fault, attempt.endpoint))
-                if fault is NO_ANSWER and not retries.tried:  # the nodes may be alive but slow
+                if fault is NO_ANSWER and not retries.tried:
+                    # The nodes may be alive but slow, so give the next calls more time.
                     call_timeout_s = max(call_timeout_s, min(2 * call_timeout_s, CALL_TIMEOUT_MAX_S))
     text = f"lease {lease_id:x} was not renewed in time: {pool.outages.cause() or fault.text}"
     raise Unavailable(text, endpoint=address, attempts=retries.count)
@@ -97,7 +101,8 @@ async def _renew_at(attempt: Attempt, lease_id: int, timeout_s: float) -> lease_
     call = attempt.endpoint.open_stream(LEASE_KEEP_ALIVE, REQUIRE_LEADER + attempt.metadata)
     try:
         async with time_limits.timeout(timeout_s):
-            with contextlib.suppress(asyncio.InvalidStateError):  # `read` tells why the call has ended
+            # `write` raises `InvalidStateError` if the call has already ended. `read` then reports the reason.
+            with contextlib.suppress(asyncio.InvalidStateError):
                 await call.write(lease_pb2.LeaseKeepAliveRequest(ID=lease_id))
             response = await call.read()
     except TimeoutError:
@@ -107,7 +112,8 @@ async def _renew_at(attempt: Attempt, lease_id: int, timeout_s: float) -> lease_
     except asyncio.CancelledError:
         if being_cancelled():
             raise
-        return STREAM_ENDED  # the client has given up on the node
+        # The call was cancelled but this task was not, which means that the client has given up on the node.
+        return STREAM_ENDED
     finally:
         attempt.endpoint.close_stream(call)
     return response if isinstance(response, lease_pb2.LeaseKeepAliveResponse) else STREAM_ENDED

@@ -117,10 +117,12 @@ def lock(
             note = f"Note: this takes the lock named {name.decode()!r}; `raftkv locks` lists the locks"
             click.echo(with_connection(note), err=True)
         return hold_until_signal(settings, name, ttl_s=ttl, wait_s=wait_s)
-    refuse_on_windows("lock NAME -- COMMAND")  # COMMAND could not be stopped in good order if the lock is lost
+    # Windows has no SIGTERM, so COMMAND could not be stopped gracefully if the lock were lost.
+    refuse_on_windows("lock NAME -- COMMAND")
     from raftkv.cli.common.child import check_command
 
-    exit_code = check_command(command[0])  # prints an error and returns nonzero if the program cannot be run
+    # `check_command` prints an error and returns a nonzero exit code if the program cannot be run.
+    exit_code = check_command(command[0])
     if exit_code:
         return exit_code
 

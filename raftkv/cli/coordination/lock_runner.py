@@ -3,9 +3,10 @@
 Without a child command, raftkv holds the lock until a signal arrives, and then exits with 0. It exits with 1 if the
 lock is lost or is not acquired in time.
 
-With a child command, the lock is held until the child exits, and after a signal until its descendants have too.
-raftkv exits with the child's exit code, or with 124 if the lock is not acquired in time. If the lock is lost, they all
-get SIGTERM and then SIGKILL, and the exit code is 125. Other failures of raftkv itself also exit with 125.
+With a child command, the lock is held until the child exits. After a signal, it is held until the child's descendants
+have exited too. raftkv exits with the child's exit code, or with 124 if the lock is not acquired in time. If the lock
+is lost, the child and its descendants get SIGTERM and then SIGKILL, and the exit code is 125. Other failures of raftkv
+itself also exit with 125.
 
 In both modes, if signal N arrives before the lock is acquired, raftkv stops waiting and exits with 128 + N.
 
@@ -27,7 +28,7 @@ from raftkv._pb import kv_pb2
 from raftkv.cli.common.calls import create_client, run_coroutine
 from raftkv.cli.common.child import Child, lock_variables
 from raftkv.cli.common.errors import print_error
-from raftkv.cli.common.options import Settings  # the options that all client commands share
+from raftkv.cli.common.options import Settings
 from raftkv.cli.common.orphans import adopting_orphans
 from raftkv.cli.common.several_clusters import is_about_another_cluster
 from raftkv.cli.common.stderr_relay import say, write_in_background
@@ -42,7 +43,7 @@ from raftkv.client import (
     RaftkvError,
     Unavailable,
 )
-from raftkv.client.connections.routing import RoutingPurpose  # determines which node gets a request
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.queue_keys import observe_holder
 from raftkv.client.methods import RANGE
 from raftkv.common import time_limits
@@ -50,7 +51,8 @@ from raftkv.common import time_limits
 # Exit codes of `lock` with a child command, following timeout(1).
 EXIT_TIMED_OUT = 124
 EXIT_FAILED = 125
-RELEASE_TIMEOUT_S = 5.0  # if the release times out, the lock remains held until its lease expires
+# If the release of the lock times out, the lock remains held until its lease expires.
+RELEASE_TIMEOUT_S = 5.0
 
 
 # ---- lock ----
@@ -65,10 +67,13 @@ def hold_until_signal(settings: Settings, name: bytes, *, ttl_s: float, wait_s: 
 
 
 def _note_delay_s(settings: Settings, wait_s: float | None) -> float | None:
-    """If --timeout may have been meant as --wait, return how long to wait before saying so."""
+    """Return the delay before printing a note that --timeout does not limit the wait for the lock.
+
+    Return None, for no note, unless the user passed --timeout without --wait, and so may have confused the two.
+    """
     context = click.get_current_context()
     sources = {each.get_parameter_source("timeout_s") for each in (context, context.find_root())}
-    # The margin lets the error of an unreachable cluster come first.
+    # The extra 0.5 s lets the request to an unreachable cluster fail with its own error before the note is printed.
     return settings.timeout_s + 0.5 if wait_s is None and ParameterSource.COMMANDLINE in sources else None
 
 
@@ -79,7 +84,8 @@ def lead_until_signal(settings: Settings, name: bytes, value: bytes, *, ttl_s: f
 
 async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock], note_after_s: float | None = None) -> int:
     """Acquire the lock or leadership, print its key, and hold it until a signal arrives. Return the exit code."""
-    signals = Signals()  # the future `signals.first_signal` resolves on SIGINT, SIGTERM or SIGHUP
+    # The future `signals.first_signal` resolves on SIGINT, SIGTERM or SIGHUP.
+    signals = Signals()
     with signals.handlers_installed():
         async with create_client(settings) as client:
             lock = make_lock(client)
@@ -90,12 +96,14 @@ async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock], no
             lock_lost = asyncio.ensure_future(lock.lost.wait())
             try:
                 response = await client.call(RANGE, kv_pb2.RangeRequest(key=lock.key), RoutingPurpose.READ)
-                if response.kvs:  # the key is missing if the lock was just lost
+                # The lock's key is missing if the lock was just lost.
+                if response.kvs:
                     _print_holder(response, settings)
                 await _wait_for_first(lock_lost, signals.first_signal)
             finally:
                 lock_lost.cancel()
-                await _release(lock)  # raises LockLost if the lock was lost
+                # `_release` raises `LockLost` if the lock was lost.
+                await _release(lock)
     return 0
 
 
@@ -105,8 +113,11 @@ async def _acquire(lock: Lock, signals: Signals, note_after_s: float | None) -> 
     logger = logging.getLogger("raftkv")
     errors = logging.StreamHandler()
     errors.setLevel(logging.ERROR)
-    errors.addFilter(lambda record: not is_about_another_cluster(record))  # every command has a warning for that
-    logger.addHandler(errors)  # the SDK names a key that will never leave the queue by itself
+    # Skip the SDK's report of an endpoint in another cluster, because `several_clusters` prints its own warning.
+    errors.addFilter(lambda record: not is_about_another_cluster(record))
+    # Show the SDK's errors during the wait. The SDK logs one if the lock is blocked by a key that has no lease and must
+    # be deleted by hand.
+    logger.addHandler(errors)
     acquire_task.add_done_callback(lambda _: logger.removeHandler(errors))
     if not await _wait_for_first(acquire_task, signals.first_signal, timeout_s=note_after_s):
         click.echo(
@@ -119,7 +130,8 @@ async def _acquire(lock: Lock, signals: Signals, note_after_s: float | None) -> 
     acquire_task.cancel()
     with contextlib.suppress(asyncio.CancelledError, RaftkvError):
         await acquire_task
-        await lock.release()  # reached only if the lock was acquired before the cancellation took effect
+        # This line is reached only if the lock was acquired before the cancellation took effect.
+        await lock.release()
     raise Interrupted(signals.first_signal.result())
 
 
@@ -158,7 +170,8 @@ def run_while_held(
     """Run `lock NAME -- COMMAND`: run COMMAND while holding the lock, and return the exit code.
 
     Args:
-        grace_s: the time from a loss, or from the end of a child that was stopped, to SIGKILL.
+        grace_s: the delay before SIGKILL. It counts from the loss of the lock, or from the exit of a child that a
+            signal has stopped.
     """
     note_after_s = _note_delay_s(settings, wait_s)
 
@@ -177,7 +190,8 @@ def run_while_held(
                     print_error(error.message)
                     return EXIT_TIMED_OUT
                 except (RaftkvError, OSError) as error:
-                    await asyncio.wrap_future(write_in_background(b""))  # so that the error comes last
+                    # Wait for the pending background writes to stderr, so that the error is printed after them.
+                    await asyncio.wrap_future(write_in_background(b""))
                     print_error(str(error))
                     return EXIT_FAILED
 
@@ -209,21 +223,25 @@ async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Sig
     lock_lost = asyncio.ensure_future(lock.lost.wait())
     finished = asyncio.ensure_future(child.finish(grace_s))
     try:
-        signals.on_signal = child.forward_signal  # from now on, forward signals to the child
+        # From now on, forward signals to the child.
+        signals.on_signal = child.forward_signal
         signals.on_outer_stop = child.release_groups
-        if signals.first_signal.done():  # a signal arrived while the child was being started
+        if signals.first_signal.done():
+            # A signal arrived while the child was being started.
             child.forward_signal(signals.first_signal.result())
         await _wait_for_first(finished, lock_lost)
         if finished.done():
             return finished.result()
         finished.cancel()
-        say("Error: the lock was lost; sending SIGTERM to the command")  # a blocked stderr must not delay the stop
+        # `say` writes in the background, so that a blocked stderr cannot delay the termination of the child.
+        say("Error: the lock was lost; sending SIGTERM to the command")
         await child.terminate(grace_s)
         return await child.wait()
     finally:
         lock_lost.cancel()
         finished.cancel()
-        child.kill()  # does nothing if the child has exited
+        # `kill` does nothing if the child has already exited.
+        child.kill()
 
 
 # ---- elect --listen ----

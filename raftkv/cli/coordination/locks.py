@@ -64,7 +64,8 @@ def locks(settings: Settings, prefix: str) -> None:
 
 
 def _rows(lock: Lock, as_hex: bool) -> Iterator[list[str]]:
-    def text(data: bytes) -> str:  # escaped in a pipe too, so that an owner cannot pass for another line
+    def text(data: bytes) -> str:
+        # Escape control characters even for a pipe, so that an owner's name with a line break cannot forge another row.
         return output.escaped(output.maybe_hex_escaped(data, hex_=as_hex))
 
     kind = lock.kind if lock.limit is None else f"{lock.kind} of {lock.limit}"
@@ -89,5 +90,6 @@ def _contender_json(each: Contender) -> dict[str, Any]:
 def _text_json(field: str, data: bytes) -> dict[str, str]:
     try:
         return {field: data.decode()}
-    except UnicodeDecodeError:  # as in `raftkv ls`
+    except UnicodeDecodeError:
+        # `raftkv ls` also prints a name that is not UTF-8 in a `_base64` field.
         return {f"{field}_base64": base64.b64encode(data).decode()}
