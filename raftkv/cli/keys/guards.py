@@ -62,7 +62,8 @@ def commit_guarded(
 
     Args:
         settings: the options that all commands share, such as the endpoints.
-        long_task: the label of the progress line, if the request's work grows with the data.
+        long_task: the label of a progress line, for a request whose work grows with the amount of data. If it is empty,
+            the request is sent as an ordinary write.
     Raises:
         click.ClickException: a lock is no longer held. Nothing was written.
     """
@@ -81,4 +82,5 @@ def commit_guarded(
     if not response.succeeded:
         keys = ", ".join(guard.key.decode("utf-8", "backslashreplace") for guard in guards)
         raise click.ClickException(f"lock lost: {keys} is no longer held with this token; nothing was written")
-    return unwrap_guarded(request, response)  # the response to the nested `request`
+    # Return the response to the caller's `request`, without the transaction that wraps it in the guards.
+    return unwrap_guarded(request, response)

@@ -1,8 +1,10 @@
-"""Imports entries in three passes, of which only the last changes the cluster.
+"""Imports the entries of a file in three passes, of which only the last changes the cluster.
 
-1. `load` copies them to a temporary database. That finds duplicates in bounded memory, and reads a pipe only once.
-2. `check` compares them with the cluster, and has the cluster check the permissions and sizes of the writes.
-3. `write` writes those that differ, in transactions.
+1. `load` copies the entries to a temporary database. This finds duplicates in bounded memory, and reads a pipe only
+   once.
+2. `check` compares the entries with the cluster's keys, and has the cluster check the permissions and sizes of the
+   writes.
+3. `write` writes the entries that are new or different, in transactions.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ BATCH_BYTES = 512 << 10
 
 @dataclasses.dataclass
 class Counts:
-    """What an import does with the keys of its file."""
+    """The numbers of keys that an import creates, changes, leaves unchanged and skips."""
 
     created: int = 0
     changed: int = 0
@@ -35,7 +37,10 @@ class Counts:
 
 
 class Importer:
-    """One import. Its passes raise `BadInput` for an entry that cannot be imported, and the SDK's errors."""
+    """Imports the entries of one file. Call `load`, `check` and `write` in this order.
+
+    These methods raise `BadInput` for an entry that cannot be imported. They may also raise the SDK's errors.
+    """
 
     def __init__(self, client: Client, *, skip_existing: bool) -> None:
         self.counts = Counts()
@@ -43,7 +48,8 @@ class Importer:
         self._client = client
         self._skip_existing = skip_existing
         self._loaded = 0
-        self._database = sqlite3.connect("")  # a private file without a name, which goes away with the process
+        # For an empty name, SQLite creates a private temporary file, which disappears when the process exits.
+        self._database = sqlite3.connect("")
         self._database.execute("CREATE TABLE entries (line INTEGER, key BLOB UNIQUE, value BLOB)")
         self._database.execute("CREATE TABLE writes (key BLOB PRIMARY KEY) WITHOUT ROWID")
 
@@ -52,7 +58,7 @@ class Importer:
         self._database.close()
 
     def load(self, entries: Iterable[Entry], show: ShowProgress) -> None:
-        """Take in the entries. A key may be repeated only with the same value."""
+        """Copy the entries to the temporary database. Raise `BadInput` if a key is repeated with a different value."""
         for line, key, value, _ in entries:
             if self._database.execute("INSERT OR IGNORE INTO entries VALUES (?, ?, ?)", (line, key, value)).rowcount:
                 self._loaded += 1
@@ -63,7 +69,10 @@ class Importer:
                 raise BadInput(line, f"{_key_text(key)} is also on line {first[0]}, with another value")
 
     def check(self, show: ShowProgress) -> None:
-        """Fill in `counts`."""
+        """Compare the loaded entries with the cluster's keys, fill in `counts`, and record which keys must be written.
+
+        Also check, without changing any key, that the cluster would accept the writes.
+        """
         done = 0
         largest = Entry(0, b"", b"")
         writes: list[Entry] = []
@@ -78,7 +87,10 @@ class Importer:
             _send([largest], self._rehearse_size)
 
     def write(self, show: ShowProgress) -> None:
-        """Write the keys that `check` found to be new or different. `written` counts them, even after an error."""
+        """Write the keys that `check` found to be new or different.
+
+        `self.written` counts the keys that have been written so far, and remains valid after an error.
+        """
         for batch in self._batches("writes JOIN entries USING (key)"):
             _send(batch, self._write)
             show(self.written, self.counts.created + self.counts.changed)
@@ -98,7 +110,7 @@ class Importer:
             yield batch
 
     def _compare(self, batch: list[Entry]) -> list[Entry]:
-        """Count the entries, and return those that have to be written."""
+        """Compare `batch` with the cluster's keys, update `counts`, and return the entries that must be written."""
         request = TxnRequest(success=[RequestOp(request_range=RangeRequest(key=entry.key)) for entry in batch])
         writes = []
         for entry, read in zip(batch, self._client.call(TXN, request, RoutingPurpose.READ).responses, strict=True):
@@ -115,12 +127,16 @@ class Importer:
         return writes
 
     def _rehearse(self, batch: list[Entry]) -> None:
-        # The cluster checks both branches of a transaction, but without comparisons it never runs `failure`.
+        # Have the cluster check these puts without running them. It checks both branches of a transaction, but never
+        # runs `failure` if there are no comparisons.
         puts = [RequestOp(request_put=PutRequest(key=entry.key)) for entry in batch]
         self._client.call(TXN, TxnRequest(failure=puts), RoutingPurpose.WRITE)
 
     def _rehearse_size(self, batch: list[Entry]) -> None:
-        """Like `_rehearse`, with a request as large as the real one, because no call reports the cluster's limit."""
+        """Check that the cluster accepts a request as large as the one that would write `batch`, without writing it.
+
+        No API call reports the cluster's size limit, so this sends a padded put in a branch that never runs.
+        """
         size = self._request(batch).ByteSize()
         request = TxnRequest(failure=[RequestOp(request_put=PutRequest(key=batch[0].key, value=bytes(size)))])
         request.failure[0].request_put.value = bytes(max(2 * size - request.ByteSize(), 0))
@@ -129,7 +145,8 @@ class Importer:
     def _request(self, batch: list[Entry]) -> PutRequest | TxnRequest:
         puts = [PutRequest(key=entry.key, value=entry.value) for entry in batch]
         if len(puts) == 1 and not self._skip_existing:
-            return puts[0]  # the largest values fit only into a put of their own
+            # Send a plain put, because the largest values would exceed the size limit inside a transaction.
+            return puts[0]
         absent = [Compare(key=put.key, target=Compare.CREATE, create_revision=0) for put in puts if self._skip_existing]
         return TxnRequest(compare=absent, success=[RequestOp(request_put=put) for put in puts])
 
@@ -140,7 +157,9 @@ class Importer:
             self.written += 1
         elif self._client.call(TXN, request, RoutingPurpose.WRITE).succeeded:
             self.written += len(batch)
-        elif len(batch) > 1:  # somebody has created one of the keys since `check`
+        elif len(batch) > 1:
+            # Another client has created one of the keys since `check`. Retry the entries one by one, so that only the
+            # existing keys are skipped.
             for entry in batch:
                 _send([entry], self._write)
         else:
@@ -149,7 +168,11 @@ class Importer:
 
 
 def _send(batch: list[Entry], send: Callable[[list[Entry]], None]) -> None:
-    """Halve a batch that the cluster rejects, until it is within the cluster's limits or one entry is to blame."""
+    """Call `send(batch)`. If the cluster rejects the request as invalid, split the batch in half and send each half.
+
+    The splitting continues until the parts are within the cluster's limits. If a single entry is rejected, raise
+    `BadInput`.
+    """
     if not batch:
         return
     try:

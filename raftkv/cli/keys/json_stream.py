@@ -1,4 +1,4 @@
-"""Reads JSON of any size piece by piece, and knows the line of each piece.
+"""Reads JSON input of any size incrementally, and tracks the current line number for error messages.
 
 It accepts the encodings and line endings that `raftkv.common.user_text` accepts.
 """
@@ -13,20 +13,23 @@ from collections.abc import Iterator
 from typing import Any, BinaryIO
 
 CHUNK_BYTES = 1 << 18
-_LOOKAHEAD = 256  # characters; a syntax error this close to the end of a chunk may be a token that was cut in two
-_SPACE = re.compile("[ \t\n\ufeff]*")  # files that were joined have byte-order marks in the middle
+# The number of characters that are buffered ahead of the position. A syntax error this close to the end of the buffer
+# may only mean that a token continues in the next chunk.
+_LOOKAHEAD = 256
+# Byte-order marks count as whitespace, because concatenated files can have them in the middle.
+_SPACE = re.compile("[ \t\n\ufeff]*")
 _DECODER = json.JSONDecoder()
 
 
 class BadInput(Exception):
-    """A line of the input cannot be used."""
+    """Raised when the input file has an error. The message begins with the line number."""
 
     def __init__(self, line: int, problem: str) -> None:
         super().__init__(f"line {line}: {problem}")
 
 
 class JsonStream:
-    """A position in a sequence of JSON values. Its methods raise `BadInput`."""
+    """Reads a sequence of JSON values from a file, piece by piece. Its methods raise `BadInput` for invalid input."""
 
     def __init__(self, source: BinaryIO) -> None:
         self.line = 1
@@ -53,11 +56,11 @@ class JsonStream:
             self._append(self._source.read(CHUNK_BYTES))
 
     def is_at(self, pattern: re.Pattern[str]) -> bool:
-        """Return whether the next few characters match."""
+        """Skip whitespace, and return whether the next characters match `pattern`, without consuming them."""
         return bool(self.peek() and pattern.match(self._text, self._position))
 
     def value(self) -> Any:
-        """Read one whole value."""
+        """Read and return the next complete JSON value."""
         self.peek()
         while True:
             try:
@@ -74,7 +77,10 @@ class JsonStream:
                 return value
 
     def items(self, brackets: str) -> Iterator[None]:
-        """Stop at each item of an array ("[]") or object ("{}"). The caller reads the item."""
+        """Yield once before each item of an array or object. The caller must read the item.
+
+        `brackets` is "[]" for an array and "{}" for an object.
+        """
         self.expect(brackets[0])
         if self.peek() == brackets[1]:
             self.expect(brackets[1])
@@ -86,7 +92,7 @@ class JsonStream:
             yield
 
     def expect(self, characters: str) -> str:
-        """Read one of `characters`."""
+        """Consume and return the next non-whitespace character. Raise `BadInput` unless it is one of `characters`."""
         found = self.peek()
         if not found:
             raise BadInput(self.line, "the file ends in the middle of its JSON; it was cut short")
@@ -99,7 +105,8 @@ class JsonStream:
         if is_cut:
             return BadInput(self.line, "the file ends in the middle of this entry; it was cut short")
         line = self.line + self._text.count("\n", self._position, error.pos)
-        found = self._text[error.pos : error.pos + 1]  # no more than that, because values may be secrets
+        # The error message quotes only one character of the input, because values may be secrets.
+        found = self._text[error.pos : error.pos + 1]
         where = "" if line == self.line else f" on line {line}"
         problem = error.msg.removesuffix(" at")
         if found in "]}" and self._text[self._position : error.pos].rstrip().endswith(","):

@@ -4,7 +4,8 @@ raftkv  {"key": TEXT, "value": TEXT} on each line; `key_base64` and `value_base6
 etcd    {"header": …, "kvs": [{"key": BASE64, "value": BASE64, "mod_revision": …}]}, without empty fields
 consul  [{"key": TEXT, "flags": 0, "value": BASE64}]
 
-An entry's own fields tell its format, so entries that jq has taken out of their list are read correctly too.
+The format is detected from each entry's own fields, so entries that jq has taken out of their list are read correctly
+too.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any, BinaryIO, NamedTuple
 from raftkv.cli.keys.json_stream import BadInput, JsonStream
 
 INCOMPLETE_LINE = b'{"error":"the export failed, so this file is incomplete"}\n'
-"""Ends a failed export to a pipe, so that `import` rejects it."""
+"""The last line that a failed export writes to a pipe, so that `import` rejects the incomplete data."""
 
 _FIELDS = {
     "raftkv": {"key", "key_base64", "value", "value_base64", "lease"},
@@ -30,7 +31,7 @@ _ETCD_RESPONSE = re.compile(r'\{\s*"(header|kvs|count|more)"')
 
 
 class Entry(NamedTuple):
-    """A key in a file."""
+    """One key and its value from an import file, with the line on which the entry starts."""
 
     line: int
     key: bytes
@@ -39,7 +40,7 @@ class Entry(NamedTuple):
 
 
 def json_field(name: str, data: bytes) -> dict[str, str]:
-    """Return the field `name` if `data` is text, and otherwise the field `name`_base64."""
+    """Return `{name: text}` if `data` is UTF-8 without NUL bytes, and otherwise `{name + "_base64": encoded}`."""
     if b"\0" not in data:
         with contextlib.suppress(UnicodeDecodeError):
             return {name: data.decode()}
@@ -47,7 +48,10 @@ def json_field(name: str, data: bytes) -> dict[str, str]:
 
 
 def format_line(key: bytes, value: bytes, lease: int) -> bytes:
-    """Return a line of an export. It is ASCII, which neither a terminal nor PowerShell's `>` can misread."""
+    """Return the line of an export file for one key.
+
+    The line is pure ASCII, so that neither a terminal nor PowerShell's `>` redirection can misinterpret it.
+    """
     fields = json_field("key", key) | json_field("value", value) | ({"lease": f"{lease:x}"} if lease else {})
     return json.dumps(fields, separators=(",", ":")).encode() + b"\n"
 
@@ -59,7 +63,8 @@ class KeyFile:
         self.warnings: set[str] = set()
         self._stream = JsonStream(source)
         self._format = file_format
-        self._first_etcd_line = 0  # of the entries that `_check_values` has not checked yet
+        # The line of the first entry in etcd's format that `_check_values` has not checked yet, or 0 if there is none.
+        self._first_etcd_line = 0
         self._has_etcd_values = False
 
     def __iter__(self) -> Iterator[Entry]:
@@ -79,7 +84,11 @@ class KeyFile:
         self._check_values()
 
     def _check_values(self) -> None:
-        """Reject etcd's entries if none has a value, because importing them would empty every key."""
+        """Raise `BadInput` if there were entries in etcd's format since the last check, and none had a value.
+
+        Such entries probably come from `etcdctl get --keys-only`, and importing them would empty every key. An explicit
+        --format disables this check.
+        """
         line = self._first_etcd_line
         has_values = self._has_etcd_values
         self._first_etcd_line = 0
@@ -170,7 +179,8 @@ def _text(fields: dict[str, Any], name: str) -> bytes:
 
 
 def _base64(fields: dict[str, Any], name: str) -> bytes:
-    encoded = b"".join(_text(fields, name).split())  # base64(1) wraps its lines
+    # Remove whitespace, because the `base64` program wraps its output into lines.
+    encoded = b"".join(_text(fields, name).split())
     try:
         return base64.b64decode(encoded, validate=True)
     except ValueError:

@@ -115,7 +115,8 @@ def _grant_lease(settings: Settings, ttl_s: float) -> int:
 
     try:
         return run_coroutine(grant())
-    except OutcomeUnknown as error:  # only the lease is in doubt
+    except OutcomeUnknown as error:
+        # Only the outcome of the lease grant is unknown. The put was never sent, so report a definite failure.
         raise Unavailable(f"no lease was granted in time: {error.message}") from error
 
 
@@ -144,7 +145,10 @@ def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:
 def _conditional_put(
     settings: Settings, key: str, request: kv_pb2.PutRequest, options: dict[str, Any]
 ) -> kv_pb2.PutResponse:
-    """Run the put if the key has the expected revision. Otherwise say what it has, and exit."""
+    """Run the put only if the key has the revision that --if-revision or --if-absent requires.
+
+    Otherwise, print the key's actual state and exit with `EXIT_CONDITION_FAILED`.
+    """
     from raftkv._pb import kv_pb2, lease_pb2
     from raftkv.cli.common.calls import call_cluster
     from raftkv.cli.keys.guards import commit_guarded
@@ -163,7 +167,8 @@ def _conditional_put(
     )
     if response.succeeded:
         return _put_response(response)
-    if options["ttl"]:  # a script that polls would pile up leases
+    if options["ttl"]:
+        # Revoke the unused lease. Otherwise, a script that keeps retrying the put would pile up leases.
         with contextlib.suppress(RaftkvError):
             call_cluster(settings, LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=request.lease), RoutingPurpose.WRITE)
     current = response.responses[0].response_range.kvs
@@ -286,7 +291,10 @@ def _check_raw(settings: Settings, range_end: str | None, options: dict[str, Any
 
 
 def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> kv_pb2.DeleteRangeRequest:
-    """Build a DeleteRangeRequest from the arguments and options of `del`. Warn of a range that may be a slip."""
+    """Build a DeleteRangeRequest from the arguments and options of `del`.
+
+    Print a warning if RANGE_END is given without --range, because the user may have meant to delete just two keys.
+    """
     from raftkv._pb import kv_pb2
 
     start, end = parse_key_range(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
@@ -323,7 +331,8 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
     from raftkv.client.methods import DELETE_RANGE
 
     request = delete_request(key, range_end, options)
-    if (request.key, request.range_end) == (b"\0", b"\0"):  # this range covers all keys
+    # The range from "\0" to "\0" covers all keys.
+    if (request.key, request.range_end) == (b"\0", b"\0"):
         confirm_delete_all(settings)
     if options["guards"]:
         response = _guarded_delete(settings, request, options["guards"])

@@ -1,4 +1,4 @@
-"""The command `ls`, which shows keys as a tree of folders that "/" separates."""
+"""The command `ls`, which shows keys as a tree of folders, with "/" as the separator."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftkv.client import Client
 
 Name = tuple[str, bytes]
-"""The kind, "key" or "folder", and the full name."""
+"""One entry of a listing: its kind ("key" or "folder") and its full name."""
 
 
 @click.command(cls=ClientCommand)
@@ -75,11 +75,14 @@ def _list(client: Client, name: bytes, recursive: bool) -> Iterator[list[Name]]:
 
     def next_key(key: bytes) -> bytes:
         kind, listed = listed_as(key)
-        return prefix_end(listed) if kind == "folder" else key + b"\0"  # the rest of a folder is never fetched
+        # If a page ends inside a folder, start the next page after that folder, so that its other keys are never
+        # fetched.
+        return prefix_end(listed) if kind == "folder" else key + b"\0"
 
     for number, page in enumerate(read_pages(client, prefix, keys_only=True, next_key=next_key)):
         names = list(dict.fromkeys(listed_as(kv.key) for kv in page.kvs))
-        if number == 0 and not names and name != prefix:  # like ls(1), accept the name of a key
+        # If no folder has this name, list the key with this name instead, as ls(1) does for a file.
+        if number == 0 and not names and name != prefix:
             with contextlib.suppress(PermissionDenied):
                 names = [("key", item.key) for item in client.range(name, keys_only=True)]
         yield names
@@ -96,7 +99,8 @@ def _print(settings: Settings, pages: Iterator[list[Name]]) -> None:
         print_answer("table", simple=[], json=None, table=(("NAME", "KIND"), rows))
     elif settings.output == "json":
         for kind, name in itertools.chain.from_iterable(pages):
-            click.echo(json.dumps(json_field(kind, name), separators=(",", ":")))  # ASCII, and so safe on a terminal
+            # `json.dumps` produces ASCII, which is safe to print on a terminal.
+            click.echo(json.dumps(json_field(kind, name), separators=(",", ":")))
     else:
         is_escaped = settings.hex or sys.stdout.isatty()
         for page in filter(None, pages):

@@ -1,4 +1,7 @@
-"""Reads a prefix in pages at one revision, for `ls` and `export`. Other long commands share `connect`."""
+"""Reads all keys with a prefix in pages at one revision, for `ls` and `export`.
+
+Other long-running commands also use `connect`.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,19 @@ from raftkv.client.methods import RANGE
 
 FIRST_PAGE_KEYS = 8
 PAGE_KEYS_MAX = 1000
-PAGE_BYTES = 4 << 20  # a request can limit only the number of keys, so each page's size sets the next one's limit
-DEFAULT_TIMEOUT_S = 30.0  # a page's response counts all keys after it, which takes seconds if there are millions
+# The target size of a page. A request can limit only the number of keys, so `read_pages` derives each page's limit from
+# the size of the previous page.
+PAGE_BYTES = 4 << 20
+# The default timeout is long because the node counts all remaining keys of the range for each page, which takes seconds
+# if there are millions.
+DEFAULT_TIMEOUT_S = 30.0
 
 
 def connect(settings: Settings) -> Client:
-    """Create a blocking client, whose connections stay alive while the command waits for a pipe."""
+    """Create a blocking client for a long-running command.
+
+    The client has its own thread, so its connections stay alive while the command is blocked on a pipe.
+    """
     total_s = DEFAULT_TIMEOUT_S if settings.is_timeout_default else settings.timeout_s
     timeout = Timeout(total=total_s, attempt=total_s / 10, connect=settings.timeout_s)
     return Client(settings.endpoints, timeout=timeout, **settings.tls_and_login_arguments)
@@ -32,7 +42,9 @@ def read_pages(
     keys_only: bool = False,
     next_key: Callable[[bytes], bytes] = lambda key: key + b"\0",
 ) -> Iterator[RangeResponse]:
-    """Yield at least one page. The header of each has the revision that was read.
+    """Yield the keys with `prefix` in pages, all read at one revision, which each page's header reports.
+
+    There is always at least one page, even if no key matches.
 
     Args:
         next_key: returns where the next page starts, given the last key of a page.

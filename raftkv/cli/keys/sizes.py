@@ -1,4 +1,4 @@
-"""`ls --size`: what each key and folder takes of the storage quota."""
+"""Implements `ls --size`, which shows how much of the storage quota each key and folder uses."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ _COLUMNS = ("KEYS", "CURRENT", "HISTORY", "TOTAL", "NAME")
 
 
 def print_sizes(settings: Settings, client: Client, name: bytes, recursive: bool) -> bool:
-    """Print the sizes in the folder `name`, or else that of the key. Return whether there were any."""
+    """Print the size of each entry in the folder `name`. If the folder is empty, print the size of the key `name`.
+
+    Return whether there was any entry to print.
+    """
     prefix = name if not name or name.endswith(b"/") else name + b"/"
     total = KeyUsage()
     table = []
@@ -58,7 +61,7 @@ def _rows(client: Client, name: bytes, prefix: bytes, recursive: bool) -> Iterat
 
 
 def _scan(client: Client, request: SizesRequest) -> Iterator[KeyUsage]:
-    """Yield each name once, although a large folder takes many calls."""
+    """Yield one total for each key or folder. A large folder spans several responses, whose rows are added up."""
     last = None
     while request.key:
         try:
@@ -92,5 +95,5 @@ def _cells(row: KeyUsage, hex_: bool) -> tuple[str, ...]:
 
 
 def _line(cells: tuple[str, ...]) -> str:
-    """The widths are fixed, so that lines appear while the scan goes on."""
+    """Format one row with fixed column widths, so that rows can be printed before the scan has finished."""
     return "{:>9}  {:>7}  {:>7}  {:>7}  {}".format(*cells)

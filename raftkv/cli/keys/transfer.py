@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from raftkv.cli.keys.importer import Importer
     from raftkv.cli.keys.key_file import Entry, KeyFile
 
-EXIT_PARTLY_WRITTEN = 3  # 1 would promise that nothing changed
+# The exit code of an import that failed after it may have written some keys. Exit code 1 means that nothing changed.
+EXIT_PARTLY_WRITTEN = 3
 
 
 # ---- export ----
@@ -73,7 +74,8 @@ def _writer(file: Path, overwrite: bool, dry_run: bool) -> Iterator[Callable[[by
 
     if dry_run:
         yield lambda data: None
-    elif str(file) == "-" and not standard_streams.was_closed(1):  # unlike a backup, text may go to a terminal
+    elif str(file) == "-" and not standard_streams.was_closed(1):
+        # An export is text, so it may go to a terminal. `file_writer` would reject a terminal, as it does for backups.
         yield lambda data: click.echo(data, nl=False)
     else:
         with file_writer(file, overwrite=overwrite, noun="key export") as write:
@@ -197,7 +199,7 @@ def _open(file: Path | None) -> contextlib.AbstractContextManager[BinaryIO]:
 
 
 def _selected(key_file: KeyFile, importer: Importer, options: dict[str, Any]) -> Iterator[Entry]:
-    """Yield the entries to import, under their new names."""
+    """Yield the entries that --prefix and --with-leased select, with their keys renamed according to --to."""
     from raftkv.cli.keys.json_stream import BadInput
 
     prefix = argument_bytes(options["prefix"])
@@ -205,7 +207,8 @@ def _selected(key_file: KeyFile, importer: Importer, options: dict[str, Any]) ->
     for entry in key_file:
         if not entry.key.startswith(prefix):
             importer.counts.skipped += 1
-        elif entry.is_leased and not options["with_leased"]:  # without its lease, a lock would be held forever
+        elif entry.is_leased and not options["with_leased"]:
+            # An imported key has no lease, so a lock's key would hold its lock forever.
             importer.counts.skipped += 1
             key_file.warnings.add("keys that had a lease are skipped; --with-leased imports them as permanent keys")
         elif key := new_prefix + entry.key[len(prefix) :]:
@@ -215,7 +218,7 @@ def _selected(key_file: KeyFile, importer: Importer, options: dict[str, Any]) ->
 
 
 def _write(settings: Settings, importer: Importer) -> int:
-    """Write the keys and return the exit code. If that stops half way, say how far it got."""
+    """Write the keys and return the exit code. After an error or an interruption, report how many were written."""
     from raftkv.cli.keys.json_stream import BadInput
     from raftkv.cli.signals import exit_on_signals
     from raftkv.client import OutcomeUnknown, RaftkvError

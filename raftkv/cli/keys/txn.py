@@ -35,10 +35,12 @@ if TYPE_CHECKING:
     from raftkv._pb import kv_pb2
     from raftkv.client import Guard
 
-_QUOTED = r'"(?:[^"\\]|\\.)*"|`[^`]*`'  # text in double quotes or back quotes
+# Matches text in double quotes or back quotes.
+_QUOTED = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
 # Groups: target, quoted key, operator, quoted value.
 _COMPARISON = re.compile(rf"\s*(\w+)\(\s*({_QUOTED})\s*\)\s*(\S+)\s*({_QUOTED})\s*", re.DOTALL)
-_QUOTED_WORD = re.compile(rf"{_QUOTED}|'[^']*'", re.DOTALL)  # words of operations may also use single quotes
+# The words of an operation may also be in single quotes.
+_QUOTED_WORD = re.compile(rf"{_QUOTED}|'[^']*'", re.DOTALL)
 _WORD = re.compile(rf"{_QUOTED_WORD.pattern}|\S+", re.DOTALL)
 # Go's backslash escapes, which apply only inside double quotes.
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[0-7]{3}|.)", re.DOTALL)
@@ -70,7 +72,8 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
 
     An oversized transaction that consists of one put without options is sent as a plain put, which is slightly smaller.
     """
-    source = stdin_bytes()  # None if stdin is closed
+    # `source` is None if stdin is closed.
+    source = stdin_bytes()
     if source is None or not (source.isatty() or source.peek(1)):
         raise click.UsageError("stdin is empty, so there is no transaction to run; nothing was done")
     request = read_txn(source, interactive=interactive or source.isatty())
@@ -98,7 +101,8 @@ def _commit(settings: Settings, request: kv_pb2.TxnRequest) -> kv_pb2.TxnRespons
         plain = kv_pb2.RequestOp(request_put=kv_pb2.PutRequest(key=put.key, value=put.value))
         if request != kv_pb2.TxnRequest(success=[plain]):
             raise
-    # A transaction adds a few bytes, so the largest values fit only into a put of their own.
+    # Retry the oversized transaction as a plain put. A transaction adds a few bytes, so the largest values fit only in
+    # a plain put.
     done = call_cluster(settings, PUT, put, RoutingPurpose.WRITE)
     return kv_pb2.TxnResponse(header=done.header, succeeded=True, responses=[kv_pb2.ResponseOp(response_put=done)])
 
@@ -148,7 +152,8 @@ class _Utf8Lines:
                 raise click.UsageError(f"malformed transaction: {error}") from None
             line = self._source.readline()
         elif self._is_first_line:
-            line = as_utf8(line)  # strips a UTF-8 byte-order mark
+            # `as_utf8` strips a UTF-8 byte-order mark.
+            line = as_utf8(line)
         self._is_first_line = False
         return line
 
@@ -199,7 +204,8 @@ def operation(line: str) -> kv_pb2.RequestOp:
     if command is None:
         raise click.UsageError(f"malformed request: {line}; unknown command {name!r} (choose from put, get, del)")
     try:
-        # This parses the arguments without running the command. --help would end the program with the exit code 0.
+        # Parse the arguments without running the command. --help is disabled, because it would end the program with
+        # exit code 0.
         params = command.make_context(name, arguments, help_option_names=[]).params
     except click.UsageError as error:
         raise click.UsageError(f"malformed request: {line}; {error.format_message()}") from None
@@ -238,7 +244,8 @@ def unquoted(text: str) -> bytes:
 
 def _unescape(match: re.Match[bytes]) -> bytes:
     """Decode one escape sequence matched by `_ESCAPE`."""
-    escape = match[1]  # the text after the backslash
+    # `escape` is the text after the backslash.
+    escape = match[1]
     if escape == b"x":
         raise click.UsageError("malformed escape: \\x needs two hexadecimal digits")
     if escape[:1] == b"x":

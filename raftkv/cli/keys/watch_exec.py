@@ -23,7 +23,9 @@ from raftkv.cli.keys.watch_runner import EVENT_TYPES, show_events
 from raftkv.cli.printing.fields import quoted
 from raftkv.cli.signals import Interrupted, Signals
 
-GRACE_S = 5.0  # the default of `raftkv lock --grace`
+# The time between SIGTERM and SIGKILL for the command's remaining processes. It equals the default of
+# `raftkv lock --grace`.
+GRACE_S = 5.0
 
 
 def run_for_each_event(
@@ -46,7 +48,8 @@ async def _run_for_each_event(
 ) -> int:
     # While a child runs, signals go to the child. Otherwise a signal resolves the future `signals.first_signal`.
     signals = Signals()
-    environment = settings.child_environment(endpoint_addresses(settings))  # the child uses the same cluster
+    # These variables let the child connect to the same cluster.
+    environment = settings.child_environment(endpoint_addresses(settings))
 
     async def run_command(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> None:
         await _run_for_event(event, command, {**environment, **_event_variables(event, header)}, signals, reaper)
@@ -60,7 +63,8 @@ async def _run_for_each_event(
             watch_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await watch_task
-            return Interrupted(signals.first_signal.result()).exit_code  # 128 + the signal number
+            # The exit code is 128 + the signal number.
+            return Interrupted(signals.first_signal.result()).exit_code
         try:
             await watch_task
         except Interrupted as interrupted:
@@ -96,7 +100,8 @@ async def _run_for_event(
             child.forward_signal(signum)
 
     event_text = f"{EVENT_TYPES[event.type]} of {quoted(event.kv.key)} in revision {event.kv.mod_revision}"
-    signals.on_signal = forward_signal  # while this is set, signals do not resolve `signals.first_signal`
+    # While `on_signal` is set, signals do not resolve `signals.first_signal`.
+    signals.on_signal = forward_signal
     try:
         # Signals that arrive while the command is being started are forwarded afterwards.
         child = await Child.start(command, environment, inherit_stdin=False, reaper=reaper)
@@ -104,7 +109,8 @@ async def _run_for_event(
         for signum in received_signals:
             child.forward_signal(signum)
         exit_code = await child.finish(GRACE_S)
-    except OSError as error:  # for example, the event's value exceeds the OS limit on environment size
+    except OSError as error:
+        # For example, the event's value may exceed the OS limit on the size of the environment.
         size = sum(len(os.fsencode(value)) for value in environment.values())
         raise click.ClickException(
             f"{command[0]} cannot be run for {event_text}, with {size} bytes in its environment: {error.strerror}"
@@ -113,7 +119,8 @@ async def _run_for_event(
         signals.on_signal = None
         signals.on_outer_stop = None
         if child is not None:
-            child.kill()  # does nothing if the child has exited
+            # `kill` does nothing if the child has already exited.
+            child.kill()
     if received_signals:
         raise Interrupted(received_signals[0])
     if exit_code:

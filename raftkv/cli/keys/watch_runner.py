@@ -15,7 +15,7 @@ import click
 
 from raftkv._pb import common_pb2, watch_pb2
 from raftkv.cli.common.calls import create_client, run_coroutine
-from raftkv.cli.common.options import Settings  # the values of the shared options, such as --output and --hex
+from raftkv.cli.common.options import Settings
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.client import Compacted, RaftkvError, WatchBatch
@@ -35,7 +35,8 @@ class _MessageBatch(WatchBatch):
 class _MessageStream(WatchStream):
     """A watch stream that produces `_MessageBatch` objects."""
 
-    header = common_pb2.ResponseHeader()  # header of the most recent response, with or without events
+    # The header of the most recent response, with or without events.
+    header = common_pb2.ResponseHeader()
 
     async def _handle(self, response: watch_pb2.WatchResponse, address: str) -> bool:
         """Handle a response from the node at `address`. Return False if the node has cancelled the watch."""
@@ -65,9 +66,11 @@ async def show_events(
     # Always request progress notifications, even if they are not printed. They advance the revision from which the
     # watch resumes after a reconnect. Without them, an idle watch might try to resume from a compacted revision.
     request.progress_notify = request.keep_resumable = True
-    request.watch_id = WATCH_ID  # a constant id suffices, because each SDK stream carries only one watch
+    # A constant watch ID suffices, because each SDK stream carries only one watch.
+    request.watch_id = WATCH_ID
     async with create_client(settings) as client:
-        context = client._context  # the SDK's internals: its connection pool and its key prefix (`namespace`)
+        # The stream needs two of the client's internals: its connection pool and its key prefix (`namespace`).
+        context = client._context
         stream = _MessageStream(context.pool_slot, context.namespace, request)
         try:
             async with Watch(context.pool_slot, stream, settings.timeout_s, show_progress) as watch:
