@@ -14,7 +14,7 @@ from raftkv.local.status import NodeRow
 
 POLL_S = 0.2
 LEADER_TIMEOUT_S = 10.0
-"""Progress is measured against the leader's commit index. If no leader appears within this time, the display ends."""
+"""The progress display ends if no leader appears within this time, because it needs the leader's commit index."""
 
 # A node might never catch up. After this many seconds, a hint tells the user that Ctrl-C stops the wait.
 HINT_AFTER_S = 10.0
@@ -28,13 +28,15 @@ def show_catch_up_progress(directory: Path, names: Sequence[str]) -> None:
     if not stderr_is_terminal():
         return
     started_at = time.monotonic()
-    target_index: int | None = None  # the leader's commit index at the beginning
-    start_index: int | None = None  # the lowest applied index of the nodes at the beginning
+    # The leader's commit index at the beginning.
+    target_index: int | None = None
+    # The lowest applied index of the nodes at the beginning.
+    start_index: int | None = None
     hint_shown = False
     # `format_amount=str` shows plain counts instead of byte sizes. The callback is `show_progress(done, total)`.
     with progress(f"{', '.join(names)} catching up, log entries", format_amount=str) as show_progress:
         while True:
-            rows = fetch_status(directory)  # one status row per node
+            rows = fetch_status(directory)
             if target_index is None:
                 target_index = next(
                     (row.commit for row in rows if row.role == "leader" and row.commit is not None), None

@@ -50,7 +50,8 @@ if TYPE_CHECKING:
     from raftkv.testing.checkers import Verdict
 
 _MISTAKES = ("unguarded-lock", "stale-reads", "blind-retry", "late-watch")  # deliberate client bugs
-_EXIT_NO_VERDICT = 2  # the exit code for errors, because 1 is reserved for violations
+# The exit code for errors. Exit code 1 is reserved for violations.
+_EXIT_NO_VERDICT = 2
 _CHART_WIDTH = 60  # in terminal columns
 _BARS = " ▁▂▃▄▅▆▇█"
 _OUTPUT_FILE = click.Path(path_type=Path, dir_okay=False, writable=True)
@@ -125,7 +126,8 @@ def run(
     local: bool,
     directory: Path | None,
     hook: list[str],
-    **overrides: Any,  # --duration, --nodes and --clients, which override the scenario's own values
+    # These are --duration, --nodes and --clients, which override the scenario's own values.
+    **overrides: Any,
 ) -> int:
     """Run a scenario and show the verdict. NAME is a built-in scenario or a TOML file.
 
@@ -145,7 +147,8 @@ def run(
     if hook and not is_remote:
         raise click.UsageError("--hook needs --endpoints")
     seed = RANDOM.randrange(1_000_000) if seed is None else seed
-    is_json = settings.output == "json"  # if so, all other text goes to stderr
+    # With JSON output, all other text goes to stderr.
+    is_json = settings.output == "json"
 
     def print_event(time: float, text: str) -> None:
         click.echo(f"{output.style(f'{time:7.2f} s', dim=True)}  {text}", err=is_json)
@@ -171,7 +174,8 @@ def run(
         scenario = dataclasses.replace(
             scenarios.load(name), **{key: value for key, value in overrides.items() if value}
         )
-        scenarios.SCENARIO_DURATION.parse_checked("--duration", scenario.duration_s)  # raises if it is out of range
+        # `parse_checked` raises an error if the duration is out of range.
+        scenarios.SCENARIO_DURATION.parse_checked("--duration", scenario.duration_s)
         report_file = report_file or _default_report_file(scenario.name)
         for option, file in (("--report", report_file), ("--history", history_file)):
             if file is not None and not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
@@ -242,7 +246,8 @@ def _running_cluster(settings: Settings, directory: Path) -> ClusterAccess:
     ask_cluster(directory, "faults")
     tls = layout.client_tls()
     endpoints = tuple(map(layout.client, layout.nodes))  # each node's client address
-    # `environment` would pass the certificate files on to child processes, which is not needed here.
+    # `TLSSettings.environment` stays empty. It only passes the certificate files on to child processes, which is not
+    # needed here.
     settings = dataclasses.replace(
         settings, endpoints=endpoints, tls_settings=TLSSettings(tls, environment={}) if tls else None
     )
@@ -280,7 +285,8 @@ def _show(report: ChaosReport) -> None:
     }
     faults = "".join("━" if column in fault_columns else " " for column in range(_CHART_WIDTH))
     click.echo(f"\nfaults  {output.style(faults, fg='yellow')}")
-    colours = {"writes": "blue", "reads": "cyan", "errors": "red"}  # the chart has one row per group of calls
+    # The chart has one row for each group of calls.
+    colours = {"writes": "blue", "reads": "cyan", "errors": "red"}
     for group, colour in colours.items():
         rates = report.rates(group, _CHART_WIDTH)
         bars = "".join(_BARS[math.ceil(rate / (max(rates) or 1) * (len(_BARS) - 1))] for rate in rates)
@@ -306,7 +312,10 @@ def _show_verdict(verdict: Verdict) -> None:
 
 
 def _default_report_file(scenario_name: str) -> Path:
-    """Return the report's path without --report. Only an earlier report may be overwritten there."""
+    """Return the path of the report for a run without --report.
+
+    Raise `ChaosError` if a file exists at that path and is neither empty nor an earlier report.
+    """
     path = Path(f"chaos-{scenario_name}.html")
     if os.path.lexists(path) and not begins_with(path, rb"\Z|<!doctype html>.*<title>raftkv chaos: "):
         raise ChaosError(f"{path} is not a report of raftkv; move it, or name another file with --report")
@@ -314,7 +323,11 @@ def _default_report_file(scenario_name: str) -> Path:
 
 
 def _make_evidence_folder(folder: Path, node_names: Iterable[str]) -> Path:
-    """Return `folder` if it is new or has earlier evidence. Otherwise it is the user's, so make one beside it."""
+    """Return a folder for the history and the node logs of a run that found a violation.
+
+    Use `folder` if it does not exist yet or holds the files of an earlier run. Otherwise it belongs to the user, so
+    create a folder with a unique name beside it.
+    """
     has_links = folder.is_symlink() or any((folder / f"{name}.log").is_symlink() for name in node_names)
     if os.path.lexists(folder) and (
         has_links or not begins_with(folder / "history.jsonl", rb'\{"kind": "\w+", "key": ')

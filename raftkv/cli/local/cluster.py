@@ -40,10 +40,12 @@ if TYPE_CHECKING:
     from raftkv.local.status import NodeRow
     from raftkv.local.supervisor import AsyncLocalCluster
 
-REFRESH_S = 0.5  # refresh interval of the live status table
+# The refresh interval of the live status table.
+REFRESH_S = 0.5
 COLUMN_NAMES = ("NODE", "ROLE", "PID", "CLIENTS", "TERM", "COMMIT", "APPLIED", "LAG", "MEMORY")
 NUMERIC_COLUMN_INDEXES = (2, 4, 5, 6, 7, 8)  # these columns are right-aligned
-OPTIONAL_COLUMNS = ("APPLIED", "MEMORY", "PID", "CLIENTS")  # a terminal's table drops them in this order until it fits
+# If the status table is too wide for the terminal, these columns are dropped in this order until it fits.
+OPTIONAL_COLUMNS = ("APPLIED", "MEMORY", "PID", "CLIENTS")
 
 _directory_option = click.option(
     "--dir",
@@ -154,7 +156,8 @@ def up(
 
     directory = _resolve_directory(directory)
     if ready_fd is None and running_layout(directory) is not None:
-        _print_down_nodes(directory)  # the user may be trying to bring them back
+        # The user may have run `up` in order to restart nodes that are down, so show the command that does that.
+        _print_down_nodes(directory)
         if open_page:
             from raftkv.cli.local import running_page
 
@@ -204,7 +207,9 @@ def _up_command(layout: Layout) -> str:
     words = [command_text("up", layout.directory)]
     if layout.settings.names:
         words += ["--config", shell_word(layout.settings.file)]
-        with contextlib.suppress(LocalClusterError):  # options may have overridden the file
+        # Command-line options may have overridden the --config file. Add an option for each value in which the cluster
+        # differs from the file.
+        with contextlib.suppress(LocalClusterError):
             topology = read_topology(Path(layout.settings.file))
             count = len(layout.nodes)
             port = layout.nodes[0].client_port
@@ -240,7 +245,8 @@ async def _supervise(
     from raftkv.local.node_code import stored_origin
     from raftkv.local.supervisor import AsyncLocalCluster, note_settings, remove_cluster, remove_failed_command
 
-    report_start = _StartupReporter(ready_fd)  # does nothing in the foreground
+    # `report_start` does nothing if the cluster runs in the foreground.
+    report_start = _StartupReporter(ready_fd)
     try:
         # Default to the interpreter or command saved by the last `cluster up` or `cluster upgrade`.
         origin = stored_origin(directory) if origin is None else origin
@@ -251,7 +257,8 @@ async def _supervise(
             directory=directory,
             base_port=topology.base_port,
             host=topology.host,
-            arguments=topology.arguments,  # extra command-line arguments for every node
+            # These extra command-line arguments are passed to every node.
+            arguments=topology.arguments,
             command=node_code.command,
             tls=topology.tls,
         )
@@ -275,17 +282,20 @@ async def _supervise(
             if ready_fd is None:
                 click.echo(dashboard_message, nl=open_page)
                 await _show_live_table(local_cluster, control.down_requested, time.monotonic() - started_at)
-            remove_data = await control.down_requested  # True for `cluster down --remove`
+            # The result is True for `cluster down --remove`.
+            remove_data = await control.down_requested
     finally:
         # If an upgrade has moved the nodes to a new supervisor, `control.successor` is that supervisor's pid, and the
         # nodes keep running.
         if ready_fd is None and control.successor is None:
-            with contextlib.suppress(OSError):  # after SIGHUP the terminal may be gone
+            # After SIGHUP, the terminal may be gone.
+            with contextlib.suppress(OSError):
                 click.echo("stopping the nodes …", err=True)
         await local_cluster.close()
         if remove_data:
             remove_cluster(layout)
-        await control.confirm_down()  # responds to any `cluster down` command that is waiting
+        # Respond to any `cluster down` command that is waiting for the shutdown.
+        await control.confirm_down()
         with contextlib.suppress(OSError):
             if ready_fd is None and control.successor is not None:
                 down_command = command_text("down", directory)
@@ -357,7 +367,8 @@ def _detach(directory: Path, topology: Topology, config: Path | None, extra_opti
     if not layouts.is_default_everywhere(directory):
         export = f"export RAFTKV_CLUSTER_DIR={shell_word(directory)}"
         click.echo(f"Note: clients fail over only with the variables above; `{export}` replaces --dir", err=True)
-    supervisor.returncode = 0  # suppress Popen's "still running" warning; the supervisor is meant to outlive us
+    # Suppress Popen's "still running" warning, because the supervisor is meant to outlive this process.
+    supervisor.returncode = 0
 
 
 def _export_lines(layout: Layout) -> list[str]:
@@ -405,7 +416,7 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
 
 
 def table_width() -> int:
-    """Return the terminal's width. A pipe gets all columns."""
+    """Return the width available for a table: the terminal's width, or no limit if stdout is not a terminal."""
     return screen_size(sys.stdout).columns if sys.stdout.isatty() else sys.maxsize
 
 
@@ -522,7 +533,7 @@ def start(targets: tuple[str, ...], directory: Path | None) -> None:
 
 
 def _joined(targets: Sequence[str]) -> str:
-    """Return the arguments as one target. A pasted list such as `n1, n3` has a comma at the end of a word."""
+    """Join the TARGET arguments with commas. Drop each one's trailing comma, which a pasted list like `n1, n3` has."""
     return ",".join(target.removesuffix(",") for target in targets)
 
 
@@ -532,7 +543,10 @@ def _print_down_nodes(directory: Path) -> None:
 
 
 def _follow_catch_up(directory: Path, names: Sequence[str]) -> None:
-    """Follow the nodes while they catch up. Skip this if a fault is active, because they might never catch up."""
+    """Show the nodes' progress until they have caught up with the leader.
+
+    Do nothing if a fault is active, because the nodes might then never catch up.
+    """
     from raftkv.cli.local.catch_up_progress import show_catch_up_progress
 
     if not _fetch_faults(directory):
@@ -663,13 +677,16 @@ def _stop_and_remove(directory: Path) -> None:
     except StateFileDamaged as error:
         names = cluster_files.nodes_with_data(directory, layouts.node_names(MEMBERS_MAX))
         if not (names and cluster_files.has_lock_file(directory)):
-            raise ClusterNotRunning(directory) from error  # the file is another program's
+            # The directory lacks node data or the cluster's lock file, so assume that the unreadable state file belongs
+            # to another program.
+            raise ClusterNotRunning(directory) from error
         remove_cluster(layouts.Layout(directory, "", tuple(NodeSpec(name, 0, 0) for name in names)))
         return
     if layout is None:
         raise ClusterNotRunning(directory)
     with contextlib.suppress(ClusterNotRunning):
-        # Asked to "remove", a supervisor of 0.8.0 or earlier would delete the user's files too. It ignores this key.
+        # Send `remove_own` instead of `remove`, on which a supervisor of 0.8.0 or earlier would delete the user's files
+        # too. Such a supervisor ignores `remove_own`, and the cluster is then removed below.
         ask_cluster(directory, "down", remove_own=True)
     if layouts.read_state_file(directory)[0] is not None:
         remove_cluster(layout)
@@ -702,7 +719,8 @@ def _add_fault_command(name: str) -> None:
         help_text += "TARGET is FROM:TO, such as n1:n2, leader:all or all:n3."
     elif kind.is_network:
         help_text += "TARGET is n1,n2/n3,n4,n5 (between groups), n1 (between n1 and all others) or n1:n2 (one way)."
-    if kind.unit is not None:  # this kind of fault takes an amount, and `unit.expected` describes the valid amounts
+    if kind.unit is not None:
+        # This kind of fault takes an amount, and `unit.expected` describes the valid amounts.
         help_text += f" AMOUNT is {kind.unit.expected}.  [default: {kind.default}]"
         click.argument("amount", required=False)(command)
     click.argument("target", shell_complete=completers.targets)(command)
@@ -768,7 +786,7 @@ def _fault_lines(faults: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def status_table_lines(rows: Sequence[NodeRow], width: int = sys.maxsize) -> list[str]:
-    """Format the node status table as lines of text, without the optional columns that `width` has no room for."""
+    """Format the node status table as lines of text. Drop `OPTIONAL_COLUMNS` as needed to fit into `width`."""
     for dropped in range(len(OPTIONAL_COLUMNS) + 1):
         kept = [index for index, name in enumerate(COLUMN_NAMES) if name not in OPTIONAL_COLUMNS[:dropped]]
         lines = output.plain_table(
@@ -786,7 +804,7 @@ def _table_lines(directory: Path, rows: Sequence[NodeRow], width: int = sys.maxs
 
 
 def _trouble_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
-    """Name the alarms and the stopped nodes, each with the command to run next."""
+    """Return lines that report the active alarms and the down or paused nodes, each with the command to run next."""
     from raftkv.local.layout import read_state_file
 
     kinds = sorted({kind for row in rows for kind in row.alarms})
@@ -821,13 +839,17 @@ def _cells(row: NodeRow) -> list[str]:
 
 
 def _lines_to_try(layout: Layout) -> Iterator[str]:
-    """Yield commands for a new shell, which has neither this one's variables nor its virtual environment."""
+    """Yield example commands for the user to paste into another terminal.
+
+    That terminal lacks this process's variables and virtual environment, so the commands begin with `export` lines.
+    """
     from raftkv.local.layout import command_text, is_default_everywhere
 
     script = Path(sys.executable).with_name("raftkv")
     if sys.prefix != sys.base_prefix and script.exists():
         yield f'export PATH={shell_word(script.parent)}:"$PATH"'
-    if not is_default_everywhere(layout.directory):  # `status` and `doctor` ask its supervisor which nodes are down
+    if not is_default_everywhere(layout.directory):
+        # `raftkv status` and `raftkv doctor` need the directory to ask the cluster's supervisor which nodes are down.
         yield f"export RAFTKV_CLUSTER_DIR={shell_word(layout.directory)}"
     yield from _export_lines(layout)
     yield "raftkv put greeting hello; raftkv get greeting"

@@ -41,10 +41,12 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
     from raftkv.local.errors import ClusterNotRunning, LocalClusterError
     from raftkv.local.layout import SUPERVISOR_LOG_FILE, read_state_file
 
-    if not directory.is_dir() or read_state_file(directory)[0] is None:  # before a log is written there
+    # Check for a cluster first, because `start_supervisor` would create a log file in the directory.
+    if not directory.is_dir() or read_state_file(directory)[0] is None:
         raise ClusterNotRunning(directory)
     detached, report_pipe = start_supervisor(directory, "upgrade", options, _supervisor_environment(directory))
-    step: dict[str, Any] = {}  # the most recently reported step
+    # The most recently reported step.
+    step: dict[str, Any] = {}
     cancelled = False
     with report_pipe:
         while True:
@@ -58,7 +60,8 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
                 cancelled = True
                 click.echo("rolling back; press Ctrl-C again to let it finish in the background …", err=True)
                 with contextlib.suppress(LocalClusterError):
-                    ask_cluster(directory, "cancel-upgrade")  # goes to the detached process's control socket
+                    # This request goes to the detached process's control socket.
+                    ask_cluster(directory, "cancel-upgrade")
     # After a successful upgrade or an incomplete rollback, the detached process is the parent of running nodes, so it
     # must outlive this command. Setting `returncode` stops Popen from warning that the process is still running.
     detached.returncode = 0
@@ -82,7 +85,8 @@ def _supervisor_environment(directory: Path) -> dict[str, str]:
     from raftkv.local.control import supervisor_records
 
     supervisor_environment: dict[str, str] = {}
-    for record in supervisor_records(directory):  # from the cluster's state file, newest first
+    # The records come from the cluster's state file, newest first.
+    for record in supervisor_records(directory):
         with contextlib.suppress(psutil.Error):
             supervisor_environment = psutil.Process(record["pid"]).environ()
             break
@@ -115,7 +119,8 @@ def _print_step(step: dict[str, Any], directory: Path) -> None:
             click.echo(f"{output.style(node, bold=True)}  has handed leadership over to {step['detail']}")
         case "failed":
             click.echo(f"{output.style(node, bold=True)}  {output.style('failed', fg='red')}: {step['detail']}")
-        case "returned":  # the node is back on the old version
+        case "returned":
+            # The node is back on the old version.
             click.echo(f"{output.style(node, bold=True)}  rolled back to the old version; serving after {duration}")
         case "done":
             down_command = command_text("down", directory)
@@ -153,11 +158,13 @@ async def supervise(directory: Path, origin: CodeOrigin | None, node_timeout_s: 
     from raftkv.local.takeover import SuccessorSupervisor
 
     report = _StepReporter(report_fd)
-    successor = SuccessorSupervisor(directory)  # takes the nodes over from the old supervisor
+    # The successor takes the nodes over from the old supervisor.
+    successor = SuccessorSupervisor(directory)
     try:
         await successor.start()
         origin = origin or CodeOrigin()
-        node_code = origin.prepare(directory)  # may copy the raftkv package into `directory` for the nodes to run
+        # `prepare` may copy the raftkv package into `directory` for the nodes to run.
+        node_code = origin.prepare(directory)
         return await _upgrade_and_supervise(successor, origin, node_code, node_timeout_s, report)
     except (LocalClusterError, OSError) as error:
         report("error", detail=str(error))
@@ -182,7 +189,8 @@ async def _upgrade_and_supervise(
     layout = successor.layout
     # Include the pid in the socket name to avoid a clash with the old supervisor's socket.
     control = ControlServer(successor, f"cluster-{os.getpid()}.sock")
-    remove_data = False  # whether `cluster down` has asked to delete the cluster's data
+    # This becomes True if `cluster down` asks to delete the cluster's data.
+    remove_data = False
     try:
         async with control:
             report("begun", nodes=len(layout.nodes), to=node_code.description)
@@ -192,21 +200,26 @@ async def _upgrade_and_supervise(
                     node_code.command, gate_s=node_timeout_s, report=lambda step: report(**step.as_dict())
                 )
             )
-            await asyncio.wait([upgrade])  # unlike `await upgrade`, this does not raise if the task is cancelled
+            # Unlike `await upgrade`, `asyncio.wait` does not raise if the task is cancelled.
+            await asyncio.wait([upgrade])
             try:
                 upgrade.result()
             except (LocalClusterError, asyncio.CancelledError) as error:
                 detail = str(error) or "the upgrade was cancelled"
-                if not successor.has_nodes:  # this process has no nodes to supervise
+                if not successor.has_nodes:
+                    # This process has no nodes to supervise, so it can exit.
                     report("error", detail=detail)
                     return 1
                 # Some nodes could not be rolled back. They are children of this process and would exit with it, so keep
-                # supervising them. The old supervisor still runs the other nodes.
-                successor.release_upgrade_lock()  # lets the user start another upgrade
+                # supervising them. The old supervisor still runs the other nodes. Releasing the upgrade lock lets the
+                # user start another upgrade.
+                successor.release_upgrade_lock()
                 report("error", detail=detail)
             else:
-                await successor.take_over()  # ends the old supervisor, which has no nodes left
-                successor.announce(control.path)  # records the new control socket in the cluster's state file
+                # `take_over` ends the old supervisor, which has no nodes left.
+                await successor.take_over()
+                # Record the new control socket in the cluster's state file.
+                successor.announce(control.path)
                 # Make the next `cluster up` use the new code, and delete the cluster's copy of the old code.
                 node_code.make_current(layout.directory, origin)
                 report("done", to=node_code.description, pid=os.getpid())

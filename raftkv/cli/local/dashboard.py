@@ -80,7 +80,8 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
     from raftkv.local.errors import ClusterNotRunning
     from raftkv.local.layout import default_directory, read_state_file
 
-    # The page's commands are pasted into another terminal, which may lack this one's variables.
+    # The user pastes the commands that the page shows into another terminal, which may lack this process's environment
+    # variables. The commands therefore carry the connection settings as flags.
     flags = connection_flags()
     if any(map(read_env_variable, ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS", "RAFTKV_CLUSTER_DIR"))):
         files = settings.tls_settings.environment if settings.tls_settings else {}
@@ -91,7 +92,8 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
     client_arguments = settings.tls_and_login_arguments
     if directory is not None:
         directory = directory.expanduser().absolute()
-        layout, supervisor = read_state_file(directory)  # `supervisor` is None if the cluster was stopped
+        # `supervisor` is None if the cluster was stopped.
+        layout, supervisor = read_state_file(directory)
         if layout is None or not supervisor:
             raise ClusterNotRunning(directory)
         endpoints = tuple(map(layout.client, layout.nodes))
@@ -103,8 +105,9 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
 
     async def show() -> None:
         async with connect(endpoints) as client:
-            await client.cluster.members(linearizable=False)  # fail early on a wrong address or certificate
-        # The directory lets the page's buttons find a local cluster.
+            # Make one request now, in order to fail early on a wrong address or certificate.
+            await client.cluster.members(linearizable=False)
+        # `LiveCluster` needs the directory so that the page's fault buttons can find a local cluster.
         live = LiveCluster(connect, endpoints, directory or default_directory())
         user = client_arguments.get("user") or ""
         await serve_until_cancelled(
@@ -139,7 +142,7 @@ async def open_dashboard(
         return
     from raftkv.client import AsyncClient
     from raftkv.dashboard.live import LiveCluster
-    from raftkv.dashboard.load import RATES  # the rates of test writes that the page offers
+    from raftkv.dashboard.load import RATES
 
     lowest_nonzero_rate = RATES[1]
     live = LiveCluster(partial(AsyncClient, tls=cluster.tls), cluster.endpoints, cluster.directory, lowest_nonzero_rate)

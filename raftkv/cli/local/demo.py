@@ -29,7 +29,8 @@ if TYPE_CHECKING:
     from raftkv.local.log_events import NodeLogReader
     from raftkv.local.supervisor import AsyncLocalCluster
 
-STEADY_LOAD_S = 1.0  # seconds that the load runs before each kill
+# The time for which the load runs before each kill.
+STEADY_LOAD_S = 1.0
 
 
 @click.command("demo")
@@ -68,7 +69,8 @@ def command(scenario: str | None, nodes: int, kill_count: int, base_port: int, s
             return _run_orders(nodes, kill_count, base_port, stay)
         return run_until_signal(_demo(nodes, kill_count, base_port, stay or open_page, open_page))
     except (KeyboardInterrupt, SystemExit):
-        with contextlib.suppress(OSError):  # after SIGHUP the terminal may be gone
+        # After SIGHUP, the terminal may be gone.
+        with contextlib.suppress(OSError):
             click.echo("\nstopped: all nodes were shut down and their files removed", err=True)
         raise
 
@@ -98,7 +100,8 @@ async def _demo(nodes: int, kill_count: int, base_port: int, stay: bool, open_pa
             for line in status_table_lines(await cluster.status(), table_width() - 2):
                 _print_line(f"  {line}")
             if open_page:
-                await stack.enter_async_context(ControlServer(cluster))  # executes the dashboard's fault requests
+                # The control server executes the dashboard's fault requests.
+                await stack.enter_async_context(ControlServer(cluster))
                 # Entering `page` starts the dashboard and returns a message with the URL.
                 page = open_dashboard(cluster, enabled=True, allows_faults=kills_done.is_set)
                 _print_title(f"\n{await stack.enter_async_context(page)}")
@@ -154,7 +157,8 @@ async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: NodeLogR
     term = next(status.term for status in await cluster.status() if status.name == leader)
     pid = cluster.process(leader).pid
     errors_before = load.errors.total()
-    node_logs.mark()  # ignore everything logged before this kill
+    # Ignore everything that was logged before this kill.
+    node_logs.mark()
     # The load generator records monotonic time, while the node logs use wall-clock time.
     killed_at_monotonic = time.monotonic()
     killed_at_wall = time.time()
@@ -202,13 +206,15 @@ def _show_timeline(
     """Print the failover events, with times in milliseconds relative to the kill. Return the gap in the writes."""
     from raftkv.local.log_events import CAMPAIGN_EVENTS, ELECTION_WON_EVENTS, SUSPICION_EVENTS, first_event
 
-    events = [event for event in node_logs.events() if event.at >= killed_at_wall - 0.001]  # with a margin of 1 ms
+    # Keep the events that were logged since the kill, with a margin of 1 ms.
+    events = [event for event in node_logs.events() if event.at >= killed_at_wall - 0.001]
     election = first_event(events, ELECTION_WON_EVENTS, other_than=killed_node)
     new_leader = election.node if election is not None else None
-    # A pause that begins after the election has another cause.
+    # Look for the gap in the writes only up to the election. A gap that begins later was not caused by the kill.
     until = time.monotonic() if election is None else killed_at_monotonic + election.at - killed_at_wall
     gap = load.longest_gap(killed_at_monotonic, until)
-    timeline: list[tuple[float, str]] = [  # (milliseconds since the kill, description)
+    # Each item holds the milliseconds since the kill and a description.
+    timeline: list[tuple[float, str]] = [
         ((gap.start - killed_at_monotonic) * 1000, "last write acknowledged"),
         (0.0, f"{killed_node} is killed"),
         ((gap.end - killed_at_monotonic) * 1000, "writes are acknowledged again"),
@@ -243,7 +249,8 @@ def _show_summary(verdict: LoadVerdict, load: Load, gaps: list[Gap]) -> int:
         _print_line(f"      {count} x {name}")
     for text in load.error_texts[:5]:
         _print_line(f"      {text}")
-    if verdict.is_intact:  # no acknowledged write was lost
+    if verdict.is_intact:
+        # No acknowledged write was lost.
         _print_line(
             f"  {pass_mark} all {verdict.acknowledged} acknowledged writes found, with the value and revision promised"
         )
@@ -255,7 +262,11 @@ def _show_summary(verdict: LoadVerdict, load: Load, gaps: list[Gap]) -> int:
 
 
 def _show_commands_to_try(cluster: AsyncLocalCluster) -> None:
-    """Print commands for a new shell, which has another PATH. They have no comments, which zsh takes for arguments."""
+    """Print example commands for the user to paste into another terminal.
+
+    The commands use full paths, because that terminal may have a different PATH. They contain no `#` comments, which an
+    interactive zsh would treat as arguments.
+    """
     raftkv = _raftkv_command()
     _print_title("\nTry it in another terminal:")
     _print_line(f"  export RAFTKV_ENDPOINTS={','.join(cluster.endpoints)}")

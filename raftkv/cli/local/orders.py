@@ -62,8 +62,10 @@ from raftkv.recipes import (
 )
 
 HOST = "127.0.0.1"
-TTL_S = 2.0  # how long the work of a dead worker waits
-PATIENCE_S = 120.0  # how long a customer asks again
+# The TTL of the shop's leases, which is how long a dead worker's work waits before another worker can take it over.
+TTL_S = 2.0
+# The time for which a customer keeps retrying a request.
+PATIENCE_S = 120.0
 STOCK = {"tea": 100_000, "coffee": 100_000, "cocoa": 100_000, "saffron": 5}
 PRICES = {"tea": 450, "coffee": 890, "cocoa": 520, "saffron": 2900}
 Json = dict[str, Any]
@@ -72,7 +74,7 @@ Json = dict[str, Any]
 
 
 class Shop:
-    """One worker of the shop. All that it must not lose is in the cluster."""
+    """One worker of the shop. It keeps all state that must survive a crash in the cluster."""
 
     def __init__(self, client: AsyncClient, bank_port: int) -> None:
         self.client = client
@@ -89,7 +91,7 @@ class Shop:
         self.place_once = once(client, key="request_id", fingerprint="order", name="place", ttl=TTL_S)(self.place)
 
     async def post_order(self, request: Request) -> JSONResponse:
-        """POST /orders. A request that is sent again with the same id gets the same answer."""
+        """Handle POST /orders. A request that is sent again with the same ID gets the same response."""
         if not await self.limit.allow():
             return JSONResponse({"error": "too many requests"}, 429)
         try:
@@ -99,7 +101,7 @@ class Shop:
         return JSONResponse(await self.place_once(order.pop("id"), order))
 
     async def get_stock(self, _: Request) -> JSONResponse:
-        """GET /stock. While the cluster is slow or has no leader, any node answers with what it knows."""
+        """Handle GET /stock. While the cluster is slow or has no leader, read possibly stale data from any node."""
         found = None
         if self.safe_mode.should_try():
             with contextlib.suppress(RaftkvError), self.safe_mode.call():
@@ -109,11 +111,11 @@ class Shop:
         return JSONResponse({item.key.decode().removeprefix("stock/"): int(item.text) for item in found})
 
     async def place(self, request_id: str, order: Json) -> Json:
-        """Carry an order out. If this worker dies, the next call finds the saga as far as it has come."""
+        """Run the order's saga and return the response. If this worker dies, the next call resumes the same saga."""
         price = await self.prices.get(f"prices/{order['item']}")
         data = {**order, "cents": int(price or 0) * order["count"], "placed": str(self.clock.now())}
         state = await self.orders.run(request_id, data)
-        # Each run makes a new receipt number, so the audit would see a second answer.
+        # Each execution takes a new receipt number, so the audit would notice if an order got two different responses.
         answer = {"receipt": str(await self.ids.next()), "status": state.status, "reason": state.error}
         current_attempt().write(Put(f"receipts/{answer['receipt']}", request_id))
         return answer
@@ -125,7 +127,10 @@ class Shop:
         await self.change_stock(step, step.data["count"])
 
     async def change_stock(self, step: StepAttempt, change: int) -> None:
-        """The new stock, the event and the saga's progress are one transaction, under the item's lock."""
+        """Add `change` to the item's stock while holding the item's lock.
+
+        The new stock, the event and the saga's progress are committed in one transaction.
+        """
         item = step.data["item"]
         step.hold(await self.client.lock(f"locks/{item}", ttl=TTL_S).acquire())
         stock = await self.client.get(f"stock/{item}")
@@ -136,7 +141,7 @@ class Shop:
         await EventLog(self.client, f"movements/{item}").append_with(step, event)
 
     async def charge(self, step: StepAttempt) -> None:
-        """The bank is outside of the cluster. It knows a repetition by the step's id."""
+        """Charge the card. The bank is outside the cluster, and recognizes a repeated charge by `step.id`."""
         charge = {"id": step.id, "order": step.saga_id, "cents": step.data["cents"], "card": step.data["card"]}
         if not await self.call_bank("/charge", charge):
             raise StepRefused("card declined")
@@ -156,7 +161,7 @@ class Shop:
 
 
 def read_order(body: object) -> Json:
-    """The fields of an order. Raises ValueError, which names the wrong one."""
+    """Validate a request's body and return the order's fields. Raise a `ValueError` that names any invalid field."""
     if not isinstance(body, dict):
         raise ValueError("an order is a JSON object")
     texts = "id", "item", "card", "city"
@@ -185,7 +190,10 @@ async def serve(listener: socket.socket, bank_port: int, endpoints: str) -> None
 
 
 def send(port: int, path: str, body: Json | None = None) -> tuple[int, bytes]:
-    """POST `body`, or GET. Returns the status and the body of the answer; raises OSError if there is none."""
+    """POST `body` to `path`, or send a GET if `body` is None. Return the status and the body of the response.
+
+    Raise `OSError` if no response arrives.
+    """
     with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=10)) as connection:
         try:
             connection.request("GET" if body is None else "POST", path, None if body is None else json.dumps(body))
@@ -199,19 +207,20 @@ def send(port: int, path: str, body: Json | None = None) -> tuple[int, bytes]:
 
 
 class Bank(ThreadingHTTPServer):
-    """Books one charge for each id that it gets, and loses every tenth answer."""
+    """A fake bank that books at most one charge for each ID, and drops every tenth response."""
 
     request_queue_size = 128
 
     def __init__(self) -> None:
         super().__init__((HOST, 0), BankRequest)
         self.charges: dict[str, Json] = {}
-        self.refunded: set[str] = set()  # also cancels a charge that arrives after its refund
+        # The IDs of the refunded charges. A charge that arrives after its refund counts as refunded too.
+        self.refunded: set[str] = set()
         self.requests = itertools.count(1)
 
 
 class BankRequest(BaseHTTPRequestHandler):
-    """POST /charge or /refund."""
+    """Handles the fake bank's requests, POST /charge and POST /refund."""
 
     server: Bank
 
@@ -227,12 +236,13 @@ class BankRequest(BaseHTTPRequestHandler):
             self.end_headers()
 
     def handle(self) -> None:
-        with contextlib.suppress(ConnectionError, json.JSONDecodeError):  # the worker was killed in mid-request
+        # These errors occur if a worker is killed in the middle of a request.
+        with contextlib.suppress(ConnectionError, json.JSONDecodeError):
             super().handle()
 
 
 class Workers:
-    """The shop's processes."""
+    """The shop's worker processes, which share one listening socket."""
 
     def __init__(self, cluster: LocalCluster, bank: Bank) -> None:
         self.listener = socket.create_server((HOST, 0))
@@ -241,14 +251,15 @@ class Workers:
         self.processes: list[subprocess.Popen[bytes]] = []
 
     def start(self, count: int) -> None:
-        """Start more workers, and wait until they serve."""
+        """Start `count` more workers, and wait until they are ready to serve requests."""
         for _ in range(count):
             process = subprocess.Popen(
                 [sys.executable, "-P", __file__, "--serve", *self.arguments],
                 env={**os.environ, lifeline.ENVIRONMENT_VARIABLE: lifeline.variable_value(os.getpid())},
                 stdout=subprocess.PIPE,
                 pass_fds=[self.listener.fileno()],
-                start_new_session=True,  # Ctrl-C is for this process, which ends the workers
+                # In its own session, a worker does not receive Ctrl-C. This process receives it and ends the workers.
+                start_new_session=True,
             )
             self.processes.append(process)
         for process in self.processes[-count:]:
@@ -256,7 +267,7 @@ class Workers:
                 sys.exit("a worker did not start")
 
     def kill_oldest(self) -> int:
-        """Returns the worker's pid."""
+        """Kill the oldest worker and return its pid."""
         with self.processes.pop(0) as process:
             process.kill()
         return process.pid
@@ -268,7 +279,10 @@ class Workers:
 
 
 class Customers:
-    """Order without pause. Two threads send each order at the same time, and each asks until it has an answer."""
+    """Simulated customers who place orders continuously.
+
+    Two threads send each order at the same time, and each thread retries until it gets a response.
+    """
 
     def __init__(self, port: int, count: int) -> None:
         self.port = port
@@ -310,14 +324,14 @@ class Customers:
         raise TimeoutError(f"{body or path} got no answer in {PATIENCE_S:g} s")
 
     def wait_for_orders(self, count: int) -> None:
-        """Wait until `count` more orders were placed."""
+        """Wait until the customers have placed `count` more orders."""
         goal = len(self.orders) + count
         while len(self.orders) < goal:
             for failed in wait(self.shopping, timeout=0.02).done:
                 failed.result()
 
     def finish(self) -> None:
-        """Wait for the open orders, and then send every order a third time."""
+        """Stop placing orders, wait for those in progress, and then send every order a third time."""
         self.enough.set()
         for each in self.shopping:
             each.result()
@@ -330,7 +344,7 @@ class Customers:
 
 
 def disturb(cluster: LocalCluster, workers: Workers, customers: Customers, kills: int) -> None:
-    """Kill a worker, the leader and a follower, `kills` times. Then freeze a worker until it has lost its work."""
+    """Kill a worker, the leader and a follower, `kills` times. Then freeze a worker until its leases have expired."""
 
     def go_on(text: str) -> None:
         say(f"  {len(customers.orders):>5} orders: {text}")
@@ -355,7 +369,7 @@ def disturb(cluster: LocalCluster, workers: Workers, customers: Customers, kills
 
 
 def audit(client: Client, bank: Bank, customers: Customers) -> bool:
-    """Compare what the customers were told with the cluster and the bank. Returns whether all is right."""
+    """Compare the customers' responses with the data in the cluster and the bank. Return whether all checks pass."""
     orders = customers.orders
     answers = {id: json.loads(answer) for id, answer in customers.answers}
     sagas = {state.id: state for state in blocking.Saga(client, "orders").states()}
@@ -391,7 +405,7 @@ def audit(client: Client, bank: Bank, customers: Customers) -> bool:
 
 
 def run(nodes: int, kills: int, base_port: int, stay: bool) -> bool:
-    """Start everything, disturb it, and audit it."""
+    """Start the cluster and the shop, kill processes while customers order, and return whether the audit passes."""
     say(f"A web shop with 3 workers on {nodes} nodes. Customers send each order three times.")
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(nodes, base_port=base_port))
@@ -413,7 +427,8 @@ def run(nodes: int, kills: int, base_port: int, stay: bool) -> bool:
             order = json.dumps({"id": "mine", "item": "tea", "count": 2, "card": "valid", "city": "Oslo"})
             say("\nThe shop stays up until Ctrl-C. Send this order twice:")
             say(f"  curl http://{HOST}:{workers.port}/orders -d '{order}'\n  curl http://{HOST}:{workers.port}/stock")
-            raftkv = f"{shlex.quote(sys.executable)} -m raftkv"  # another terminal may not have it on its PATH
+            # Use the interpreter's full path, because another terminal may not have `raftkv` on its PATH.
+            raftkv = f"{shlex.quote(sys.executable)} -m raftkv"
             say(f"  {raftkv} get --endpoints {','.join(cluster.endpoints)} orders/.saga/states/mine")
             threading.Event().wait()
         return right
@@ -433,7 +448,8 @@ def main() -> int:
     options = parser.parse_args()
     if options.serve:
         lifeline.attach()
-        logging.getLogger("raftkv").addHandler(logging.NullHandler())  # failures are the plan here
+        # Silence the SDK's log, because the failures in this demo are intentional.
+        logging.getLogger("raftkv").addHandler(logging.NullHandler())
         descriptor, bank_port, endpoints = options.serve
         asyncio.run(serve(socket.socket(fileno=int(descriptor)), int(bank_port), endpoints))
         return 0

@@ -1,4 +1,4 @@
-"""Opens the dashboard of a cluster that already runs, for `raftkv cluster up --open`."""
+"""Opens the dashboard of a cluster that is already running, for `raftkv cluster up --open`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ POLL_INTERVAL_S = 0.5
 
 
 def open_page(directory: Path, *, detach: bool) -> None:
-    """Serve the page until Ctrl-C, or with `detach` in the background until the cluster stops."""
+    """Serve the dashboard until Ctrl-C. With `detach`, serve it in the background until the cluster stops."""
     click.echo(f"the cluster in {directory} is already running, and stays as it is", err=True)
     if not detach:
         _serve(directory)
@@ -32,24 +32,27 @@ def open_page(directory: Path, *, detach: bool) -> None:
         process.wait()
         raise click.ClickException(f"the dashboard did not start; see {directory / SUPERVISOR_LOG_FILE}")
     click.echo(f"{page_line}`{command_text('down', directory)}` stops the cluster and the page")
-    process.returncode = 0  # suppress Popen's "still running" warning
+    # Setting `returncode` suppresses Popen's "still running" warning.
+    process.returncode = 0
 
 
 def serve_in_background(directory: Path, report_fd: int) -> None:
-    """Serve the page while the cluster runs. Its address goes to `report_fd`, and so stays out of the log."""
+    """Serve the dashboard until the cluster stops. Write its URL to `report_fd`, which keeps the URL out of the log."""
 
     def stop_with_cluster() -> None:
         while running_layout(directory) is not None:
             time.sleep(POLL_INTERVAL_S)
         os.kill(os.getpid(), signal.SIGTERM)
 
-    # Only `sys.stdout` is redirected: a browser inherits descriptor 1, and would die of the closed pipe.
+    # Redirect only `sys.stdout` to the pipe, and not file descriptor 1. A browser inherits descriptor 1, and would die
+    # if it wrote to the pipe after the reader has closed it.
     sys.stdout = os.fdopen(report_fd, "w")
     threading.Thread(target=stop_with_cluster, daemon=True).start()
     _serve(directory)
 
 
 def _serve(directory: Path) -> None:
-    root = click.get_current_context().find_root()  # it has the options before the command's name, such as --user
+    # The root context holds the options that precede the command's name, such as --user.
+    root = click.get_current_context().find_root()
     with dashboard.command.make_context("dashboard", ["--dir", str(directory)], parent=root) as context:
         dashboard.command.invoke(context)

@@ -17,7 +17,7 @@ from raftkv.sim.playground.play import play
 )
 @click.argument("lesson", type=click.Choice([*LESSONS, *LESSON_ALIASES]), default="raft", metavar="[LESSON]")
 @click.option("--seed", type=click.IntRange(min=0), metavar="N", default=1, show_default=True, help="Random seed.")
-@page_options  # adds --listen (the web server's address) and --no-open (do not open a browser)
+@page_options
 def command(lesson: str, seed: int, listen: str, no_open: bool) -> None:
     """Learn Raft and Paxos in a browser, in simulated time.
 
