@@ -1,4 +1,4 @@
-"""Prints a command's answer in the output format that the user selected: simple, json, fields or table."""
+"""Prints a command's result in the output format that the user selected: simple, json, fields or table."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def print_answer(
     fields: Iterable[str] | None = None,
     table: output.Table | None = None,
 ) -> None:
-    """Print one form of an answer, or the simple form if the answer lacks the selected one.
+    """Print a command's result in `output_format`. If the selected `fields` or `table` is None, print `simple`.
 
-    Only the selected form is consumed, so long forms should be generators.
+    Only the argument for the selected format is iterated, so long outputs should be passed as generators.
 
     Args:
         simple: the lines, or a function that prints them.
@@ -47,7 +47,10 @@ def print_answer(
 
 
 def is_read_by_person(settings: Settings) -> bool:
-    """Return whether the simple form may differ from etcdctl's: stdout is a terminal, and no format was chosen."""
+    """Return whether stdout is a terminal and the user chose no output format.
+
+    In that case, the simple output may differ from etcdctl's, because a person reads it.
+    """
     return settings.is_output_default and sys.stdout.isatty()
 
 
@@ -58,7 +61,11 @@ def print_response(
     columns: Sequence[str] = (),
     rows: Sequence[Sequence[Cell]] = (),
 ) -> None:
-    """Print a protobuf response whose fields and table have the same `columns`, named in CamelCase."""
+    """Print a protobuf response in the selected output format.
+
+    `lines` is the simple output. The `fields` and `table` formats both show `rows` under `columns`, whose names are in
+    CamelCase.
+    """
     field_lines = [f'"{name}" : {_format_field(cell)}' for row in rows for name, cell in zip(columns, row, strict=True)]
     titles = [re.sub("(?<=.)(?=[A-Z])", " ", name).upper() for name in columns]  # "RangeEnd" becomes "RANGE END"
     cells = ([_format_table_cell(cell, settings.hex) for cell in row] for row in rows)

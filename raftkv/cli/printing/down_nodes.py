@@ -1,4 +1,4 @@
-"""Says which local nodes are down or paused and which faults are active, with the commands to undo that."""
+"""Reports a local cluster's down or paused nodes and its injected faults, with the commands that undo each."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def down_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
 
 
 def heal_lines(directory: Path, faults: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return one line for the injected faults, if there are any."""
+    """Return a line that lists the injected faults and the command that heals them, or [] if there are none."""
     if not faults:
         return []
     names = ", ".join(f"fault {fault['id']} ({fault['text']})" for fault in faults)
@@ -33,15 +33,16 @@ def heal_lines(directory: Path, faults: Sequence[Mapping[str, Any]]) -> list[str
 
 
 def fetch_down_lines(directory: Path) -> list[str]:
-    """Return `down_lines` and `heal_lines` for the cluster in `directory`."""
+    """Return the lines that report the down or paused nodes and the injected faults of the cluster in `directory`."""
     rows, faults = _stopped_nodes_and_faults(directory)
     return down_lines(directory, rows) + heal_lines(directory, faults)
 
 
 def explain_trouble(asked: Iterable[str], silent: Collection[str]) -> tuple[list[str], set[str]]:
-    """If the `asked` addresses belong to the default local cluster, look for its faults and its stopped nodes.
+    """Look for injected faults and stopped nodes that explain why the addresses in `silent` did not respond.
 
-    Return the lines for the faults and for the stopped nodes among `silent`, and those nodes' names and addresses.
+    Return lines that report the faults and the stopped nodes among `silent`, and the set of those nodes' names and
+    addresses. Both are empty unless one of the `asked` addresses belongs to the default local cluster.
     """
     from raftkv.local.running import running_layout
 
@@ -62,7 +63,10 @@ def fetch_running_names(directory: Path) -> set[str]:
 
 
 def _stopped_nodes_and_faults(directory: Path) -> tuple[list[NodeRow], list[dict[str, Any]]]:
-    """Ask the supervisor, which need not wait for any node. Both lists are empty if it does not answer."""
+    """Return the down or paused nodes and the injected faults. Both are empty if the supervisor does not respond.
+
+    The supervisor reports these without contacting the nodes, so an unresponsive node causes no delay.
+    """
     from raftkv.local.status import NodeRow
 
     overview = _overview(directory)

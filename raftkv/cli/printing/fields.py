@@ -31,7 +31,8 @@ def _escaped(character: str) -> str:
     if character.isprintable():
         return character
     if 0xDC80 <= code <= 0xDCFF:
-        return f"\\x{code - 0xDC00:02x}"  # "surrogateescape" decodes an invalid byte as 0xDC00 + byte
+        # "surrogateescape" decodes an invalid byte as 0xDC00 + byte.
+        return f"\\x{code - 0xDC00:02x}"
     if code < 0x20 or code == 0x7F:
         return f"\\x{code:02x}"
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"

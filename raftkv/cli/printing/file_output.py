@@ -90,7 +90,8 @@ def _stdout_descriptor(noun: str) -> int:
 
 @contextlib.contextmanager
 def _open_stream(path: Path) -> Iterator[int]:
-    descriptor = os.open(path, os.O_WRONLY | O_BINARY)  # for a named pipe, this blocks until a reader opens the pipe
+    # For a named pipe, `os.open` blocks until a reader opens the pipe.
+    descriptor = os.open(path, os.O_WRONLY | O_BINARY)
     try:
         yield descriptor
     finally:
@@ -105,7 +106,8 @@ def _is_file_or_directory(path: Path) -> bool:
 def _descriptor_of(path: Path) -> int | None:
     """Return N if `path` is /dev/fd/N or a symlink to it, such as /dev/stdout. Otherwise return None."""
     descriptor_directories = {os.path.realpath(directory) for directory in ("/dev/fd", "/proc/self/fd")}
-    for _ in range(40):  # the kernel's limit on the length of a symlink chain
+    # The kernel limits a chain of symlinks to 40 links.
+    for _ in range(40):
         if path.name.isdecimal() and os.path.realpath(path.parent) in descriptor_directories:
             return int(path.name)
         if not path.is_symlink():

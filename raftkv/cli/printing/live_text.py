@@ -12,7 +12,7 @@ import click
 
 
 def screen_size(stream: TextIO) -> os.terminal_size:
-    """Return the size of the stream's terminal. A file or pipe has no limits.
+    """Return the size of the stream's terminal. For a file or pipe, both dimensions are `sys.maxsize`.
 
     Unlike `shutil.get_terminal_size`, this ignores $COLUMNS, which does not change where the terminal wraps.
     """
@@ -20,7 +20,8 @@ def screen_size(stream: TextIO) -> os.terminal_size:
         columns, lines = os.get_terminal_size(stream.fileno())
     except (OSError, ValueError):
         columns = lines = sys.maxsize
-    return os.terminal_size((columns or 80, lines or 24))  # a serial line reports 0
+    # A terminal on a serial line reports a size of 0, so assume 80 by 24.
+    return os.terminal_size((columns or 80, lines or 24))
 
 
 def _extent(line: str, columns: int) -> tuple[int, int]:
@@ -28,7 +29,8 @@ def _extent(line: str, columns: int) -> tuple[int, int]:
     rows = 1
     cells = 0
     for character in click.unstyle(line):
-        if unicodedata.category(character) not in ("Mn", "Me", "Cf"):  # these take no cell
+        # Combining marks and format characters occupy no cell on the screen.
+        if unicodedata.category(character) not in ("Mn", "Me", "Cf"):
             width = 2 if unicodedata.east_asian_width(character) in ("W", "F") else 1
             rows, cells = (rows + 1, width) if cells + width > columns else (rows, cells + width)
     return rows, cells
@@ -39,8 +41,9 @@ def _height(lines: Sequence[str], columns: int) -> int:
 
 
 def on_one_row(text: str, columns: int) -> str:
-    """Shorten `text` to fit a row. The beginning is dropped, because a progress line has its figures at the end."""
-    while len(text) > 1 and _height([text + " "], columns) > 1:  # some terminals wrap as soon as a row is full
+    """Shorten `text` to fit one row. Cut off its beginning, because a progress line has its numbers at the end."""
+    # The added space keeps the last cell free, because some terminals wrap as soon as a row is full.
+    while len(text) > 1 and _height([text + " "], columns) > 1:
         text = "…" + text[2:]
     return text
 
@@ -70,12 +73,16 @@ class LiveText:
 
     def _redraw(self, lines: list[str]) -> None:
         columns, rows = screen_size(sys.stdout)
-        while len(lines) > 1 and _height(lines, columns) >= rows:  # the cursor cannot reach what has scrolled away
+        # Shorten the block to fit the window, because the cursor cannot move back to lines that have scrolled off.
+        while len(lines) > 1 and _height(lines, columns) >= rows:
             lines[-2:] = ["… enlarge the window for more"]
-        # Measured at the present width, because most terminals wrap their text again when they are resized.
+        # Move the cursor up to the start of the previous block. Compute that block's height at the current width,
+        # because most terminals rewrap their text when they are resized.
         text = f"\r\x1b[{_height(self._drawn, columns)}A" if self._drawn else ""
-        for line in lines:  # the terminal wraps them, so that a command can be copied in one piece
-            is_row_full = _extent(line, columns)[1] == columns  # clearing its rest would erase the last character
+        # Leave the wrapping of long lines to the terminal, so that a command can be copied in one piece.
+        for line in lines:
+            # If the line fills its last row, clearing the rest of that row would erase the last character.
+            is_row_full = _extent(line, columns)[1] == columns
             text += f"{line}\n" if is_row_full else f"{line}\x1b[K\n"
         click.echo(text + "\x1b[J", nl=False)
         self._drawn = lines

@@ -84,7 +84,8 @@ def print_json(value: Any) -> None:
     # Go escapes these characters. A global replace is safe, because JSON has them only inside strings.
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
-    if sys.stdout.isatty():  # JSON allows these control characters in strings
+    if sys.stdout.isatty():
+        # JSON allows the control characters 0x7F to 0x9F in strings, but a terminal might interpret them.
         text = re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text)
     click.echo(text)
 
@@ -150,14 +151,18 @@ def maybe_hex_escaped(value: bytes, *, hex_: bool) -> bytes:
 
 
 def shown(value: bytes, *, hex_: bool, keep: str = "") -> bytes:
-    """Return a key or value for stdout. A terminal would obey control characters, so it gets them `escaped`."""
+    """Return a key or value as it should be written to stdout.
+
+    With `hex_`, every byte is escaped. Otherwise, a pipe or file gets the raw bytes. For a terminal, which would
+    interpret control characters, the unprintable characters that are not in `keep` are escaped.
+    """
     if hex_ or not sys.stdout.isatty():
         return maybe_hex_escaped(value, hex_=hex_)
     return escaped(value, keep=keep).encode()
 
 
 def kv_lines(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool, value_only: bool = False) -> Iterator[bytes]:
-    """Yield each key and its value."""
+    """Yield the lines of the simple output for `kvs`: each key, unless `value_only` is set, and then its value."""
     for kv in kvs:
         if not value_only:
             yield shown(kv.key, hex_=hex_)

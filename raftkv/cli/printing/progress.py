@@ -18,7 +18,8 @@ from raftkv.cli.printing.live_text import on_one_row, screen_size
 from raftkv.cli.printing.output import format_size
 
 REDRAW_INTERVAL_S = 0.1
-CLEAR_LINE = "\r\x1b[K"  # moves the cursor to the start of the line, and clears the line
+# This escape sequence moves the cursor to the start of the line and clears the line.
+CLEAR_LINE = "\r\x1b[K"
 
 ShowProgress = Callable[[int, int | None], None]
 """A progress callback, called as `callback(done, total)`. `total` is None if it is unknown."""
