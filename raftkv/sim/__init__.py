@@ -3,5 +3,5 @@
 Simulated nodes run the same replication logic (`raftkv.replica`) as real nodes. Simulated time, disks and networking
 replace the I/O layer (`raftkv.server`).
 
-The lessons of `raftkv sim` use it. So does the search for faults, which is in tests/simulator of the source tree.
+The lessons of `raftkv sim` use this simulator. So do the randomized fault tests in tests/simulator of the source tree.
 """

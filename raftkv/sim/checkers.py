@@ -29,7 +29,8 @@ from raftkv.sim.disk import SimLog
 from raftkv.sim.history import InvariantViolation
 from raftkv.state.machine import StateMachine
 
-_NO_LIMIT = 1 << 40  # a byte limit large enough for `LogReader.entries` to return all entries
+# This byte limit is large enough for `LogReader.entries` to return all entries.
+_NO_LIMIT = 1 << 40
 
 
 class Node(Protocol):
@@ -52,9 +53,12 @@ class _TrackedLog:
     """A mirror of one node's log, including writes that are not durable yet."""
 
     def __init__(self, base_index: Index, prefix_id: int, term: Term) -> None:
-        self.base_index = base_index  # the index of the last compacted entry
-        self.prefix_ids = [prefix_id]  # the ids of the prefixes that end at base_index, base_index + 1, ...
-        self.terms = [term]  # the terms of the entries at base_index, base_index + 1, ...
+        # The index of the last compacted entry.
+        self.base_index = base_index
+        # The ids of the log prefixes that end at `base_index`, `base_index + 1`, and so on.
+        self.prefix_ids = [prefix_id]
+        # The terms of the entries at `base_index`, `base_index + 1`, and so on.
+        self.terms = [term]
         # The node's term if it was the leader after its latest step, otherwise 0.
         self.leading_term: Term = 0
         self.commit: Index = 0
@@ -80,18 +84,24 @@ class Invariants:
         self._nodes: dict[NodeId, Node] = {}
         self._tracked_logs: dict[NodeId, _TrackedLog] = {}
         self._leaders: dict[Term, NodeId] = {}  # term -> its leader
-        self._votes: dict[tuple[NodeId, StoreId, Term], NodeId] = {}  # (voter, store, term) -> candidate
-        self._terms: dict[tuple[NodeId, StoreId], Term] = {}  # (node, store) -> its latest durable term
+        # Maps (voter, store id, term) to the candidate that received the vote.
+        self._votes: dict[tuple[NodeId, StoreId, Term], NodeId] = {}
+        # Maps (node, store id) to the latest term that is durable on that disk.
+        self._terms: dict[tuple[NodeId, StoreId], Term] = {}
         # (prefix id, entry term, entry kind, entry data) -> id of the prefix extended by that entry
         self._prefix_id_by_content: dict[tuple[int, Term, EntryKind, bytes], int] = {}
-        self._prefix_ids: dict[tuple[Index, Term], int] = {(0, 0): 0}  # by index and term of the prefix's last entry
-        self._committed_prefix_ids: dict[Index, int] = {0: 0}  # ids of the committed prefixes, by their last index
-        self._replaced_disk_logs: dict[tuple[NodeId, StoreId], SimLog] = {}  # the durable logs of replaced disks
+        # The id of each known log prefix, by the index and term of its last entry.
+        self._prefix_ids: dict[tuple[Index, Term], int] = {(0, 0): 0}
+        # The ids of the committed log prefixes, by their last index.
+        self._committed_prefix_ids: dict[Index, int] = {0: 0}
+        # The durable logs of the disks that have been replaced.
+        self._replaced_disk_logs: dict[tuple[NodeId, StoreId], SimLog] = {}
         self.highest_commit_index: Index = 0
         """The highest index that a leader has committed."""
         self.applied_entries: list[Entry] = []
         """All entries that any node has applied, in order."""
-        self._state_hashes: dict[Index, int] = {}  # applied index -> hash of all changes up to that index
+        # Maps an applied index to the hash of all changes up to that index.
+        self._state_hashes: dict[Index, int] = {}
         self._confs: dict[Index, ConfState] = {0: conf}  # by applied index
 
     @property
@@ -118,7 +128,7 @@ class Invariants:
         self._nodes[node.id] = node
         log = node.durable
         hard_state = log.hard_state
-        snapshot = log.snapshot()  # metadata only
+        snapshot = log.snapshot()
         node_and_store = node.id, node.store.id
         if hard_state.term < self._terms.get(node_and_store, 0):
             raise InvariantViolation(
@@ -195,7 +205,8 @@ class Invariants:
     def check_send(self, node: Node, receiver: NodeId, message: PeerMessage) -> None:
         """Check that an outgoing message is backed by durable state."""
         if isinstance(message, Forward):
-            return  # a client command forwarded to the leader says nothing about the sender's log or vote
+            # A client command that is forwarded to the leader says nothing about the sender's log or vote.
+            return
         durable = node.durable.hard_state
         # These pre-vote messages carry the term of a possible future election, which need not be durable.
         has_future_term = isinstance(message, PreVote) or (isinstance(message, PreVoteReply) and message.granted)
@@ -227,7 +238,8 @@ class Invariants:
             or tracked.leading_term != message.term
             or index < max(log.first_index(), tracked.base_index)
         ):
-            return  # the leader has stepped down, or one of the two nodes has compacted the entry
+            # The terms cannot be compared if the leader has stepped down, or if either node has compacted the entry.
+            return
         if log.term(index) != tracked.terms[index - tracked.base_index]:
             raise InvariantViolation(
                 "D1", f"node {node.id} acknowledges {index}, but its entry has term {log.term(index)}"
@@ -258,10 +270,12 @@ class Invariants:
                 "S1", f"the state of node {node.id} at index {machine.applied_index} differs from another node's"
             )
         if node.raft.log.first > machine.applied_index + 1:
-            return  # Raft has already switched to a newer snapshot and its conf state, but the state machine has not
+            # Raft has already switched to a newer snapshot and its conf state, but the state machine has not.
+            return
         node_conf = node.raft.conf_at(machine.applied_index)
         if not node_conf.members() or not machine.applied_index:
-            return  # the node still has its initial conf state, which may differ between nodes
+            # The node still has its initial conf state, which may differ between nodes.
+            return
         conf = self._confs.setdefault(machine.applied_index, node_conf)
         if node_conf.stores and {record.node for record in node_conf.stores} != {
             *node_conf.voters,
@@ -318,7 +332,8 @@ class Invariants:
                 "R7", f"node {node.id} and another node commit different entries at index {commit}"
             )
         term = tracked.terms[commit - tracked.base_index]
-        if term == tracked.leading_term:  # the node committed this entry as leader, and may have stepped down since
+        if term == tracked.leading_term:
+            # The node committed this entry as leader, and may have stepped down since.
             self._check_durable(raft.conf, commit, term)
             self.highest_commit_index = max(self.highest_commit_index, commit)
         elif raft.role is Role.LEADER and tracked.leading_term == raft.term:
@@ -333,7 +348,8 @@ class Invariants:
         """Check that an entry would survive if all nodes lost power now (D1)."""
         recorded_stores = {record.node: record.store for record in conf.stores}
         if all(_contains_entry(self._nodes[voter].durable, index, term) for voter in (*conf.voters, *conf.outgoing)):
-            return  # all voters have the entry, so there is no need to look at replaced disks
+            # All voters have the entry, so there is no need to look at replaced disks.
+            return
         for voters in (conf.voters, conf.outgoing):
             holders = []
             for voter in voters:
@@ -356,7 +372,8 @@ class Invariants:
                     "R15", f"leader {node.id} has invalid match={progress.match}, next={progress.next} for {peer}"
                 )
             if progress.store != self._nodes[peer].store:
-                continue  # the peer's disk has been replaced, and the leader does not know yet
+                # The peer's disk has been replaced, and the leader does not know that yet.
+                continue
             peer_log = self._nodes[peer].durable
             if peer_log.hard_state.term == node.raft.term and progress.match > peer_log.last_index():
                 raise InvariantViolation(
@@ -368,5 +385,6 @@ class Invariants:
 def _contains_entry(log: LogReader, index: Index, term: Term) -> bool:
     """Return whether a log has the committed entry with this index and term."""
     if index < log.first_index():
-        return True  # only applied entries are compacted, so the state machine already includes this entry
+        # Only applied entries are compacted, so the state machine already includes this entry.
+        return True
     return index <= log.last_index() and log.term(index) == term

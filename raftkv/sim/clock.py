@@ -1,7 +1,8 @@
 """Simulated time: one queue of events for the whole cluster, and a clock for each node.
 
-Time is a whole number of *units*. Faults, clients and time limits use the simulator's *tick*, which is a tenth of the
-election timeout. A run of some length thus has as many elections with any settings.
+Time is a whole number of *units*. Faults, clients and time limits are measured in the simulator's *tick*, which is a
+tenth of the election timeout. A run of a given number of ticks therefore spans the same number of election timeouts,
+whatever the nodes' settings are.
 
 Events with the same time run in the order in which they were scheduled, so simulations are reproducible.
 """
@@ -12,17 +13,18 @@ import heapq
 from collections.abc import Callable
 
 UNITS_PER_TICK = 100
-"""Scheduler time units per tick. With a real node's default timeouts, a tick is 40 ms."""
+"""The number of scheduler time units in one simulator tick, which stands for 40 ms with the default timeouts."""
 
 
 class Scheduler:
     """The queue of events."""
 
     def __init__(self) -> None:
-        self.now = 0  # in units
+        self.now = 0  # in scheduler time units
         self.events = 0
         """Number of events that have run."""
-        self._queue: list[tuple[int, int, Callable[[], None]]] = []  # a heap of (time, sequence number, event)
+        # A heap of (time, sequence number, event) tuples.
+        self._queue: list[tuple[int, int, Callable[[], None]]] = []
         self._last_sequence = 0
 
     def after(self, delay: int, event: Callable[[], None]) -> None:
@@ -50,7 +52,8 @@ class NodeClock:
         self._period = period
         self._scheduler = scheduler
         self._tick = tick
-        self._generation = 0  # `start` and `stop` increment this to invalidate scheduled ticks
+        # `start` and `stop` increment this counter to invalidate the ticks that are already scheduled.
+        self._generation = 0
         self.rate = rate
 
     def start(self) -> None:

@@ -1,7 +1,8 @@
 """`SimCluster`, which connects the simulated nodes, network, clients, faults and invariant checks.
 
 Each component has its own random generator. Adding a random choice to one component therefore does not change the
-random numbers of the others. In `Random(f"{seed}/...")`, the word after the slash serves only to make them differ.
+random numbers of the other components. In `Random(f"{seed}/...")`, the word after the slash serves only to give each
+generator a different seed.
 
 Violation ids such as K1 refer to docs/internals/invariants.md.
 """
@@ -61,16 +62,21 @@ class SimCluster:
                 node_id, initial_conf, config.options, self.scheduler, node_random, host=self, clock_rate=rate
             )
             if node_id in voters:
-                node.initial_conf = founding_conf  # the node restarts with this conf state if its disk is wiped
+                # The node restarts with this conf state if its disk is wiped.
+                node.initial_conf = founding_conf
             self.nodes[node_id] = node
         self.network = Network(self.scheduler, Random(f"{seed}/network"), node_ids, host=self)
         self.network.conditions = config.faults.conditions
         self.faults = Faults(self, Random(f"{seed}/faults"), config.faults)
         self.workload = Workload(self, Random(f"{seed}/workload"), config.call_interval_ticks, config.keys)
         self._random = Random(f"{seed}/cluster")
-        self._operation_of_payload: dict[bytes, SimOperation] = {}  # command payload -> the client's write
-        self._unchecked_writes: dict[Index, list[SimOperation]] = {}  # until a node has applied their entry
-        self._effects_count = 0  # how many batches of I/O (`Effects`) all nodes have executed
+        # Maps the payload of a command to the client's write that produced it.
+        self._operation_of_payload: dict[bytes, SimOperation] = {}
+        # The writes in each log entry, by index. They stay here until `check_results` compares a node's results for the
+        # entry with those of the reference model.
+        self._unchecked_writes: dict[Index, list[SimOperation]] = {}
+        # The number of batches of I/O (`Effects`) that all nodes together have executed.
+        self._effects_count = 0
 
     # Running.
 
@@ -114,8 +120,10 @@ class SimCluster:
         stores = {record.node: record.store for record in conf.stores}
         is_changing = (
             conf.joint
-            or conf.founders  # the cluster is still bootstrapping
-            or conf.joining  # learners that wait to be promoted
+            # `founders` is not empty while the cluster is still bootstrapping.
+            or conf.founders
+            # `joining` lists the learners that wait to be promoted.
+            or conf.joining
             or raft.pending_conf_index > raft.log.applied
             or any(stores.get(voter) != self.nodes[voter].store.id for voter in conf.voters)
         )
@@ -178,7 +186,8 @@ class SimCluster:
             # Even between connected nodes, 10% of transfers fail.
             if not is_connected() or self._random.random() >= 0.9:
                 report(ok=False)
-            elif conditions.snapshot_ticks > SNAPSHOT_TICKS:  # in runs with slow transfers, installing is slow too
+            elif conditions.snapshot_ticks > SNAPSHOT_TICKS:
+                # In runs with slow snapshot transfers, installing a snapshot is slow too.
                 self.scheduler.after(self._random.randint(0, max_delay), install)
             else:
                 install()
@@ -229,7 +238,8 @@ class SimCluster:
         """Compare the node's results for an entry with the model's answers."""
         writes = self._unchecked_writes.pop(apply.entry.index, None)
         if not writes:
-            return  # another node applied this entry first, or the entry has no commands
+            # Another node has applied this entry first, or the entry has no commands.
+            return
         answers = [operations.to_answer(result) for group in results for result in group]
         for write, answer in zip(writes, answers, strict=True):
             if answer != write.model_answer:
@@ -244,18 +254,21 @@ class SimCluster:
         self.invariants.check_step(node)
         self._effects_count += 1
         if self._effects_count % 16 == 0 and leads(node):
-            self.invariants.check_progress(node)  # the leader must not overestimate its followers' logs
+            # The leader must not overestimate its followers' logs.
+            self.invariants.check_progress(node)
 
     def deliver_outcome(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
         """Deliver an operation's outcome to its client."""
         if operation.outcome is Outcome.UNKNOWN:
-            return  # the operation has already timed out, so the client no longer waits
+            # The operation has already timed out, so the client no longer waits.
+            return
         if operation.entry_index > self.invariants.highest_commit_index:
             raise InvariantViolation(
                 "D1", f"answered before a leader committed its entry {operation.entry_index}: {operation}"
             )
         self.history.record_return(operation, outcome, answer)
-        self.workload.remember_version(operation)  # remembers the key's version for later compare-and-swaps
+        # The workload uses the key's version in later compare-and-swap operations.
+        self.workload.remember_version(operation)
         if self._tracing:
             self.add_to_trace(f"client   {operation}")
         if operation.on_return is not None:
@@ -276,7 +289,8 @@ class SimCluster:
         self.add_to_trace(f"{node.id} event   {describe_event(event)}")
         if event.kind == "commit_conflict":
             raise InvariantViolation("R7", f"node {node.id} finds a conflict with node {event.peer}: {event.detail}")
-        if event.kind == "leader_doubted":  # Raft asks the node to check whether its leader is still running
+        if event.kind == "leader_doubted":
+            # With this event, Raft asks the node to check whether its leader is still running.
             self.on_connection_refused(node.id, node.raft.leader)
 
     def on_power_cut(self, node: SimNode) -> None:
@@ -291,7 +305,10 @@ class SimCluster:
         node = self.nodes[receiver]
 
         def receive() -> None:
-            # A real stream begins with a greeting. Only a cluster without founders depends on that, for a new disk.
+            # A real stream begins with a greeting (see `on_connected`), but a simulated message can overtake the
+            # greeting. In a cluster that an older version has formed (without `founders`), the leader needs the
+            # greeting to learn that a new disk requires a snapshot. In such a cluster, drop a message that precedes the
+            # greeting if either node has a replacement disk.
             has_new_disk = store.id in self.nodes[sender].new_store_ids or node.store.id in node.new_store_ids
             is_early = has_new_disk and store.id not in node.greeted_store_ids
             if self.config.has_founders or not is_early:
@@ -301,7 +318,7 @@ class SimCluster:
 
     def on_connected(self, node: NodeId, peer: NodeId) -> None:
         self.add_to_trace(f"{node} connected to {peer}")
-        # `dialer` has opened the connection.
+        # `dialer` is the node that has opened the connection.
         dialer = self.nodes[node]
         peer_node = self.nodes[peer]
         raft = dialer.raft
@@ -331,11 +348,13 @@ class SimCluster:
         network = self.network
         if peer == 0 or not observer.up or peer != observer.raft.leader:
             return
-        # A running peer does not look dead, unless its firewall refuses new connections and no connection is open.
+        # A peer that is running is mistaken for dead only if its firewall refuses new connections and it has no open
+        # connection with `node`.
         if self.nodes[peer].up and (peer not in network.firewalled or network.is_connected(node, peer)):
             return
         if self._random.random() < self.config.faults.crash_detection_chance:
-            delay = self._random.randint(1, UNITS_PER_TICK)  # sometimes long enough for the peer to come back
+            # This delay is sometimes long enough for the peer to come back.
+            delay = self._random.randint(1, UNITS_PER_TICK)
             # Tell the node that its leader's process is dead.
             self.scheduler.after(delay, lambda: observer.post_event(lambda: observer.replica.peer_died(peer)))
 
@@ -348,7 +367,7 @@ def leads(node: SimNode) -> bool:
 def describe_node(node: SimNode) -> str:
     """Return a one-line description of a node's state, for the trace."""
     raft = node.raft
-    # `disk.visible` is the log with all completed writes.
+    # `disk.visible` is the node's log with all completed writes, whether or not they are synced.
     return (
         f"{raft.role.value} term={raft.term} leader={raft.leader} commit={raft.commit} "
         f"applied={node.machine.applied_index} log={node.disk.visible.first_index()}..{node.disk.visible.last_index()}"
@@ -358,7 +377,8 @@ def describe_node(node: SimNode) -> str:
 
 def describe_any_message(message: PeerMessage) -> str:
     """Return a one-line description of a message, for the trace."""
-    if isinstance(message, Forward):  # client commands that a node passes on to the leader
+    if isinstance(message, Forward):
+        # A `Forward` holds client commands that a node passes on to the leader.
         numbers = ", ".join(str(command.seq) for command in message.commands)
         # `incarnation` is a random number that identifies one start of the sender's process.
         return f"Forward term={message.term} incarnation={message.incarnation & 0xFFFF:x} [{numbers}]"

@@ -1,4 +1,4 @@
-"""`SimConfig`: the settings of the nodes in a run, and the machines, faults and clients that they meet."""
+"""`SimConfig`, which describes one simulation run: the nodes' settings, the faults and the client workload."""
 
 from __future__ import annotations
 
@@ -13,9 +13,12 @@ from raftkv.sim.network import NetworkConditions
 from raftkv.sim.node import NodeOptions
 
 PRODUCTION = "production"
-"""A real node's default settings. Only its log is compacted sooner, or no run would have a snapshot."""
+"""Selects the default settings of a real node.
+
+The exception is that the log is compacted sooner, because otherwise no run would ever send a snapshot.
+"""
 SMALL = "small"
-"""Short timeouts and tiny limits, which a few small writes reach. Some runs lack pre-vote."""
+"""Selects short timeouts, and limits so low that a few small writes reach them. Some runs also disable pre-vote."""
 
 ELECTION_TICKS = 10
 """The election timeout in the simulator's ticks."""
@@ -36,14 +39,18 @@ class SimConfig:
     keys: int
     """Number of keys that the reads and writes use."""
     has_founders: bool
-    """False simulates a cluster that an older version of raftkv has formed."""
+    """Whether the initial conf state lists `founders`, the members that are all needed to form the cluster.
+
+    False simulates a cluster that an older version of raftkv has formed.
+    """
 
     @classmethod
     def of(cls, seed: int, settings: str = PRODUCTION, nodes: int = 0) -> SimConfig:
         """Return the configuration for `seed`.
 
         Args:
-            settings: `PRODUCTION`, `SMALL`, or the path of a file from `to_json`, which overrides the other arguments.
+            settings: `PRODUCTION`, `SMALL`, or the path of a file with the output of `to_json`. With a file, the other
+                arguments are ignored.
             nodes: the number of voters, or 0 to let the seed decide.
         """
         if settings not in (PRODUCTION, SMALL):
@@ -65,7 +72,11 @@ class SimConfig:
         return config
 
     def to_json(self) -> str:
-        """Return every value. Stored with a seed, they keep its run the same when defaults or draws change."""
+        """Return the whole configuration as JSON.
+
+        A seed that is stored with this JSON reproduces its run even after the defaults or the random choices in `of`
+        have changed.
+        """
         return json.dumps(asdict(self))
 
     @classmethod

@@ -6,7 +6,7 @@ The seed decides which unsynced writes survive a crash:
     state    The state rolls back to a random point since its last completed sync. The log is never compacted beyond
              the synced state, so the rolled-back entries can be applied again.
 
-A *tick* is one step of Raft's logical clock. The scheduler counts in smaller units, `UNITS_PER_TICK` per tick.
+A *tick* is normally a tenth of the election timeout. The scheduler counts in smaller units, `UNITS_PER_TICK` per tick.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ class SimLog:
     def __init__(self, conf: ConfState) -> None:
         self.hard_state = HardState(term=0, vote=0, commit=0)
         self.state_name = "state-1"
-        """The name of the state that belongs to this log. Each received snapshot is stored under a new name."""
+        """The name of the state machine data that belongs to this log. Each received snapshot gets a new name."""
         self.history = b""
         self.term_starts: Sequence[TermStart] = ()
-        self._meta = SnapshotMeta(index=0, term=0, conf=conf)  # the end of the compacted prefix
+        # The index, term and conf state at the end of the compacted prefix.
+        self._meta = SnapshotMeta(index=0, term=0, conf=conf)
         self._entries: list[Entry] = []
 
     def copy(self) -> SimLog:
@@ -98,9 +99,9 @@ class SimLog:
     # Writing.
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool = True) -> None:
-        """Write hard state and entries as one batch. Old entries at or after `entries[0].index` are discarded.
+        """Write the hard state and the entries as one batch. Old entries at or after `entries[0].index` are discarded.
 
-        `sync` is only checked here. `SimDisk` simulates the syncing.
+        This method only asserts that `sync` is True if there are entries. `SimDisk` simulates the syncing itself.
         """
         if entries:
             assert sync, "entries must be written with sync=True"
@@ -185,9 +186,12 @@ class SimDisk:
         """The log with all complete writes, as readers see it."""
         self.durable = self.visible.copy()
         """The log with only the synced writes, which are guaranteed to survive a crash."""
-        self._unsynced: list[Write] = []  # writes that are complete but not synced
-        self._queue: list[Write] = []  # writes that are not complete
-        self._crash_count = 0  # used to ignore completions that were scheduled before a crash
+        # The writes that are complete but not synced.
+        self._unsynced: list[Write] = []
+        # The writes that are not complete yet.
+        self._queue: list[Write] = []
+        # The number of crashes so far. It is used to ignore write completions that were scheduled before a crash.
+        self._crash_count = 0
         self._completion_scheduled = False
         self.delay_ticks = 0.1
         """Average duration of a write."""
@@ -257,7 +261,8 @@ class SimDisk:
                 write.change(self.durable)
             self._unsynced.clear()
         for write in group:
-            if crash_count == self._crash_count:  # a callback may crash the node
+            # The callback of an earlier write may have crashed the node.
+            if crash_count == self._crash_count:
                 write.on_complete()
         self._schedule_completion()
 
@@ -273,7 +278,8 @@ class SimState:
         self.store = store
         """The current state, including unsynced writes."""
         self._synced = store.copy()
-        self._unsynced: list[MemoryStore] = []  # copies taken since the last sync
+        # The copies of the state that were taken since the last sync.
+        self._unsynced: list[MemoryStore] = []
 
     def after_write(self) -> None:
         """Call this after each write to `store`. It randomly saves a rollback point for `crash`."""
@@ -292,5 +298,6 @@ class SimState:
 
     def crash(self) -> SimState:
         """Lose power. Returns the state that the restarted node finds."""
-        choices = [self._synced, self._synced, *self._unsynced, self.store]  # `_synced` has double weight
+        # `_synced` is listed twice, so that it is twice as likely to be chosen.
+        choices = [self._synced, self._synced, *self._unsynced, self.store]
         return SimState(self._random, self._random.choice(choices).copy())

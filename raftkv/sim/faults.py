@@ -3,7 +3,8 @@
 Each run enables a random subset of the fault kinds, at random rates (swarm testing). If all kinds happened in every
 run, the cluster would seldom get far enough for a rare fault to matter.
 
-`raftkv.raft.stores` explains stores and their records, and `raftkv.raft.automatic_changes` how a cluster is formed.
+`raftkv.raft.stores` explains how the cluster registers each voter's disk (its *store*). `raftkv.raft.automatic_changes`
+explains how a cluster is formed.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class FaultMix:
     campaign: float = 0.0
     """A node campaigns although its election timeout has not expired."""
     false_evidence: float = 0.0
-    """A node gets false evidence of a crash: it is told that the leader's process is dead."""
+    """A follower is notified that the leader's process is dead, even if the leader is running."""
     membership: float = 0.0
     """The leader is asked to add, demote or remove some nodes."""
     lost_disk: float = 0.0
@@ -59,7 +60,7 @@ class FaultMix:
     moved_disks: float = 0.0
     """All nodes are stopped, and restarted on copies of their disks."""
     readmission: float = 0.0
-    """The leader is asked to put a voter's replacement disk on record."""
+    """The leader is asked to register a voter's replacement disk."""
     slow_disks: float = 0.0
     """On all nodes, disk writes take about as long as an election timeout, or longer."""
     limited_link: float = 0.0
@@ -82,7 +83,7 @@ class FaultMix:
 
     @classmethod
     def draw(cls, random: Random) -> FaultMix:
-        """Return a random mix."""
+        """Return a `FaultMix` with randomly chosen fault rates and network conditions."""
         mix = cls()
         for item in fields(cls):
             if item.name not in (*_SETTINGS, "full_disk") and random.random() < 0.45:
@@ -101,7 +102,8 @@ class FaultMix:
         conditions.snapshot_ticks = random.choice((SNAPSHOT_TICKS, SNAPSHOT_TICKS, 60, 200))
         mix.clock_spread = random.choice((0.0, 0.0, 0.2, 1.0))
         mix.crash_detection_chance = random.choice((0.0, 0.5, 1.0))
-        mix.full_disk = Random(repr(mix)).choice((0.0, 0.0, 0.0, 1.0, 3.0))  # leaves the other draws of a seed alone
+        # `full_disk` has its own generator, so that drawing it does not change the other random choices of a seed.
+        mix.full_disk = Random(repr(mix)).choice((0.0, 0.0, 0.0, 1.0, 3.0))
         return mix
 
 
@@ -125,9 +127,12 @@ class Faults:
         """How often each kind of fault has happened."""
         self._kinds = [item.name for item in fields(mix) if item.name not in _SETTINGS and getattr(mix, item.name)]
         self._weights = [getattr(mix, kind) for kind in self._kinds]
-        self._images: dict[NodeId, list[DiskImage]] = {}  # copies of data directories, taken while the node was down
-        self._disks_lost_before_forming = 0  # how many disks were replaced before the cluster was formed
-        self._absent_nodes: set[NodeId] = set()  # nodes that stay down until `_restart_minority`
+        # Copies of each node's data directory, taken while the node was down.
+        self._images: dict[NodeId, list[DiskImage]] = {}
+        # The number of disk losses that `_can_lose_disk` has counted while the cluster was still being formed.
+        self._disks_lost_before_forming = 0
+        # The nodes that stay down until `_restart_minority` runs.
+        self._absent_nodes: set[NodeId] = set()
 
     def start(self) -> None:
         """Schedule the first fault."""
@@ -143,11 +148,12 @@ class Faults:
         cluster = self._cluster
         cluster.network.conditions = NetworkConditions()
         cluster.network.set_cut(())
-        cluster.network.append_delays.clear()  # ends all `limited_link` faults
+        # Clearing the delays ends all `limited_link` faults.
+        cluster.network.append_delays.clear()
         cluster.network.firewalled.clear()
         for node in cluster.nodes.values():
             node.steps_to_crash = 0  # cancel any scheduled crash
-            node.disk.delay_ticks = 0.1  # the normal duration of a write
+            node.disk.delay_ticks = 0.1  # the default write duration
             node.disk.set_stalled(False)
             node.clock.rate = 1.0
             if not node.up:
@@ -159,9 +165,9 @@ class Faults:
         self._readmit_all()
 
     def _readmit_all(self) -> None:
-        """Have the leader put the voters' replacement disks on record, one after another, as an operator would."""
+        """Make the leader register the voters' replacement disks, one after another, as an operator would."""
         self._readmission()
-        # Repeat until there is a leader, no membership change is under way, and every voter's disk is on record.
+        # Repeat until there is a leader, no membership change is under way, and every voter's disk is registered.
         if not self._cluster.stable_members():
             self._cluster.scheduler.after(10 * UNITS_PER_TICK, self._readmit_all)
 
@@ -200,7 +206,8 @@ class Faults:
         if not node.up:
             return
         if self._random.random() < 0.5:
-            node.steps_to_crash = self._random.randint(1, 12)  # crash after this many steps of event handling
+            # The node will crash after this many further I/O steps, in the middle of handling an event.
+            node.steps_to_crash = self._random.randint(1, 12)
             return
         self._cluster.crash_node(node_id)
 
@@ -222,7 +229,8 @@ class Faults:
         if self.mix.lost_disk and self._random.random() < 0.5:
             images = self._images.setdefault(node_id, [])
             images.append(node.copy_disk())
-            del images[:-3]  # keep the three newest copies
+            # Keep only the three newest copies of the disk.
+            del images[:-3]
 
         def restart() -> None:
             if not node.up and node_id not in self._absent_nodes:
@@ -252,7 +260,8 @@ class Faults:
         if shape in ("alone", "leader alone"):
             isolated_node = self._leader_or_random_node() if shape == "leader alone" else random.choice(nodes)
             return {link for link in links if isolated_node in link}
-        if shape == "bridge":  # two halves cannot reach each other, but both can reach one node, the bridge
+        if shape == "bridge":
+            # Two groups of nodes cannot reach each other, but both groups can reach one node, the bridge.
             bridge = random.choice(nodes)
             half = {node for node in nodes if random.random() < 0.5}
             return {(a, b) for a, b in links if bridge not in (a, b) and (a in half) != (b in half)}
@@ -269,7 +278,7 @@ class Faults:
             return
         self._trace(f"pause {node.id}")
         node.pause()
-        start_count = node.start_count  # used to detect restarts
+        start_count = node.start_count  # for detecting a restart
 
         def resume() -> None:
             if node.up and node.paused and node.start_count == start_count:
@@ -357,7 +366,8 @@ class Faults:
         node = self._cluster.nodes[leader]
 
         def transfer() -> None:
-            with contextlib.suppress(RaftRefused):  # if the node no longer leads, this fault has no effect
+            # If the node no longer leads, this fault has no effect.
+            with contextlib.suppress(RaftRefused):
                 node.raft.transfer_leadership(target)
                 self._trace(f"transfer {leader} => {target}")
 
@@ -375,7 +385,8 @@ class Faults:
         change = ConfChange(tuple((random.choice(list(ConfChangeKind)), other) for other in changed_nodes))
 
         def propose() -> None:
-            with contextlib.suppress(RaftRefused):  # the change may be invalid, or another change may be pending
+            # The change may be invalid, or another change may be pending.
+            with contextlib.suppress(RaftRefused):
                 node.raft.propose_conf_change(change)
                 self._trace(f"change {describe_change(change)}")
 
@@ -407,7 +418,11 @@ class Faults:
         self._after(self._random.choice((15.0, 50.0, 80.0)), self._restart_minority)
 
     def _restart_minority(self) -> None:
-        """Run the second half of the scenario that `_stop_minority` describes."""
+        """Restart the minority that `_stop_minority` has stopped.
+
+        If the cluster can tolerate it, first replace the disk of one other voter, and crash the remaining voters.
+        `_stop_minority` explains the purpose of this scenario.
+        """
         returning_nodes, self._absent_nodes = sorted(self._absent_nodes), set()
         majority_voters = [voter for voter in self._cluster.invariants.conf.voters if voter not in returning_nodes]
         replaced_voter = self._random.choice(majority_voters) if majority_voters else 0  # 0 means no node
@@ -439,21 +454,24 @@ class Faults:
     def _can_lose_disk(self, node_id: NodeId) -> bool:
         """Return whether the cluster can tolerate losing this node's disk.
 
-        After the loss, a majority of the voters must still have the disks that are on record.
+        After the loss, a majority of the voters must still have their registered disks.
 
         While the cluster is being formed, this method also counts the loss in `_disks_lost_before_forming`.
         """
         cluster = self._cluster
         conf = self._cluster.invariants.conf
-        if conf.founders:  # the cluster is still being formed
+        if conf.founders:
+            # The cluster is still being formed.
             if self._has_pending_conf_change():
-                return False  # after the change, this node might be the only voter
+                # After the pending conf change, this node might be the only voter.
+                return False
             self._disks_lost_before_forming += 1
             return self._disks_lost_before_forming <= (len(conf.voters) - 1) // 2
         if conf.joint or not conf.stores or self._has_pending_conf_change():
             return False
         if node_id not in conf.voters:
-            # The node may be a former voter, so make sure that no voter can need its vote again.
+            # The node may be a former voter. Its disk may be lost only if no current voter can ever need its vote
+            # again.
             return self._other_founder_knows_of_forming(node_id) and all(
                 self._has_committed_latest_conf(voter) for voter in conf.voters
             )
@@ -468,15 +486,18 @@ class Faults:
         return len(voters_with_lost_disk | {node_id}) <= (len(conf.voters) - 1) // 2
 
     def is_only_voter_lost(self) -> bool:
-        """Return whether the change that forms the cluster has made a lost disk its only voter.
+        """Return whether the cluster was formed with a single voter whose registered disk has been lost.
 
-        Such a cluster stops until it is recovered, as docs/operate/membership.md says. `_can_lose_disk` cannot foresee
-        it, because the leader may propose that change just after the loss, from the founder's last reply.
+        Such a cluster stops until it is recovered, as docs/operate/membership.md says. `_can_lose_disk` cannot prevent
+        this case. The leader may propose the conf change that forms the cluster just after the disk is lost, based on
+        the last reply that it received from that disk.
         """
         nodes = self._cluster.nodes
         applied = self._cluster.invariants.conf
         if not (applied.founders or applied.copies_needed):
-            return False  # the cluster has moved on, although a removed node's log may still end with that change
+            # The cluster is past the single-voter phase of its formation, although the log of a removed node may still
+            # end with the conf change that began this phase.
+            return False
         for log in [node.disk.durable for node in nodes.values()]:
             conf = history_from(log, log.snapshot().conf, log.last_index()).latest_conf
             if conf.copies_needed:
@@ -494,7 +515,10 @@ class Faults:
         return node.disk.durable.last_index() >= self._cluster.invariants.first_conf_with_stores_index
 
     def _knows_latest_voters(self, voter: NodeId) -> bool:
-        """Return whether a voter would restart outside a joint change, which needs a majority of the old voters too."""
+        """Return whether a voter would restart with a conf state that is not joint.
+
+        In a joint conf state, the voter would also need a majority of the old voters.
+        """
         log = self._cluster.nodes[voter].disk.durable
         commit = max(log.hard_state.commit, log.first_index() - 1)
         return not history_from(log, log.snapshot().conf, commit).latest_conf.joint
@@ -514,15 +538,18 @@ class Faults:
 
         Without such a founder, the founders could form the cluster a second time.
         """
-        founders = self._cluster.nodes[1].initial_conf.founders  # node 1 is always an initial member
-        # The conf change that forms the cluster is also the first to record the stores.
+        # Node 1 is always an initial member, so its initial conf state lists the founders.
+        founders = self._cluster.nodes[1].initial_conf.founders
+        # The conf change that forms the cluster is also the first to register the voters' disks. So a founder that has
+        # this entry knows that the cluster was formed.
         return any(self._has_store_records(founder) for founder in founders if founder != excluded_node)
 
     def _has_pending_conf_change(self) -> bool:
         """Return whether any log has a conf change that no node has applied yet."""
         applied_index = len(self._cluster.invariants.applied_entries)
         for node in self._cluster.nodes.values():
-            log = node.disk.visible  # this view includes unsynced writes
+            # `visible` includes the unsynced writes.
+            log = node.disk.visible
             if node.up and node.raft.log.has_conf_change(applied_index + 1, node.raft.log.last + 1):
                 return True
             first_index = max(applied_index + 1, log.first_index())
@@ -538,7 +565,8 @@ class Faults:
         recorded_stores = {record.node: record.store for record in conf.stores}
         all_on_record = all(cluster.nodes[voter].store.id == recorded_stores.get(voter) for voter in conf.voters)
         if not all_on_record or conf.joint or self._has_pending_conf_change():
-            return  # a voter has already lost the disk that is on record, or the membership is changing
+            # Skip this fault, because a voter has already lost its registered disk, or the membership is changing.
+            return
         self._trace("all disks are copied to new ones")
         for node_id, node in cluster.nodes.items():
             if node.up:
@@ -553,8 +581,8 @@ class Faults:
                 # `store.id` is 0 while the leader does not know which disk the peer uses.
                 if peer in node.raft.conf.voters and progress.store.id and not progress.on_record:
                     with contextlib.suppress(RaftRefused):
-                        # JOIN demotes the voter to a learner, which is promoted again once it has caught up.
-                        # The promotion puts its new disk on record.
+                        # JOIN demotes the voter to a learner, which is promoted again once it has caught up. The
+                        # promotion registers its new disk.
                         node.raft.propose_conf_change(ConfChange(((ConfChangeKind.JOIN, peer),)))
                         self._trace(f"{peer} is readmitted")
                         return

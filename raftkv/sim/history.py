@@ -85,15 +85,20 @@ class SimOperation:
     key: bytes
     value: bytes = b""
     expected_version: int = 0  # for SWAP
-    wants_previous: bool = False  # whether a PUT returns the previous value
-    node: int = 0  # the node that the client called
+    # Whether a PUT returns the key's previous value.
+    wants_previous: bool = False
+    # The node that the client called.
+    node: int = 0
     outcome: Outcome = Outcome.PENDING
     answer: Answer | None = None
     # The highest revision that any client had seen at call time. The answer must not be older.
     min_revision: int = 0
-    model_answer: Answer | None = None  # None until the model has executed the operation
-    entry_index: int = 0  # the log entry that contains the operation; 0 until it is applied
-    on_return: Callable[[SimOperation], None] | None = None  # called when the operation returns, with any outcome
+    # The reference model's answer, or None until the model has executed the operation.
+    model_answer: Answer | None = None
+    # The index of the log entry that contains the operation, or 0 until the operation is applied.
+    entry_index: int = 0
+    # A callback that runs when the operation returns, with any outcome.
+    on_return: Callable[[SimOperation], None] | None = None
 
     def __str__(self) -> str:
         description = f"#{self.id} {self.kind.value} {self.key.decode()!r}"

@@ -1,7 +1,7 @@
 """The adapter between `LeaseManager` and a simulated node. `raftkv.server.runtime.lease_host` is its real counterpart.
 
-A `Driver` needs a `LeaseManager`, but the clients of this simulator have no leases or sessions. Those are simulated
-with the real clients, in tests/soak/services of the source tree.
+A `Driver` needs a `LeaseManager`, but the clients of this simulator have no leases or sessions. Leases and sessions are
+simulated with the real clients, in tests/soak/services of the source tree.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from raftkv.raft.types import NodeId
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.proposals import PendingCommand
-from raftkv.sim.clock import UNITS_PER_TICK  # the simulator's time units per Raft tick
+from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
@@ -30,7 +30,8 @@ class InternalCall:
     __slots__ = ("callback",)
 
     def __init__(self, callback: ResultCallback) -> None:
-        self.callback: ResultCallback | None = callback  # None once it has been called
+        # `complete` sets the callback to None when it calls it.
+        self.callback: ResultCallback | None = callback
 
     def complete(self, result: Result | None) -> None:
         """Invoke the callback with `result` (None if the outcome is unknown), unless it was already invoked."""
@@ -47,7 +48,8 @@ class SimLeaseHost:
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
-        self._start_count = node.start_count  # how often the node has started; differs after a restart
+        # The node's `start_count` increases with each start, so this saved value reveals a later restart.
+        self._start_count = node.start_count
 
     @property
     def node_id(self) -> NodeId:
@@ -93,7 +95,8 @@ class SimLeaseHost:
 
         def on_timeout() -> None:
             if node.start_count == self._start_count and call.callback is not None:
-                node.replica.abandon(pending)  # if the request is still queued, it is not sent
+                # If the abandoned command is still queued, the replica will not send it.
+                node.replica.abandon(pending)
                 call.complete(None)
 
         node.after(self.TIMEOUT_TICKS * UNITS_PER_TICK, on_timeout)

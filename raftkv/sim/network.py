@@ -36,7 +36,7 @@ class Envelope(NamedTuple):
     """A message, and the identity of its sender's disk."""
 
     message: PeerMessage
-    store: Store  # the disk's identity
+    store: Store  # the sender's disk identity
 
 
 class NetworkHost(Protocol):
@@ -63,7 +63,7 @@ class NetworkConditions:
     """How the network treats messages."""
 
     delay: int = UNITS_PER_TICK // 10
-    """Average delay, in scheduler units. One Raft tick is `UNITS_PER_TICK` units."""
+    """The average delay of a message in a stream, in scheduler time units (`UNITS_PER_TICK` per tick)."""
     outside_stream_chance: float = 0.0
     """Fraction of Raft messages that travel outside the stream."""
     loss_chance: float = 0.0
@@ -82,15 +82,18 @@ class _InFlightMessage:
     """A message that was sent on a stream."""
 
     envelope: Envelope
-    is_handled: bool = False  # whether the message was delivered, lost, or rescheduled after a break
+    # Whether the message has been delivered, lost, or rescheduled after its stream broke.
+    is_handled: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class _LinkStream:
     link: Link
     open: bool = False
-    generation: int = 0  # grows whenever the stream breaks or its sender starts, which invalidates earlier timers
-    last_arrival: int = 0  # when the newest message is due to arrive, in scheduler units
+    # This counter increases whenever the stream breaks or its sender starts, which invalidates earlier timers.
+    generation: int = 0
+    # The time at which the newest message is due to arrive, in scheduler time units.
+    last_arrival: int = 0
     in_flight: deque[_InFlightMessage] = field(default_factory=deque)  # oldest first
     # The messages in `in_flight` that are buffered because the link is cut.
     held_back: list[_InFlightMessage] = field(default_factory=list)
@@ -119,7 +122,7 @@ class Network:
         self._streams = {(a, b): _LinkStream((a, b)) for a in nodes for b in nodes if a != b}
 
     def backlog_ticks(self) -> float:
-        """Return how long it takes until everything that is under way in a stream has arrived."""
+        """Return the number of ticks until all messages that are in flight on open streams are due to have arrived."""
         last_arrival = max((stream.last_arrival for stream in self._streams.values() if stream.open), default=0)
         return max(0, last_arrival - self._scheduler.now) / UNITS_PER_TICK
 
@@ -133,13 +136,15 @@ class Network:
         """
         stream = self._streams.get((sender, receiver))
         if stream is None:
-            return  # the receiver does not exist
+            # The receiver does not exist.
+            return
         conditions = self.conditions
         random = self._random
         envelope = Envelope(message, store)
         if (
             conditions.outside_stream_chance
-            and not isinstance(message, Forward)  # forwarded commands rely on ordered delivery
+            # Forwarded commands rely on ordered delivery, so they always travel in the stream.
+            and not isinstance(message, Forward)
             and random.random() < conditions.outside_stream_chance
         ):
             self._send_outside_stream(stream.link, envelope)
@@ -208,7 +213,7 @@ class Network:
         stream.open = False
         stream.generation += 1
         undelivered = [sent_message for sent_message in stream.in_flight if not sent_message.is_handled]
-        # If the oldest messages are stuck behind a cut link, no message survives.
+        # If the oldest messages are held back because the link is cut, all undelivered messages are lost.
         surviving_count = 0 if stream.held_back else random.randint(0, len(undelivered))
         extra_delay_max = random.choice((0, UNITS_PER_TICK // 2, 10 * UNITS_PER_TICK, 50 * UNITS_PER_TICK))
         self._drop_messages(stream)
@@ -237,7 +242,8 @@ class Network:
     def _reconnect(self, stream: _LinkStream, generation: int) -> None:
         sender, receiver = stream.link
         if stream.open or stream.generation != generation or not self._host.is_up(sender):
-            return  # if the sender is down, `node_up` will reconnect when it starts again
+            # If the sender is down, `node_up` will reconnect when the sender starts again.
+            return
         if (sender, receiver) in self.cut or (receiver, sender) in self.cut:
             self._reconnect_later(stream)
         elif not self._host.is_up(receiver) or receiver in self.firewalled:

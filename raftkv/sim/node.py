@@ -59,17 +59,21 @@ class NodeOptions:
     keep_entries: int
     """Number of applied entries that a compaction keeps (`--snapshot-catchup-entries`)."""
 
-    # The remaining fields describe the machine that a node runs on.
+    # The remaining fields are not settings of a real node. They describe the simulated machine that a node runs on.
 
     raft_ticks_per_tick: int = 1
-    """How often Raft's clock ticks in one tick of the simulator. The settings above count Raft's ticks."""
+    """The number of Raft ticks in one simulator tick. The durations in the fields above are in Raft ticks."""
     merges_turns: bool = False
     """Whether events that arrive shortly after one another share a turn."""
     shortcut_chance: float = 0.0
     """The probability of taking a *shortcut* when one is possible. One shortcut is to write synchronously to an idle
     disk. The other is to finish a turn early, and leave the remaining `Effects` to the next turn."""
     pause_chance: float = 0.0
-    """The probability of a pause after each step of an apply. If it is not 0, every change is spilled on its own."""
+    """The probability that the state machine pauses after each step of applying entries.
+
+    If this is not 0, the state machine also writes (*spills*) each change to its database separately, as it does with
+    the pieces of a very large command.
+    """
     commit_notice_chance: float = 0.0
     """The probability that a leader broadcasts its commit index (a *commit notice*) right after applying entries.
 
@@ -156,16 +160,20 @@ class SimNode:
         self.clock = NodeClock(scheduler, self._tick, clock_rate, UNITS_PER_TICK // options.raft_ticks_per_tick)
         self.initial_conf = conf
         """The membership that an empty disk starts with."""
-        self.store = Store(random.getrandbits(63) | 1)  # `| 1` avoids the id 0, which means "unknown"
+        # `| 1` avoids the id 0, which means "unknown".
+        self.store = Store(random.getrandbits(63) | 1)
         """The identity of the node's disk."""
         self.new_store_ids: set[int] = set()
-        """The disks that have replaced the first one."""
+        """The ids of all replacement disks that this node has had, which excludes its original disk."""
         self.greeted_store_ids: set[int] = set()
-        """The disks of the peers that have connected since this node started."""
+        """The disk ids of the peers that have connected to this node since it last started."""
         self.disk = SimDisk(scheduler, random, conf)
-        self._received_states: dict[str, MemoryStore] = {}  # name -> state of a snapshot that is not in use yet
-        self._state = SimState(random, MemoryStore())  # the state machine's data on disk
-        self._state_name = self.disk.durable.state_name  # the name by which the log refers to `_state`
+        # Maps a name to the state of a received snapshot that is not in use yet.
+        self._received_states: dict[str, MemoryStore] = {}
+        # The state machine's data on disk.
+        self._state = SimState(random, MemoryStore())
+        # The name by which the log refers to `_state`.
+        self._state_name = self.disk.durable.state_name
         self.machine = StateMachine(self._state.store)
         self.up = False
         self.paused = False
@@ -173,7 +181,8 @@ class SimNode:
         """Number of starts. Scheduled events compare it with a saved value to detect that the node has restarted."""
         self.steps_to_crash = 0
         """The number of I/O steps until a simulated power failure; 0 if none is scheduled."""
-        self._inbox: list[Callable[[], None]] = []  # events that arrived during a pause
+        # The events that have arrived while the node is paused.
+        self._inbox: list[Callable[[], None]] = []
         self._turn_scheduled = False
         self.unanswered_operations: dict[SimOperation, PendingCommand | None] = {}
         """The operations that this node has yet to answer. Writes map to their `PendingCommand`, others to None."""
@@ -181,11 +190,13 @@ class SimNode:
         # from `_received_names` to `_installing_names` when its installation starts.
         self._received_names: dict[Index, str] = {}
         self._installing_names: dict[Index, str] = {}
-        self._last_state_number = 1  # number in the name of the newest state, as in "state-1"
-        self._compacting = False  # whether the sync before a compaction is in progress
+        # The number in the name of the newest state, as in "state-1".
+        self._last_state_number = 1
+        # Whether the sync that precedes a log compaction is in progress.
+        self._compacting = False
         self._ticks = 0
-        # Commit notices and shortcuts have their own generators. If they drew from `_random`, they would shift all its
-        # later draws, and a known seed would no longer reproduce its run.
+        # Commit notices, shortcuts and pauses (see `NodeOptions`) have their own random generators. If they drew from
+        # `_random`, they would shift all its later draws, and a known seed would no longer reproduce its run.
         self._commit_notice_random = Random(node_id)
         self._shortcut_random = Random(node_id)
         self._pause_random = Random(node_id)
@@ -207,11 +218,13 @@ class SimNode:
         self.paused = False
         self.start_count += 1
         self.greeted_store_ids.clear()
-        log = self.disk.visible  # the log with all completed writes
+        # `visible` is the log with all completed writes.
+        log = self.disk.visible
         self.machine = StateMachine(self._state.store)
         random = Random(self._random.getrandbits(64))
         self.raft = Raft(self.id, self.options.raft, log, self.machine.applied_index, random, self.store)
-        incarnation = self._random.getrandbits(64)  # identifies this start of the process
+        # The incarnation identifies this start of the process.
+        incarnation = self._random.getrandbits(64)
         options = self.options
         self.replica = Replica(
             self.raft,
@@ -239,7 +252,8 @@ class SimNode:
         name = self.disk.durable.state_name
         if name == self._state_name:
             self._state = self._state.crash()
-        else:  # a snapshot was durably installed, but the node had not switched to it yet
+        else:
+            # A snapshot was durably installed, but the node had not switched to it yet.
             self._switch_state(name)
         unanswered, self.unanswered_operations = self.unanswered_operations, {}
         for operation in unanswered:
@@ -289,9 +303,10 @@ class SimNode:
     # Events and turns.
 
     def post_event(self, handle_event: Callable[[], None], *, run_turn_now: bool = False) -> None:
-        """Handle an event, and then schedule a turn. With `run_turn_now`, run the turn immediately instead.
+        """Handle an event, and then schedule a *turn*, in which the driver performs the resulting I/O.
 
-        A node that is down drops the event, and a paused node queues it.
+        With `run_turn_now`, the turn runs immediately instead. A node that is down drops the event, and a paused node
+        queues it.
         """
         if not self.up:
             return
@@ -343,7 +358,8 @@ class SimNode:
             )
         except PowerCut:
             if self.raft.role is Role.LEADER:
-                self._host.check_commit(self)  # followers may already have received the new commit index
+                # The followers may already have received the new commit index.
+                self._host.check_commit(self)
             self._host.on_power_cut(self)
 
     def _crash_point(self) -> None:
@@ -362,7 +378,8 @@ class SimNode:
         # `persist.snapshot_to_install` describes a received snapshot that this write installs, if any.
         if (
             persist.snapshot_to_install is None
-            and not (self.disk.pending or self.disk.stalled)  # no write is in flight, and the disk does not hang
+            # A synchronous write requires that no other write is in flight and that the disk is not stalled.
+            and not (self.disk.pending or self.disk.stalled)
             and self._should_take_shortcut()
         ):
             return False
@@ -427,7 +444,8 @@ class SimNode:
     def _must_pause_apply(self) -> bool:
         if not self.options.pause_chance or self._pause_random.random() >= self.options.pause_chance:
             return False
-        self._state.after_write()  # a crash may keep the part that was spilled
+        # The state machine may already have written a part of the batch's changes, and that part may survive a crash.
+        self._state.after_write()
         self._crash_point()
         self.after(self._pause_random.choice((0, 0, UNITS_PER_TICK // 4, 2 * UNITS_PER_TICK)), lambda: None)
         return True
@@ -451,7 +469,9 @@ class SimNode:
             self.machine.applied_index, self.machine.applied_term, self.raft.conf_at(self.machine.applied_index)
         )
         state = self._state.store.copy()
-        unfinished.undo(state)  # a real node reads from a view that was taken before the first spill
+        # Remove the changes of a partly applied batch from the copy. A real node sends its snapshot from a view that
+        # was taken before the first of these changes was written.
+        unfinished.undo(state)
         self._host.send_snapshot(self, peer, meta, state)
 
     def report(self, event: RaftEvent) -> None:
@@ -459,9 +479,10 @@ class SimNode:
         self._host.on_raft_event(self, event)
 
     def must_pause(self) -> bool:
-        """Return True, at random, to end the turn early. The driver calls this after each `Effects`.
+        """Randomly return True, which makes the driver leave its remaining work to a later call of `Driver.run`.
 
-        This is also the point at which the simulator checks the node's invariants. The method is unrelated to `pause`.
+        The driver calls this method after it has executed each `Effects`, so the simulator also checks the node's
+        invariants here. The method is unrelated to `pause`.
         """
         self._host.after_effects(self)
         if not self._should_take_shortcut():
@@ -497,24 +518,29 @@ class SimNode:
         if operation not in self.unanswered_operations:
             return
         pending = self.unanswered_operations.pop(operation)
-        definitely_failed = pending is None or pending.term == 0  # term 0: not yet proposed or forwarded
+        # `pending.term` is 0 if the command has not been proposed or forwarded yet.
+        definitely_failed = pending is None or pending.term == 0
         if pending is not None:
-            self.replica.abandon(pending)  # if the command is still queued, it is not sent
+            # If the abandoned command is still queued, the replica will not send it.
+            self.replica.abandon(pending)
         self._host.deliver_outcome(operation, Outcome.FAILED if definitely_failed else Outcome.UNKNOWN, answer=None)
 
     def answer(self, answers: Answers) -> None:
-        """Answer the clients, and the node's own proposals."""
+        """Deliver the results in `answers` to the waiting clients, and to the callbacks of the node's own proposals."""
         for waiter, result in answers.results:  # commands that were applied
             if isinstance(waiter, InternalCall):
                 waiter.complete(result)  # type: ignore[arg-type]  # an `InternalCall` gets a `Result`
                 continue
             assert isinstance(waiter, SimOperation)
             self._complete_operation(waiter, Outcome.OK, operations.to_answer(result))
-        for waiter in answers.reads:  # reads that may be served now
+        # These reads may be served now.
+        for waiter in answers.reads:
             assert isinstance(waiter, SimOperation)
-            if waiter in self.unanswered_operations:  # the replica also serves reads whose clients have given up
+            # The replica also serves reads whose clients have given up.
+            if waiter in self.unanswered_operations:
                 self._complete_operation(waiter, Outcome.OK, operations.serve_read(self.machine, waiter))
-        for waiter in answers.unknown_outcome_waiters:  # commands whose outcome is unknown
+        # The outcome of these commands is unknown.
+        for waiter in answers.unknown_outcome_waiters:
             if isinstance(waiter, InternalCall):
                 waiter.complete(None)
                 continue
@@ -547,7 +573,8 @@ class SimNode:
         self._compacting = True
         state = self._state
         start_count = self.start_count
-        # Sync the state first. A crash can roll back an unsynced state, and the node would then need the entries again.
+        # Sync the state machine's data before compacting the log. A crash can roll back unsynced data, and the node
+        # would then need the compacted entries again.
         state_copy = self._state.begin_sync()
         delay = self._random.randint(1, 3 * UNITS_PER_TICK)
 
@@ -563,8 +590,10 @@ class SimNode:
         self._compacting = False
         log = self.disk.visible
         start_count = self.start_count
-        if state is not self._state or index < self.raft.status().first:  # `first` is the log's first index
-            return  # a received snapshot has replaced the state or the beginning of the log
+        # `status().first` is the first index of the log.
+        if state is not self._state or index < self.raft.status().first:
+            # A received snapshot has replaced the state or the beginning of the log.
+            return
         meta = SnapshotMeta(index, log.term(index), self.raft.conf_at(index))
 
         def done() -> None:

@@ -25,7 +25,8 @@ from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone, Refusal
 
-_OPERATION_ID_TAG = 1000 << 3  # the protobuf tag of a varint field with the number 1000
+# The protobuf tag of the extra field that carries the operation's id: a varint with the field number 1000.
+_OPERATION_ID_TAG = 1000 << 3
 _COMMAND_KINDS = {
     OperationKind.PUT: CommandKind.PUT,
     OperationKind.DELETE: CommandKind.DELETE_RANGE,

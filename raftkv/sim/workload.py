@@ -1,6 +1,6 @@
 """Clients that send concurrent reads and writes to all nodes. They use only a few keys, so the operations conflict.
 
-A *tick* is one step of Raft's logical clock. The scheduler counts in smaller units, `UNITS_PER_TICK` per tick.
+A *tick* is normally a tenth of the election timeout. The scheduler counts in smaller units, `UNITS_PER_TICK` per tick.
 As in etcd, a key's *version* counts the puts since the key was created. It is 0 if the key does not exist.
 """
 
@@ -33,11 +33,14 @@ class Workload:
         self._random = random
         self._interval_ticks = interval_ticks
         self._keys = [b"k%d" % number for number in range(keys)]
-        self._versions: dict[bytes, int] = {}  # key -> its version, as last seen by a READ or SWAP
+        # The version of each key, as last seen by a READ or SWAP operation.
+        self._versions: dict[bytes, int] = {}
         self._next_id = 1
         self._active = False
-        self._burst_max = random.choice((1, 4, 20))  # the most operations that begin at the same moment
-        self._deadline_ticks = random.choice((20, 60, 400))  # how long a client waits, on average
+        # The maximum number of operations that begin at the same moment.
+        self._burst_max = random.choice((1, 4, 20))
+        # The average time for which a client waits for a response.
+        self._deadline_ticks = random.choice((20, 60, 400))
 
     def start(self) -> None:
         """Begin to send operations."""
@@ -69,7 +72,8 @@ class Workload:
         operation = SimOperation(self._next_id, kind, key)
         self._next_id += 1
         if kind in (OperationKind.PUT, OperationKind.SWAP):
-            padding = b"." * self._random.choice((0, 0, 0, 50))  # makes some values larger
+            # The padding makes some values larger than others.
+            padding = b"." * self._random.choice((0, 0, 0, 50))
             operation.value = b"v%d" % operation.id + padding
         if kind is OperationKind.PUT:
             operation.wants_previous = self._random.random() < 0.5  # like etcd's `prev_kv`
@@ -83,8 +87,9 @@ class Workload:
         if not node.up:
             return False
         operation.node = node_id
-        self._cluster.record_call(operation)  # adds it to the history that is checked for linearizability
-        start_count = node.start_count  # used to detect restarts
+        # Add the operation to the history that is checked for linearizability.
+        self._cluster.record_call(operation)
+        start_count = node.start_count  # for detecting a restart
 
         def deliver_to_node() -> None:
             # A node that was paused may get here after the operation has timed out. It then ignores the operation.
@@ -100,12 +105,14 @@ class Workload:
                 and not node.paused
                 and operation in node.unanswered_operations
             ):
-                # A *turn* is one round of the node's I/O. Normally it is scheduled to run after the event.
+                # Run the node's pending I/O (a *turn*) right after the timeout, instead of scheduling it for later.
                 node.post_event(lambda: node.time_out(operation), run_turn_now=True)
-            else:  # the node cannot answer, and may have executed the operation before it stopped
+            else:
+                # The node cannot answer, and may have executed the operation before it stopped.
                 self._cluster.deliver_outcome(operation, Outcome.UNKNOWN, answer=None)
 
-        node.post_event(deliver_to_node)  # calls it at once or, if the node is paused, when the node resumes
+        # The node calls `deliver_to_node` at once or, if the node is paused, when it resumes.
+        node.post_event(deliver_to_node)
         jitter = 0.5 + self._random.random()
         self._cluster.scheduler.after(int(deadline_ticks * UNITS_PER_TICK * jitter), on_deadline)
         return True

@@ -37,12 +37,14 @@ class Lesson:
     title: str
     make_stage: Callable[[int], Stage]
     script: Callable[[Any], Script]
-    length_ms: int  # the simulation runs for at least this much simulated time
+    # The minimum length of the run, in simulated time.
+    length_ms: int
 
 
 def _explain(stage: Stage, text: str) -> Script:
     """Add a line of narration, then wait briefly so that the line gets its own position on the timeline."""
-    stage.narrate(text, major=True)  # `major` marks an important line
+    # With `major`, the web page highlights the line.
+    stage.narrate(text, major=True)
     yield 5
 
 
@@ -63,7 +65,8 @@ def _random_faults(stage: Stage) -> Script:
     while stage.now_ms < 2000:
         yield random.randint(20, 250)
         action = random.choice(("kill", "kill", "pause", "mend", "mend", "mend", *FAULTS))
-        if action == "mend":  # undo all faults, including kills and pauses
+        if action == "mend":
+            # Undo all faults, including kills and pauses.
             _heal_all(stage)
         else:
             stage.act(action, ",".join(random.sample(names, 2 if action in ("partition", "cut") else 1)))
@@ -122,7 +125,7 @@ def _figure_7(stage: RaftStage) -> Script:
 
 
 def _drop_appends(stage: RaftStage, *, allowed_receivers: tuple[str, ...] = (), max_index: int = 0) -> None:
-    """Drop all appends, except those that bring `allowed_receivers` the entries up to `max_index`.
+    """Drop all `Append` messages, except those that deliver the entries up to `max_index` to `allowed_receivers`.
 
     An allowed receiver also gets any append that it will reject because its log does not match. The leader needs those
     rejections to find out which entries the receiver lacks.
@@ -158,7 +161,8 @@ def _figure_8(stage: RaftStage, *, committed: bool) -> Script:
     _drop_appends(stage, allowed_receivers=("n2", "n3"), max_index=3 if committed else 2)
     yield ROUND_TRIP_MS
     yield from _elect(stage, "n1")
-    yield lambda: stage.raft("n1").progress[3].match >= 2  # n3 (node id 3) has acknowledged entry 2
+    # Wait until n3, whose node id is 3, has acknowledged entry 2.
+    yield lambda: stage.raft("n1").progress[3].match >= 2
     yield from _explain(
         stage,
         "(c) n1 leads term 4 and has replicated its old entry 2 to n3. A majority now has the entry, but n1 does not "
@@ -205,7 +209,8 @@ def _split_vote(stage: RaftStage) -> Script:
         "Every node picks a random timeout.",
     )
     stage.end_script()
-    yield stage.cluster.leader  # wait until there is a leader
+    # Wait until there is a leader.
+    yield stage.cluster.leader
     yield from _explain(
         stage, "One node was quicker than the others this time. Randomness is all that Raft needs to break a tie."
     )
@@ -218,11 +223,13 @@ def _paxos(stage: PaxosStage) -> Script:
     )
     stage.should_drop = lambda _, receiver, message: isinstance(message, paxos.Accept) and receiver == "a3"
     stage.act("campaign", "p1")
-    yield lambda: stage.proposers["p1"].value  # set once a majority has promised
+    # The proposer's `value` is set once a majority has promised.
+    yield lambda: stage.proposers["p1"].value
     yield from _explain(
         stage, "Phase 1 is done: a majority will accept no proposal below number 1. In phase 2, p1 sends its value."
     )
-    yield lambda: stage.chosen  # set once a majority has accepted a proposal
+    # `chosen` is set once a majority has accepted a proposal.
+    yield lambda: stage.chosen
     stage.act("kill", "p1")
     yield from _explain(stage, "Tea is chosen, but p1 dies before finding out. No node knows about the choice.")
     yield ROUND_TRIP_MS
@@ -232,7 +239,8 @@ def _paxos(stage: PaxosStage) -> Script:
     yield from _explain(
         stage, "Any two majorities share an acceptor, so p2 finds out about tea and must give up coffee."
     )
-    yield lambda: stage.proposers["p2"].learned  # set once p2 knows the chosen value
+    # `learned` is set once p2 knows the chosen value.
+    yield lambda: stage.proposers["p2"].learned
     yield from _explain(
         stage, "Tea it is. Raft does the same for a whole log: a term is a proposal number, and an election is phase 1."
     )
@@ -264,4 +272,4 @@ LESSONS = {
     "paxos-chance": Lesson("Paxos under random faults", PaxosStage, _random_faults, length_ms=3500),
 }
 LESSON_ALIASES = {"figure-7": "log-repair", "figure-8": "lost-entry", "figure-8e": "safe-entry"}
-"""Lessons can also be named after the figure of the Raft paper that they play."""
+"""Alternative names of the lessons that replay a figure of the Raft paper."""

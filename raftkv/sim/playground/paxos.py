@@ -34,7 +34,8 @@ class Promise:
     """The acceptor will accept nothing below `number`."""
 
     number: int
-    accepted: Proposal | None  # the last proposal that the acceptor has accepted
+    # The last proposal that the acceptor has accepted.
+    accepted: Proposal | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +68,8 @@ Reply = Promise | Accepted | Rejection
 class Acceptor:
     """A Paxos acceptor. The caller must persist both fields before sending a reply."""
 
-    promised: int = 0  # the highest proposal number promised so far
+    # The highest proposal number that the acceptor has promised so far.
+    promised: int = 0
     accepted: Proposal | None = None  # the last proposal accepted
 
     def answer(self, request: Request) -> Reply:
@@ -90,13 +92,18 @@ class Proposer:
 
     def __init__(self, preferred_value: str, numbers: range, majority: int, number: int = 0) -> None:
         self.preferred_value = preferred_value
-        self.number = number  # the proposal number of the latest attempt
-        self.value: str | None = None  # the value of the latest attempt, set once a majority has promised
+        # The proposal number of the latest attempt.
+        self.number = number
+        # The value of the latest attempt. It is set once a majority has promised.
+        self.value: str | None = None
         self.learned: str | None = None  # the chosen value
         self._numbers = numbers
-        self._majority = majority  # how many acceptors form a majority
-        self._highest_seen = number  # the highest proposal number that this proposer has used or heard of
-        # Each acceptor that has promised -> its last accepted proposal, if any. The first `prepare` creates the dict.
+        # The number of acceptors that form a majority.
+        self._majority = majority
+        # The highest proposal number that this proposer has used or heard of.
+        self._highest_seen = number
+        # Maps each acceptor that has promised to its last accepted proposal, if any. The dict is None until the first
+        # call of `prepare`.
         self._promises: dict[str, Proposal | None] | None = None
         self._accepted_by: set[str] = set()
 

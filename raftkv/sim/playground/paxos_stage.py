@@ -12,10 +12,12 @@ from raftkv.sim.history import InvariantViolation
 from raftkv.sim.playground import paxos
 from raftkv.sim.playground.stage import FAST_CLOCK_RATE, SLOW_WRITE_MS, UNITS_PER_MS, WRITE_MS, Stage
 
-PREFERRED_VALUES = {"p1": "tea", "p2": "coffee"}  # proposer -> the value that it wants chosen
+# The value that each proposer wants to have chosen.
+PREFERRED_VALUES = {"p1": "tea", "p2": "coffee"}
 ACCEPTORS = ("a1", "a2", "a3")
 MAJORITY = len(ACCEPTORS) // 2 + 1
-RETRY_MS = (150, 300)  # range of a proposer's random retry delay
+# The minimum and maximum of a proposer's random retry delay.
+RETRY_MS = (150, 300)
 
 # The web page draws each Paxos message in the style of the corresponding Raft message.
 _DISPLAY_KINDS = {
@@ -38,7 +40,7 @@ class PaxosStage(Stage):
     docs/internals/invariants.md.
     """
 
-    # The safety checks in words, for display.
+    # Descriptions of the safety checks, which the web page displays.
     check_descriptions = (
         "At most one value per proposal number",
         "A later proposal has the chosen value",
@@ -48,18 +50,26 @@ class PaxosStage(Stage):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed, [*PREFERRED_VALUES, *ACCEPTORS], Scheduler())
-        # What each node has on disk. A killed node restarts from these values.
-        self._stored_numbers = dict.fromkeys(PREFERRED_VALUES, 0)  # proposer -> its latest proposal number
+        # What each node has on disk. A killed node restarts from these values. A proposer stores its latest proposal
+        # number.
+        self._stored_numbers = dict.fromkeys(PREFERRED_VALUES, 0)
         self._stored_acceptors = {name: paxos.Acceptor() for name in ACCEPTORS}
         self.proposers = {name: self._new_proposer(name) for name in PREFERRED_VALUES}
         self.acceptors = {name: paxos.Acceptor() for name in ACCEPTORS}
-        self.chosen: paxos.Proposal | None = None  # the lowest-numbered proposal that a majority has accepted
-        self._proposed_values: dict[int, str] = {}  # proposal number -> proposed value
-        self._accepted_by: defaultdict[paxos.Proposal, set[str]] = defaultdict(set)  # proposal -> acceptors
-        self._kill_counts: Counter[str] = Counter()  # by node; used to discard events from before a kill
-        self._inboxes: defaultdict[str, list[Callable[[], None]]] = defaultdict(list)  # events queued at paused nodes
-        self._disk_idle_at: Counter[str] = Counter()  # node -> completion time of its last write
-        self._timers: dict[str, tuple[float, float]] = {}  # proposer -> (start, expiry) of its retry timer, in ms
+        # The lowest-numbered proposal that a majority has accepted.
+        self.chosen: paxos.Proposal | None = None
+        # The value that was proposed under each proposal number.
+        self._proposed_values: dict[int, str] = {}
+        # The acceptors that have accepted each proposal.
+        self._accepted_by: defaultdict[paxos.Proposal, set[str]] = defaultdict(set)
+        # The number of times that each node has been killed. It is used to discard events from before a kill.
+        self._kill_counts: Counter[str] = Counter()
+        # The events that are queued at each paused node.
+        self._inboxes: defaultdict[str, list[Callable[[], None]]] = defaultdict(list)
+        # The time at which each node's last disk write completes.
+        self._disk_idle_at: Counter[str] = Counter()
+        # The start and expiry times of each proposer's retry timer, in milliseconds.
+        self._timers: dict[str, tuple[float, float]] = {}
 
     def _new_proposer(self, name: str) -> paxos.Proposer:
         # Proposal numbers must be unique: p1 uses the odd numbers, and p2 the even ones.
@@ -76,7 +86,8 @@ class PaxosStage(Stage):
         proposer = self.proposers[name]
         caption = f"proposes {proposer.value}" if proposer.value else f"wants {proposer.preferred_value}"
         state = NodeState(role="proposer", term=proposer.number, caption=caption)
-        if proposer.learned:  # the proposer knows which value was chosen
+        if proposer.learned:
+            # The proposer knows which value was chosen.
             state["caption"] = f"learned {proposer.learned}"
         elif name in self._timers and self.process_states[name] == "up":
             state["timer"] = self._timers[name]
@@ -89,7 +100,7 @@ class PaxosStage(Stage):
             self._inboxes.pop(name, None)
             self._timers.pop(name, None)
             if name in self.acceptors:
-                self.acceptors[name] = replace(self._stored_acceptors[name])  # a copy
+                self.acceptors[name] = replace(self._stored_acceptors[name])  # copies the dataclass
             else:
                 self.proposers[name] = self._new_proposer(name)
         elif action == "resume":
@@ -170,7 +181,8 @@ class PaxosStage(Stage):
         if self._stored_acceptors[acceptor].promised > self.acceptors[acceptor].promised:
             raise InvariantViolation("R11", f"{acceptor} has forgotten a promise")
         reply = self.acceptors[acceptor].answer(request)
-        state = replace(self.acceptors[acceptor])  # a copy, to be written to disk
+        # Copy the acceptor's state, so that the copy can be written to disk.
+        state = replace(self.acceptors[acceptor])
 
         def on_written() -> None:
             self._stored_acceptors[acceptor] = state

@@ -26,9 +26,10 @@ class _ScriptRunner:
         self._stage = stage
         self._script: Script | None = script
         self._can_resume: Callable[[], object] = lambda: True
-        # During the script, the nodes' timers stand still, and no simulated client writes on its own.
+        # While the script runs, the nodes' timers are stopped, and the simulated clients send no automatic writes.
         stage.scripted = True
-        stage.conditions_changed()  # makes `scripted` take effect
+        # This call makes the change of `scripted` take effect.
+        stage.conditions_changed()
 
     def advance(self, until_ms: float) -> None:
         """Simulate up to this time. Between events, resume the script and record the nodes' states for the replay."""
@@ -91,13 +92,15 @@ def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), l
         runner.advance(min(max(length_ms, lesson.length_ms), LENGTH_MS_MAX))
     except InvariantViolation as error:
         violation = str(error)
-        stage.narrate(f"A check has failed: {violation}", major=True)  # `major` marks an important event
+        # With `major`, the web page highlights the line.
+        stage.narrate(f"A check has failed: {violation}", major=True)
     return {
         **stage.recording,
         "title": lesson.title,
         "end": stage.now_ms,
         "algorithm": "paxos" if isinstance(stage, PaxosStage) else "raft",
-        "actions": ACTIONS,  # the names of the actions that the user can choose from
+        # The names of the actions that the user can choose from.
+        "actions": ACTIONS,
         "checks": stage.check_descriptions,
         "violation": violation,
     }

@@ -26,10 +26,12 @@ from raftkv.sim.history import OperationKind, Outcome, SimOperation
 from raftkv.sim.node import NodeOptions, SimNode
 from raftkv.sim.playground.stage import FAST_CLOCK_RATE, SLOW_WRITE_MS, UNITS_PER_MS, WRITE_MS, Stage
 
-DISPLAYED_ENTRIES = 16  # how many of a node's latest entries are displayed
+# The number of a node's latest entries that the web page displays.
+DISPLAYED_ENTRIES = 16
 WRITE_EVERY_MS = 250
 WRITE_DEADLINE_TICKS = 60
-TICK_MS = UNITS_PER_TICK / UNITS_PER_MS  # a *unit* is the scheduler's unit of time
+# The length of a tick in milliseconds.
+TICK_MS = UNITS_PER_TICK / UNITS_PER_MS
 
 RAFTKV_CONFIG = RaftConfig(election_ticks=15)
 """The settings of a real node, but with a shorter election timeout so that the viewer waits less."""
@@ -47,7 +49,7 @@ class RaftStage(Stage):
     `logs` gives each node's initial log as a list of terms.
     """
 
-    # The checked invariants, in words for the viewer.
+    # Descriptions of the checked invariants, which the web page displays.
     check_descriptions = (
         "At most one leader in a term",
         "A leader has every committed entry",
@@ -62,13 +64,15 @@ class RaftStage(Stage):
         self.cluster = _StageCluster(seed, _config(len(logs), raft_config), self)
         self.nodes = {_node_name(node.id): node for node in self.cluster.nodes.values()}
         super().__init__(seed, list(self.nodes), self.cluster.scheduler)
-        self._timers: dict[str, tuple[float, float]] = {}  # node name -> last result of `_election_timer`
+        # The last result of `_election_timer`, by node name.
+        self._timers: dict[str, tuple[float, float]] = {}
         for node, terms in zip(self.nodes.values(), logs, strict=True):
             # `store` is the id of the node's disk. Remove the id. Otherwise the leader would record it in an extra
             # entry, and the logs would not match the Raft paper's figures.
             node.store = UNKNOWN_STORE
             entries = [Entry(index, entry_term, EntryKind.NORMAL, b"") for index, entry_term in enumerate(terms, 1)]
-            for log in (node.disk.visible, node.disk.durable):  # the log as readers see it, and its synced part
+            # `visible` is the log as readers see it, and `durable` is its synced part.
+            for log in (node.disk.visible, node.disk.durable):
                 log.append(HardState(term, vote=0, commit=commit), entries)
         self.cluster.start()
         self._write_periodically()
@@ -104,7 +108,8 @@ class RaftStage(Stage):
         """Return the start and expiry time of a node's election timer, in milliseconds."""
         raft = self.raft(name)
         tick_ms = TICK_MS / self.nodes[name].clock.rate
-        # A node that has a leader uses the timeout that it has learned from past heartbeats, if there is one yet.
+        # A node that has a leader uses the election timeout that it has learned from past heartbeats, if it has already
+        # learned a timeout.
         timeout = (raft.leader and raft.learned_timeout.ticks) or raft.election_timeout
         start_ms = self.now_ms - raft.election_elapsed * tick_ms
         expiry_ms = start_ms + timeout * tick_ms
@@ -117,7 +122,8 @@ class RaftStage(Stage):
     def act_on_node(self, action: str, name: str) -> None:
         node = self.nodes[name]
         match action:
-            case "kill":  # avoid `crash_node`, which would schedule an automatic restart
+            case "kill":
+                # Avoid `crash_node`, which would schedule an automatic restart.
                 node.crash()
                 self.cluster.network.node_down(node.id)
             case "restart":
@@ -133,7 +139,8 @@ class RaftStage(Stage):
 
     def conditions_changed(self) -> None:
         """Update the links, disks and clocks after the faults, `process_states` or `scripted` have changed."""
-        cut_links = self.links_with("partition", "cut")  # the fault "cut" drops messages in one direction only
+        # Unlike "partition", the fault "cut" drops messages in one direction only.
+        cut_links = self.links_with("partition", "cut")
         self.cluster.network.set_cut((self.nodes[sender].id, self.nodes[receiver].id) for sender, receiver in cut_links)
         for name, node in self.nodes.items():
             node.disk.delay_ticks = (SLOW_WRITE_MS if self.has_fault("slow-disk", name) else WRITE_MS) / TICK_MS
@@ -169,18 +176,22 @@ def _config(nodes: int, raft_config: RaftConfig) -> SimConfig:
         compact_entries=1 << 30,
         keep_entries=0,
         read_retry_ticks=20,
-        batch_commands_min=1,  # each write is an entry of its own,
-        unapplied_bytes_max=0,  # and is applied as soon as it is committed
+        # With `batch_commands_min=1`, writes are not held back to be batched.
+        batch_commands_min=1,
+        # With `unapplied_bytes_max=0`, each entry is applied as soon as it is committed.
+        unapplied_bytes_max=0,
     )
     return SimConfig(
         nodes,
         options,
-        spares=0,  # no extra nodes that could join later
+        # There are no spare nodes that could join later.
+        spares=0,
         # A refused connection never counts as proof that the leader is dead.
         faults=FaultMix(crash_detection_chance=0.0),
         call_interval_ticks=1.0,
         keys=1,
-        has_founders=False,  # skip the bootstrap entry that records each voter's disk
+        # Without founders, the log has no bootstrap entry that registers each voter's disk.
+        has_founders=False,
     )
 
 
@@ -228,5 +239,6 @@ class _StageCluster(SimCluster):
             leader=_node_name(event.leader),
             peer=_node_name(event.peer),
         )
-        if text := describe_event(node_event):  # empty for events that the page does not show
+        # `describe_event` returns "" for the events that the page does not show.
+        if text := describe_event(node_event):
             self._stage.narrate(text, name, major=event.kind == "became_leader" and not self._stage.scripted)

@@ -19,14 +19,20 @@ from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 
 UNITS_PER_MS = UNITS_PER_TICK // 10
 """Scheduler units in a millisecond."""
-LATENCY_RANGE_MS = (12, 15)  # minimum and maximum message latency
-DELAY_MS = 100  # extra latency under the "delay" fault
-DROP_FRACTION = 0.3  # fraction of messages lost under the "drop" fault
-WRITE_MS = 1  # duration of a write
-SLOW_WRITE_MS = 100  # under the "slow-disk" fault
-FAST_CLOCK_RATE = 4.0  # clock rate under the "clock" fault
+# The minimum and maximum latency of a message.
+LATENCY_RANGE_MS = (12, 15)
+# The extra latency under the "delay" fault.
+DELAY_MS = 100
+# The fraction of messages that are lost under the "drop" fault.
+DROP_FRACTION = 0.3
+# The normal duration of a disk write.
+WRITE_MS = 1
+# The duration of a disk write under the "slow-disk" fault.
+SLOW_WRITE_MS = 100
+# The rate of a node's clock under the "clock" fault.
+FAST_CLOCK_RATE = 4.0
 
-# kind of fault -> template of the *narration*, the text that tells the viewer what is happening
+# For each kind of fault, the template of the *narration*, the text that tells the viewer what is happening.
 FAULTS = {
     "partition": "{nodes} and the others cannot reach each other",
     "cut": "Messages from {first} to {last} are lost",
@@ -41,8 +47,10 @@ _NODE_ACTIONS = {
     "restart": (("down",), "up", "{} restarts from the data on its disk"),
     "pause": (("up",), "paused", "{} is paused"),
     "resume": (("paused",), "up", "{} resumes"),
-    "campaign": (("up",), "up", ""),  # the node starts an election
-    "write": (("up",), "up", ""),  # a client sends a write to the node
+    # "campaign" makes the node start an election.
+    "campaign": (("up",), "up", ""),
+    # "write" makes a client send a write to the node.
+    "write": (("up",), "up", ""),
 }
 ACTIONS = (*_NODE_ACTIONS, *FAULTS, "heal")
 
@@ -50,19 +58,22 @@ ACTIONS = (*_NODE_ACTIONS, *FAULTS, "heal")
 class Stage(abc.ABC):
     """One simulation run. A subclass provides the nodes, and raises `InvariantViolation` when a check fails."""
 
-    check_descriptions: tuple[str, ...]  # the invariants in words, such as "At most one leader in a term"
+    # Descriptions of the checked invariants, such as "At most one leader in a term".
+    check_descriptions: tuple[str, ...]
 
     def __init__(self, seed: int, names: Sequence[str], scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.random = Random(f"{seed}/stage")
-        self.process_states = dict.fromkeys(names, "up")  # node name -> "up", "paused" or "down"
+        # Maps each node's name to "up", "paused" or "down".
+        self.process_states = dict.fromkeys(names, "up")
         self.faults: list[RecordedFault] = []
         self.recording = Recording(title="", start=0, end=0, states=[], faults=[], flights=[], steps=[])
         self.scripted = False
         """Whether a script controls campaigns and writes. If so, timers and automatic clients are suspended."""
         self.should_drop: Callable[[str, str, object], bool] | None = None
         """A script's message filter. It takes (sender, receiver, message) and returns True to drop the message."""
-        self._recorded_states: dict[str, NodeState] = {}  # node name -> its last recorded state
+        # The last recorded state of each node, by name.
+        self._recorded_states: dict[str, NodeState] = {}
         # (sender, receiver) -> the arrival time of the last message. Each link delivers its messages in order.
         self._last_arrival: dict[tuple[str, str], int] = {}
 
@@ -123,7 +134,7 @@ class Stage(abc.ABC):
         self._last_arrival[link] = arrival
         is_lost = link in self.links_with("drop") and self.random.random() < DROP_FRACTION
         is_lost = is_lost or (self.should_drop is not None and self.should_drop(sender, receiver, message))
-        # A `Flight` is the recording of one message.
+        # A `Flight` records one message, so that the web page can draw it.
         flight = Flight(
             sender=sender, receiver=receiver, kind=kind, sent=self.now_ms, arrived=arrival / UNITS_PER_MS, text=text
         )
