@@ -45,7 +45,8 @@ class PageAccess:
             return ""
         credential = headers.get("authorization", "").removeprefix("Bearer ").encode()
         if path == "/api/hello" and secrets.compare_digest(credential, self.ticket.encode()):
-            self.ticket = secrets.token_urlsafe(18)  # makes the used ticket invalid
+            # Replace the ticket, so that the used ticket becomes invalid.
+            self.ticket = secrets.token_urlsafe(18)
         elif not secrets.compare_digest(credential, self.token.encode()):
             return "Open the whole address that the command printed. It ends with this page's token."
         if method == "POST" and not is_loopback(client_ip):

@@ -24,9 +24,12 @@ class _Call(NamedTuple):
 class _RequestStats(NamedTuple):
     """The request statistics from one activity report of a node."""
 
-    at: float  # the time of the report
-    failure_count: int  # writes that timed out, or whose outcome is unknown
-    slowest_bounds: tuple[float, float]  # (low, high) of the slowest request's histogram bucket, in seconds
+    # The time of the report.
+    at: float
+    # The number of writes that timed out, or whose outcome is unknown.
+    failure_count: int
+    # The (low, high) bounds of the histogram bucket that holds the slowest request, in seconds.
+    slowest_bounds: tuple[float, float]
 
 
 class CallStatistics:
@@ -48,7 +51,10 @@ class CallStatistics:
             self._request_stats.append(_RequestStats(at, report.failed, max(bounds, default=(0.0, 0.0))))
 
     def had_load(self, since: float, until: float) -> bool:
-        """Return whether a call of the test load was under way between these times, and another one after them."""
+        """Return whether the dashboard's test load was running between `since` and `until`, and also afterwards.
+
+        This requires a call that overlaps that period, and a call that ended after `until`.
+        """
         return any(call.ended_at >= since and call.started_at <= until for call in self._calls) and (
             self._calls[-1].ended_at > until
         )

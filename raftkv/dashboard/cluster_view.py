@@ -23,17 +23,27 @@ from raftkv.dashboard.recording import MESSAGE_KINDS, NodeState, RecordedFault, 
 EVENTS_MAX = 2000
 EVENTS_SHOWN = 40
 STORIES_MAX = 20
-HISTORY_S = 600  # how long rates and latencies are kept
+# The history of request rates and latencies covers this many seconds.
+HISTORY_S = 600
 LINK_ACTIVE_S = 0.7
-"""A link is shown as active if a message has arrived over it within this time, or within the election timeout."""
+"""The page shows a link as active if a message has arrived over it within this time.
+
+If the receiver's election timeout is longer, that timeout is used instead.
+"""
 RECENT_ELECTION_S = 3.0
-"""The nodes' reports of one election are at most this far apart."""
+"""Events that different nodes report about the same election are assumed to be at most this far apart."""
 STORY_REBUILD_S = 12.0
-"""A story keeps being rebuilt for this long, because reports and the outcomes of stalled client calls arrive late."""
+"""After an election is detected, the recording of the failover (its *story*) is rebuilt repeatedly for this long.
+
+The reason is that the nodes' reports and the outcomes of stalled client calls arrive late.
+"""
 _STOPPED_STATES = ("down", "paused")
 _REPEATED_KINDS = frozenset({"pre_campaign", "pre_vote_won", "vote_refused", "leader_doubted", "stepped_down"})
-"""A node without a majority repeats these events indefinitely. Only the first and the latest of each are kept.
-"leader_doubted" means that another node suspects that the leader has failed."""
+"""The kinds of events that a node without a majority repeats indefinitely.
+
+Of such repeats, only the first and the latest are kept. "leader_doubted" means that another node suspects that the
+leader has failed.
+"""
 
 
 class ClusterView:
@@ -41,25 +51,36 @@ class ClusterView:
 
     def __init__(self) -> None:
         self.members: dict[int, Member] = {}
-        self.process_states: dict[str, str] = {}  # "up", "down" or "paused" by node name; only for a local cluster
-        self.faults: list[RecordedFault] = []  # the injected faults that are active
-        self.call_statistics = CallStatistics()  # the latencies and errors that clients experienced
+        # The state of each node's process by name: "up", "down" or "paused". It is known only for a local cluster.
+        self.process_states: dict[str, str] = {}
+        # The injected faults that are currently active.
+        self.faults: list[RecordedFault] = []
+        # The latencies and errors that clients have experienced.
+        self.call_statistics = CallStatistics()
         self.stories: dict[int, failover.Story] = {}  # by term
-        self.feeds: dict[int, NodeFeed] = {}  # by member id; a feed holds the latest report of one node
+        # The feeds by member id. A feed holds the latest report of one node.
+        self.feeds: dict[int, NodeFeed] = {}
         self._events: list[NodeEvent] = []  # sorted by time
-        self._last_event_numbers: dict[int, int] = {}  # by incarnation, which identifies one run of a node
-        self._elections: dict[int, NodeEvent] = {}  # by term: the first event that names its leader
-        self._shown_events: list[RecordedStep] | None = None  # a cache; None after a new event
-        # Stories that are still being rebuilt: term -> the time at which the election was detected
+        # The number of the last event that was received, by incarnation. An incarnation identifies one run of a node.
+        self._last_event_numbers: dict[int, int] = {}
+        # For each term, the first event that names the term's leader.
+        self._elections: dict[int, NodeEvent] = {}
+        # The cached result of `_latest_steps`, or None after a new event.
+        self._shown_events: list[RecordedStep] | None = None
+        # The failover recordings (*stories*) that are still being rebuilt. Maps the term of each election to the time
+        # at which the election was detected.
         self._unfinished_stories: dict[int, float] = {}
         self._node_history = NodeHistory()
         self._last_message_at: dict[tuple[int, int], float] = {}  # by sender and receiver
-        self._messages: Counter[tuple[str, str, str]] = Counter()  # by sender, receiver and kind; reset by `frame`
+        # The number of messages by sender, receiver and kind. `frame` resets the counts.
+        self._messages: Counter[tuple[str, str, str]] = Counter()
         self._writes = RateMeter()
         self._reads = RateMeter()
-        # For each second: its start, and then the rate, median and p99 of writes and of reads. None means unknown.
+        # One tuple for each second: the second's start time, the rate, median latency and p99 latency of writes, and
+        # the same three values for reads. None means unknown.
         self._history: list[tuple[float | None, ...]] = []
-        self._second = int(dashboard_time())  # the first second that is not in `_history`
+        # The first second, as a Unix time, that has not been added to `_history` yet.
+        self._second = int(dashboard_time())
 
     def name_of(self, member: int) -> str:
         """Return the name of a member, or its id in hex if it has no name. Return "" for the id 0."""
@@ -73,7 +94,8 @@ class ClusterView:
         if member not in self.members:
             return
         if (current_feed := self.feeds.get(member, feed)) is not feed and current_feed.is_responding:
-            return  # two addresses lead to this node
+            # Two addresses lead to this node, and the feed of the other address is still working.
+            return
         self.feeds[member] = feed
         name = self.name_of(member)
         if feed.error:
@@ -86,7 +108,8 @@ class ClusterView:
                 self.add_event(NodeEvent(at, name, "last_write", header.raft_term, revision=header.revision))
             return
         for event in report.events:
-            if event.number > self._last_event_numbers.get(report.incarnation, 0):  # a new stream repeats old events
+            # A new stream repeats old events, which are skipped here.
+            if event.number > self._last_event_numbers.get(report.incarnation, 0):
                 self._last_event_numbers[report.incarnation] = event.number
                 at = feed.to_dashboard_time(event.at)
                 leader = self.name_of(event.leader)
@@ -94,7 +117,8 @@ class ClusterView:
                 self.add_event(NodeEvent(at, name, event.kind, event.term, leader, peer, event.detail, event.revision))
         for received in report.received:
             self._last_message_at[received.sender, member] = feed.reported_at
-            if kind := MESSAGE_KINDS.get(received.kind):  # the page's name for this kind of Raft message
+            # `MESSAGE_KINDS` gives the page's name for each kind of Raft message that the page draws.
+            if kind := MESSAGE_KINDS.get(received.kind):
                 self._messages[self.name_of(received.sender), name, kind] += received.count
         self._writes.add(feed.reported_at, report.writes)
         self._reads.add(feed.reported_at, report.reads)
@@ -156,8 +180,8 @@ class ClusterView:
             ],
             "messages": {"at": at, "counts": [(*route, count) for route, count in messages.items()]},
             "rates": {"writes": writes, "reads": reads},
-            # Whether any node measures its rates. A node that cannot stream reports does not: only its status is
-            # polled. Its reports have incarnation 0.
+            # "measured" says whether any node measures its request rates. A node that cannot stream reports measures no
+            # rates. The dashboard polls only the status of such a node, and builds reports with incarnation 0 from it.
             "measured": any(feed.report.incarnation for feed in self.feeds.values()),
             "history": self._history,
             "events": self._shown_events,
@@ -211,18 +235,22 @@ class ClusterView:
                 term=report.header.raft_term,
                 commit=report.commit,
                 applied=report.applied,
-                notes=list(report.not_serving) if state["process"] == "up" else [],  # why the node does not serve
+                # The notes say why the node does not serve requests.
+                notes=list(report.not_serving) if state["process"] == "up" else [],
             )
             if report.incarnation:
                 state |= NodeState(last=report.last_index, log=list(report.log_terms))
-            else:  # a status does not describe the log
+            else:
+                # This report was built from a polled status, which does not describe the log. So compute the lag from
+                # the commit indexes.
                 state["lag"] = max(0, self.commit_index - report.commit)
         return state
 
     def _leader(self) -> tuple[int, dict[str, Any] | None]:
         """Return the id and description of the newest leader that a running node reports, or (0, None).
 
-        That leader may be unreachable for the dashboard, but it is not known to have stopped or stepped down.
+        The dashboard may be unable to reach the returned leader. But a leader that is known to have stopped or stepped
+        down is not returned.
         """
         feeds = [feed for feed in self._responding_feeds() if feed.report.leader]
         if not feeds:
@@ -236,31 +264,36 @@ class ClusterView:
         if (own := self.feeds.get(leader)) and own.report.header.raft_term >= term:
             if (own.report.header.raft_term, own.report.leader) == (term, leader):
                 since = own.to_dashboard_time(own.report.leader_since) if own.report.leader_since else None
-            elif own.report.role == "follower":  # a candidate's report of its victory may still be on its way
+            elif own.report.role == "follower":
+                # The reported leader is now a follower. A candidate would not be ruled out here, because the report of
+                # its victory may still be on its way.
                 return 0, None
         return leader, {"name": self.name_of(leader), "term": term, "since": since}
 
     def _hears(self, receiver: int, sender: int) -> bool | None:
-        """Return whether a message has arrived lately, or None if that is unknown."""
+        """Return whether `receiver` has recently received a message from `sender`, or None if that is unknown."""
         feed = self.feeds.get(receiver)
         if feed is None or self._process_state(receiver) != "up" or not feed.report.incarnation:
             return None
         since = feed.reported_at - max(LINK_ACTIVE_S, feed.facts.election_ms / 1000)
-        if sender not in feed.report.connected:  # the peers with an open stream to the receiver
+        # `connected` lists the peers that have an open stream to the receiver.
+        if sender not in feed.report.connected:
             return False
         if self._last_message_at.get((sender, receiver), 0) > since:
             return True
         return False if feed.following_since < since else None
 
     def _is_in_contact(self, member: int, leader: int) -> bool | None:
-        """Return whether a node and the leader hear each other, or None if that is unknown."""
+        """Return whether `member` and the leader receive each other's messages, or None if that is unknown."""
         process = self._process_state(member)
         if not leader or process in _STOPPED_STATES:
             return False
         if member == leader:
             return True
         if process != "up":
-            return self._hears(leader, member)  # the leader gets replies only if its messages arrive
+            # The member does not report to the dashboard, so rely on the leader's report. If the leader receives the
+            # member's replies, the leader's own messages must be arriving too.
+            return self._hears(leader, member)
         return self.feeds[member].report.leader == leader and self._hears(leader, member) is not False
 
     def _link(self, sender: int, receiver: int, leader: int) -> tuple[str, str, str]:
@@ -301,7 +334,8 @@ class ClusterView:
             sightings = self._node_history.by_name()
             had_load = self.call_statistics.had_load
             if story := failover.build_story(term, self._events, sightings, self.faults, had_load):
-                elected_at = story["began"] + story["elected"] / 1000  # `elected` is in milliseconds since `began`
+                # `elected` is in milliseconds since `began`.
+                elected_at = story["began"] + story["elected"] / 1000
                 # Describe in words what clients experienced during the failover and shortly after it.
                 story["callers"] = self.call_statistics.describe_calls(story["began"], elected_at + LINK_ACTIVE_S)
                 self.stories[term] = story

@@ -11,8 +11,10 @@ MAJOR_KINDS = frozenset({"fault", "became_leader", "quorum_lost", "last_write", 
 
 # The sentence for each kind of event. The placeholders are fields of `NodeEvent`.
 _SENTENCES = {
-    "fault": "{detail}",  # a fault was injected into a local cluster, as in "n1 is killed"
-    "repair": "{detail}",  # such a fault was undone, as in "n1 is restarted"
+    # "fault" means that a fault was injected into a local cluster. The detail is a sentence like "n1 is killed".
+    "fault": "{detail}",
+    # "repair" means that an injected fault was undone. The detail is a sentence like "n1 is restarted".
+    "repair": "{detail}",
     "unreachable": "{node} no longer answers this page",
     "last_heard": "{node} hears from {peer} for the last time",
     "leader_gone": "{node} notices that {peer} is gone: its port refuses connections",
@@ -30,7 +32,8 @@ _SENTENCES = {
     "transfer_aborted": "{node} gives up handing leadership to {peer}",
     "snapshot_needed": "{peer} is so far behind that {node} sends it a snapshot",
     "snapshot_accepted": "{node} has received a snapshot",
-    "store_lost": "{peer} has lost entries, so its votes no longer count",  # from nodes of older versions
+    # Only nodes of older raftkv versions report "store_lost".
+    "store_lost": "{peer} has lost entries, so its votes no longer count",
     "commit_conflict": "{node} and {peer} disagree about a committed entry",
     "last_write": "Last write under the old leader: {revision}",
     "first_write": "First write under the new leader: {revision}",
@@ -41,22 +44,32 @@ _SENTENCES = {
 class NodeEvent:
     """An event that a node reported or the dashboard observed. Nodes are identified by name."""
 
-    at: float  # seconds since 1970, on the dashboard's clock
+    at: float
+    """The time of the event in seconds since 1970, on the dashboard's clock."""
     node: str
     kind: str
     term: int = 0
-    leader: str = ""  # the leader according to `node`
-    peer: str = ""  # the other node involved, if any
-    detail: str = ""  # free text; for "fault" and "repair", the whole sentence
-    revision: int = 0  # for "last_write" and "first_write", the revision of that write, which `detail` may qualify
-    fault: RecordedFault | None = None  # for "fault" and "repair", unless they concern a process
+    leader: str = ""
+    """The leader according to `node`."""
+    peer: str = ""
+    """The other node that is involved, if any."""
+    detail: str = ""
+    """Free text. For "fault" and "repair" events, this is the whole sentence that the page shows."""
+    revision: int = 0
+    """For "last_write" and "first_write" events, the revision of the write.
+
+    If only a bound of the revision is known, `detail` is "at least" or "at most".
+    """
+    fault: RecordedFault | None = None
+    """For "fault" and "repair" events, the injected fault. It is None for an action on a process, such as a kill."""
 
 
 def describe_event(event: NodeEvent) -> str:
     """Return the sentence for an event, or "" if the page does not show such events."""
     if event.kind == "leader_changed" and event.leader not in ("", event.node):
         return f"{event.node} follows {event.leader}"
-    revision = " ".join(filter(None, (event.detail, f"revision {event.revision}")))  # such as "at most revision 7"
+    # This yields a text such as "revision 7" or "at most revision 7".
+    revision = " ".join(filter(None, (event.detail, f"revision {event.revision}")))
     return _SENTENCES.get(event.kind, "").format(
         node=event.node, peer=event.peer, term=event.term, detail=event.detail, revision=revision
     )

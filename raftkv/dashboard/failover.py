@@ -16,13 +16,14 @@ previous leader in "leader_changed".
     fault            a fault was injected
     last_heard       the last message that a node received from the old leader
     last_write       the last write that a node applied under the old leader
-    inherited_write  a node applied writes of the old leader that the new leader has committed
-    first_write      the first write that the new leader appended, when a node applied it
+    inherited_write  a node applied writes that the old leader had appended and the new leader has committed
+    first_write      a node applied the first write that the new leader has appended
 
 The *cause* of a failover is a "fault", "unreachable" or "last_heard" event that precedes the loss of the old leader.
-The story starts with its cause, or else when the first node noticed.
+The story starts with its cause. If the cause is unknown, the story starts when the first node noticed the loss.
 
-Timestamps from other machines are late by their reports' shortest transit time, and are unaffected by clock offsets.
+Timestamps from another machine are too late by the shortest transit time of that machine's reports. An offset between
+the machines' clocks does not affect them.
 """
 
 from __future__ import annotations
@@ -41,21 +42,30 @@ CAUSE_WINDOW_S = 3.0
 AFTERMATH_S = 2.0
 """The story ends at most this long after the election."""
 LAST_WRITE_AGE_S = 1.0
-"""An older write has nothing to do with the failover."""
+"""A write that precedes the start of a failover by more than this time is left out of the failover's story."""
 IDLE_S = 0.1
-"""If a working leader gets no write for this long, nobody may have tried to write. Such time is no outage."""
+"""If a working leader gets no write for longer than this, the clients may simply have been idle.
+
+Such a period is not counted as an outage.
+"""
 
 
 class Story(Recording):
     """A failover. Time 0 is the time of the cause. If the cause is unknown, time 0 is the first node's reaction."""
 
     term: int
-    began: float  # time 0, in seconds since 1970
-    elected: float  # milliseconds from time 0 until there was a new leader
-    gap: float | None  # milliseconds for which writes were interrupted; None unless clients were writing all along
-    resumed: float | None  # milliseconds from time 0 until the end of `gap`
-    summary: list[RecordedStep]  # the decisive steps
-    callers: list[str]  # sentences about the errors and latency that clients experienced
+    began: float
+    """Time 0 of the story, in seconds since 1970."""
+    elected: float
+    """The milliseconds from time 0 until there was a new leader."""
+    gap: float | None
+    """The milliseconds for which writes were interrupted, or None unless clients were writing the whole time."""
+    resumed: float | None
+    """The milliseconds from the start of the failover until writes resumed, or None if `gap` is None."""
+    summary: list[RecordedStep]
+    """The most important steps."""
+    callers: list[str]
+    """Sentences about the errors and latency that clients experienced."""
 
 
 def find_elections(events: Iterable[NodeEvent]) -> dict[int, NodeEvent]:
@@ -74,13 +84,15 @@ def build_story(
     faults: list[RecordedFault],
     had_load: Callable[[float, float], bool] = lambda since, until: False,
 ) -> Story | None:
-    """Return the story of the election in `term`, or None if no earlier leader is known.
+    """Return the recording (*story*) of the failover that elected the leader of `term`.
+
+    Return None if no leader of an earlier term is known.
 
     Args:
         events: the events of all nodes, sorted by time.
         sightings: the states in which the dashboard has seen each node, by name.
         faults: the faults that are active now.
-        had_load: whether the dashboard's test load made calls between two times.
+        had_load: returns whether the dashboard's test load made calls between two given times.
     """
     elections_by_term = find_elections(events)
     earlier_terms = [other_term for other_term in elections_by_term if other_term < term]
@@ -111,7 +123,8 @@ def build_story(
         [event for event in events if event.kind == "first_write" and event.term == term and event.at < end], last_write
     )
     if last_write and first_write and first_write.revision > last_write.revision + 1:
-        last_write = replace(last_write, detail="at least")  # the old leader may have acknowledged more
+        # There are revisions between the two writes, and the old leader may have acknowledged some of them.
+        last_write = replace(last_write, detail="at least")
     writes = [event for event in (last_write, first_write) if event and event.at > began - LAST_WRITE_AGE_S]
     interruption = _interruption(events, writes[0], writes[1], began, new_election, had_load) if writes[1:] else None
     election_events = _select_events(
@@ -121,7 +134,8 @@ def build_story(
     story_events = [replace(event, at=round((event.at - began) * 1000, 3)) for event in story_events]
     if not story_events:
         return None
-    start = min(story_events[0].at, 0) - 1  # 1 ms early, so that the initial states precede all events
+    # Start 1 ms early, so that the nodes' initial states precede all events.
+    start = min(story_events[0].at, 0) - 1
     scenes = Scenes(events, began, start, story_events[-1].at)
     return Story(
         title=f"{new_election.leader} leads again"
@@ -132,7 +146,8 @@ def build_story(
         elected=round((new_election.at - began) * 1000, 3),
         gap=round((interruption[1] - interruption[0]) * 1000, 3) if interruption else None,
         resumed=round((interruption[1] - began) * 1000, 3) if interruption else None,
-        callers=[],  # filled in later, by `cluster_view`
+        # `ClusterView` fills in `callers` later.
+        callers=[],
         start=start,
         end=story_events[-1].at,
         states=scenes.states(sightings, old_election),
@@ -152,7 +167,7 @@ def _electors(events: Sequence[NodeEvent], election: NodeEvent) -> set[str]:
 def _cause(
     events: Sequence[NodeEvent], noticed_at: float, old_election: NodeEvent, new_election: NodeEvent
 ) -> list[NodeEvent]:
-    """Return the event that best explains the loss of the old leader, or an empty list."""
+    """Return a list with the one event that best explains the loss of the old leader, or an empty list."""
     old_leader = old_election.leader
     electors = _electors(events, new_election)
     reactions = {event.kind for event in events if event.term == old_election.term and event.at >= noticed_at}
@@ -175,8 +190,12 @@ def _cause(
 
 
 def _first_write(reports: Sequence[NodeEvent], last_write: NodeEvent | None) -> NodeEvent | None:
-    """Combine the nodes' reports of the first write: the time of the earliest, and the revision of the most exact."""
-    # Older nodes also report a write that the new leader has only inherited.
+    """Merge the nodes' "first_write" events into one event, or return None if there is no such event.
+
+    The result has the time of the earliest event, and the revision of the event that knows the revision most exactly.
+    """
+    # Nodes of older raftkv versions also report "first_write" for a write that the old leader appended. Ignore the
+    # events whose revision is not newer than the old leader's last write.
     reports = [event for event in reports if last_write is None or event.revision > last_write.revision]
     if not reports:
         return None
@@ -192,12 +211,17 @@ def _interruption(
     election: NodeEvent,
     had_load: Callable[[float, float], bool],
 ) -> tuple[float, float] | None:
-    """Return from when until when no write completed, or None if that time may include idleness."""
+    """Return the start and end of the period in which the failover kept writes from completing.
+
+    Return None if the clients may simply have been idle for part of that period.
+    """
     if first_write.at - election.at > IDLE_S and not had_load(began - LAST_WRITE_AGE_S, election.at):
         return None
     since = last_write.at
     until = first_write.at
-    if last_write.detail:  # some writes in between were completed by one of the two leaders
+    if last_write.detail:
+        # Further writes completed between `last_write` and `first_write`, under either the old or the new leader.
+        # Shorten the period accordingly.
         inherited = (event.at for event in events if event.kind == "inherited_write" and event.term == election.term)
         since = max(since, began)
         until = min(until, next(inherited, election.at))
@@ -205,7 +229,7 @@ def _interruption(
 
 
 def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> float:
-    """Return the earliest time at which a node lost the old leader for good.
+    """Return the earliest time at which a node lost the old leader and did not regain it.
 
     Only the old leader, the new leader and the nodes that voted for the new leader count. Any other node may have been
     partitioned long before the failover.
@@ -218,7 +242,8 @@ def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_el
         if event.kind == "transfer_aborted" or (
             event.kind == "leader_changed" and event.leader and event.term < new_election.term
         ):
-            lost_at_by_node.pop(event.node, None)  # the node still has a leader, so the earlier loss was temporary
+            # The node still has a leader, so its earlier loss of the leader was temporary.
+            lost_at_by_node.pop(event.node, None)
         elif event.kind in ("leader_changed", "leader_gone", "transfer_started", "quorum_lost", "pre_campaign"):
             lost_at_by_node.setdefault(event.node, event.at)
     return min(lost_at_by_node.values(), default=new_election.at)
@@ -244,13 +269,14 @@ def _select_events(events: Sequence[NodeEvent], old_election: NodeEvent, new_ele
             "quorum_lost",
         }:
             continue
-        if text := describe_event(event):  # empty for events that the page does not show
+        # `describe_event` returns "" for the events that the page does not show.
+        if text := describe_event(event):
             story_events.setdefault((text, event.term), event)
     return list(story_events.values())
 
 
 def _summary(story_events: Sequence[NodeEvent], new_election: NodeEvent) -> list[RecordedStep]:
-    """Return the decisive steps. Their number does not depend on the size of the cluster."""
+    """Return the most important steps of a failover. Their number does not depend on the size of the cluster."""
     first_reaction = next(
         (event for event in story_events if event.kind in ("leader_gone", "leader_silent", "transfer_started")), None
     )
@@ -270,7 +296,8 @@ def _summary(story_events: Sequence[NodeEvent], new_election: NodeEvent) -> list
         elif (
             event is first_reaction
             or (event.kind, event.node, event.term) == ("campaign", leader, term)
-            or event.kind in {*MAJOR_KINDS, "unreachable", "last_heard"}  # the page highlights the major kinds
+            # `MAJOR_KINDS` are the kinds of events that the page highlights.
+            or event.kind in {*MAJOR_KINDS, "unreachable", "last_heard"}
         ):
             steps.append(step)
     return steps
@@ -292,7 +319,8 @@ def _flights(story_events: Sequence[NodeEvent]) -> list[Flight]:
             event.kind == "pre_vote_won"
             and (requested_at := latest_times.get((event.node, "pre_campaign"))) is not None
         ):
-            halfway = (requested_at + event.at) / 2  # voters do not record pre-votes, so only the round trip is known
+            # Voters do not record pre-votes, so only the round trip is known.
+            halfway = (requested_at + event.at) / 2
             add(event.node, event.peer, "vote", requested_at, halfway)
             add(event.peer, event.node, "vote-reply", halfway, event.at)
         elif event.kind == "vote_granted":

@@ -1,4 +1,7 @@
-"""The Jobs view's part of the HTTP API: `recipes.Jobs` as rows. Names are in hex, and times are Unix times."""
+"""The part of the HTTP API for the dashboard's Jobs view, which lists and controls the jobs of `recipes.Jobs`.
+
+Requests identify a job by its name in hex. Times are Unix times.
+"""
 
 from __future__ import annotations
 
@@ -18,24 +21,31 @@ from raftkv.recipes import Job, JobRun, Jobs
 
 JOBS_PER_PAGE = 20
 STANDBY_SHOWN = 10
-TEXT_BYTES_MAX = 2000  # the recipe has already shortened errors
+# The page shows at most this much of each text. The job recipe has already shortened the error messages.
+TEXT_BYTES_MAX = 2000
 PAUSE_MIN_S = 1.0
 PAUSE_FACTOR = 20
 """The pause between two reads of the jobs is this many times as long as a read takes."""
 
 
 class JobList:
-    """Serves the Jobs view of all open pages. `user` is the name with which `live` logs in, if any."""
+    """Serves the Jobs view of all open browser pages.
+
+    `user` is the name with which the dashboard logs in to the cluster, or "" if it does not log in.
+    """
 
     def __init__(self, live: LiveCluster, user: str) -> None:
         self._live = live
         self._user = user
-        # A `Jobs` object reuses its search of one prefix, which is costly among many keys.
+        # Keep a `Jobs` object for each recently used prefix. The object caches its search for the jobs under a prefix,
+        # which is costly if the prefix has many keys.
         self._jobs_for = functools.lru_cache(16)(lambda _prefix: Jobs(live.client))
-        self._page_events: set[asyncio.Event] = set()  # set after an action, so that its effect shows at once
+        # One event for each open Jobs view. All are set after an action on a job, so that the views show the effect of
+        # the action at once.
+        self._page_events: set[asyncio.Event] = set()
 
     def writes(self) -> dict[str, Handler]:
-        """Return the handlers of POST requests by path."""
+        """Return the handlers of the POST requests that run, pause and resume a job, by URL path."""
 
         async def act(action: Callable[[Jobs, bytes], Awaitable[Job]], fields: Fields) -> Row:
             await action(Jobs(self._live.client), hex_field(fields, "job"))
@@ -47,7 +57,11 @@ class JobList:
         return {path: functools.partial(act, action) for path, action in actions.items()}
 
     def follow(self, query: Fields) -> AsyncGenerator[Row, None]:
-        """Return the successive states of a page. With `attention=1`, it has only the jobs that need attention."""
+        """Return a generator that repeatedly yields the current state of one page of the job list.
+
+        If `query` has `attention=1`, the list has only the jobs that need attention, such as those whose last run
+        failed.
+        """
         cursor = query.get("cursor") or "0"
         if not (cursor.isdecimal() and len(cursor) <= 9):
             raise ValueError(f"cursor: {cursor!r} is not the `next` value of a page")
@@ -77,9 +91,12 @@ class JobList:
                     "count": len(jobs),
                     "troubled": len(troubled),
                     "next": str(end) if end < len(listed) else "",
-                    "readable": places,  # None unless the user may not read the prefix
+                    # If the user may not read `prefix`, this lists the keys and prefixes that the user may read.
+                    # Otherwise it is None.
+                    "readable": places,
                 }
-                # A single slow read, such as a search or one during a failover, must not freeze the page.
+                # Base the pause on the faster of the last two reads. A single slow read, such as a search for jobs or a
+                # read during a failover, must not freeze the page.
                 await wait_at_most(acted, max(PAUSE_MIN_S, PAUSE_FACTOR * min(previous_s, took_s)))
         finally:
             self._live.open_list_count -= 1
@@ -100,7 +117,7 @@ def _job_row(job: Job) -> Row:
         "paused": job.paused,
         "requested": job.requested,
         "attention": _text(job.attention or ""),
-        "runs": [_run_row(run) for run in (*reversed(job.history), job.running) if run],  # the oldest first
+        "runs": [_run_row(run) for run in (*reversed(job.history), job.running) if run],  # oldest run first
     }
 
 
@@ -113,7 +130,8 @@ def _run_row(run: JobRun) -> Row:
         "seconds": run.duration_s,
         "error": _text(run.error),
         "manual": run.manual,
-        "count": max(1, min(run.count, 2**53)),  # an overwritten record may hold a number that JSON cannot carry
+        # Limit the count, because an overwritten run record may hold a number that JSON cannot represent.
+        "count": max(1, min(run.count, 2**53)),
     }
 
 

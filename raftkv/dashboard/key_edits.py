@@ -10,11 +10,12 @@ from typing import Any
 from raftkv.client import AsyncClient, ConditionFailed, Delete, DeleteResult, Key
 from raftkv.dashboard.keys import whole_version
 
-PREFIX_TIMEOUT_S = 300.0  # deleting a million keys takes longer than the usual timeout
+# Deleting a prefix with a million keys takes longer than the client's usual timeout.
+PREFIX_TIMEOUT_S = 300.0
 
 
 async def put(client: AsyncClient, key: bytes, value: bytes, revision: int) -> dict[str, Any]:
-    """Write a key if it was last changed in `revision`, and keep its lease. Revision 0 creates the key."""
+    """Write a key if it was last changed in `revision`, and keep its lease. With revision 0, the key must not exist."""
     try:
         result = await client.put(key, value, if_revision=revision, ignore_lease=revision > 0)
     except ConditionFailed as error:
@@ -31,13 +32,13 @@ async def delete(client: AsyncClient, key: bytes, revision: int) -> dict[str, An
 
 
 async def count(client: AsyncClient, prefix: bytes) -> dict[str, Any]:
-    """Return how many keys `delete_prefix` would delete, and the revision with which to confirm that."""
+    """Return the number of keys with `prefix`, and the revision of that count, which `delete_prefix` takes."""
     result = await client.range(prefix, prefix=True, count_only=True, serializable=False)
     return {"count": result.count, "revision": result.revision}
 
 
 async def delete_prefix(client: AsyncClient, prefix: bytes, revision: int) -> dict[str, Any]:
-    """Delete all keys with a prefix, unless one of them was created after they were counted in `revision`."""
+    """Delete all keys with `prefix`, unless any of them was created after `revision`, at which `count` counted them."""
     if not prefix:
         raise ValueError("prefix: must not be empty, because the page does not delete all keys")
     has_no_new_key = Key(prefix, prefix=True).create_revision <= revision

@@ -1,6 +1,7 @@
 """Lists and searches the keys under a prefix, with a bounded amount of work for each request.
 
-The store has no folders. A *folder* is a common beginning of keys, up to the first "/" after the listed prefix.
+The key space is flat, but the key browser shows *folders*. A folder is a common prefix of keys, which ends at the first
+"/" after the prefix that is being listed.
 """
 
 from __future__ import annotations
@@ -19,25 +20,31 @@ from raftkv.dashboard.sampled_lists import FOLLOW
 
 ROWS_PER_PAGE = 50
 WORK_S = 1.0
-"""After this time, a request returns what it has found, and the key at which to continue."""
+"""After this time, a list or search request returns its results so far, and the key at which to continue."""
 SEARCHED_KEYS_MAX = 100_000
 KEYS_PER_RANGE = 10_000
-TIMEOUT_S = 10.0  # for one sample
+# The timeout for reading one batch of keys from the `Samples` service.
+TIMEOUT_S = 10.0
 
 Item = KeyValue | KeyVersion
 
 
 async def list_folder(client: AsyncClient, prefix: bytes, start: bytes, *, with_values: bool) -> dict[str, Any]:
-    """Return a page of the keys and folders under `prefix`, from the key `start` on. "next" starts the next page."""
+    """Return one page of the keys and folders under `prefix`, beginning at the key `start`.
+
+    The result's "next" field is the `start` of the next page in hex, or "" on the last page.
+    """
     deadline = time.monotonic() + WORK_S
     reader = _KeyReader(client, prefix)
-    entries: list[Item | bytes] = []  # a folder is its prefix
+    # A key is represented by an `Item`, and a folder by its prefix.
+    entries: list[Item | bytes] = []
     start = max(start, prefix)
     limit = ROWS_PER_PAGE + 1
     while True:
         items, has_more = await reader.read(start, limit)
         for item in items:
-            if item.key < start:  # it is in the folder that was just listed
+            if item.key < start:
+                # This key is inside the folder that has just been added to `entries`.
                 continue
             if len(entries) == ROWS_PER_PAGE:
                 has_more = True
@@ -48,7 +55,8 @@ async def list_folder(client: AsyncClient, prefix: bytes, start: bytes, *, with_
         is_in_folder = bool(items) and isinstance(entries[-1], bytes)
         if not has_more or (len(entries) == ROWS_PER_PAGE and items[-1].key >= start):
             break
-        # Read few keys after a folder, because the next entry is probably another one.
+        # Read only two keys after a folder, because the next entry is probably another folder, whose remaining keys
+        # would be skipped.
         limit = 2 if is_in_folder else ROWS_PER_PAGE + 1
         if time.monotonic() > deadline:
             break
@@ -57,9 +65,10 @@ async def list_folder(client: AsyncClient, prefix: bytes, start: bytes, *, with_
 
 
 async def search(client: AsyncClient, prefix: bytes, start: bytes, text: bytes, *, with_values: bool) -> dict[str, Any]:
-    """Return the keys under `prefix`, from `start` on, whose remainder contains `text` in upper or lower case.
+    """Return the keys under `prefix` that contain `text` after the prefix, ignoring case. Begin at the key `start`.
 
-    "searched" and "left" count the keys that this request has and has not looked at. "next" continues the search.
+    In the result, "searched" is the number of keys that this request has examined, and "left" is the number of keys
+    that remain. "next" is the `start` in hex with which to continue the search.
     """
     deadline = time.monotonic() + WORK_S
     wanted = _folded(text)
@@ -84,7 +93,10 @@ async def search(client: AsyncClient, prefix: bytes, start: bytes, text: bytes, 
 
 
 async def readable_places(client: AsyncClient, user: str) -> list[dict[str, Any]]:
-    """Return the prefixes and single keys that the user's roles allow reading, as far as the cluster tells."""
+    """Return the prefixes and single keys that the user's roles may read.
+
+    The result is incomplete or empty if reading the user or one of the roles fails.
+    """
     places: set[tuple[bytes, bool]] = set()
     with contextlib.suppress(RaftkvError):
         for role in (await client.auth.user(user)).roles if user else ():
@@ -95,9 +107,10 @@ async def readable_places(client: AsyncClient, user: str) -> list[dict[str, Any]
 
 
 class _KeyReader:
-    """Reads the first keys from some key on.
+    """Reads batches of the keys under a prefix, each beginning at a given key.
 
-    A range read counts all remaining keys under the prefix, whatever its limit. A sample does not, so it is preferred.
+    The reader prefers raftkv's `Samples` service to range reads, because a range read counts all remaining keys under
+    the prefix, whatever its limit.
     """
 
     def __init__(self, client: AsyncClient, prefix: bytes) -> None:
@@ -106,20 +119,26 @@ class _KeyReader:
         self._has_samples = True
 
     async def read(self, start: bytes, limit: int) -> tuple[Sequence[Item], bool]:
-        """Return about `limit` keys, and whether more follow."""
+        """Return a batch of keys that begins at `start`, and whether more keys follow.
+
+        `limit` is only a hint. The batch may be smaller or larger.
+        """
         if self._has_samples:
             request = SampleRequest(subject=SampleRequest.KEYS, prefix=self._prefix, start=start, limit=limit)
             try:
                 async with contextlib.aclosing(self._client.stream(FOLLOW, request, timeout=TIMEOUT_S)) as samples:
                     async for sample in samples:
-                        # If the values are large, a sample has only the first of its versions.
+                        # If the values are large, a sample contains only the first few of the key versions that
+                        # `version_ids` lists.
                         is_partial = len(sample.new_versions) < len(sample.version_ids)
                         return sample.new_versions, is_partial or bool(sample.next_key)
             except RaftkvError as error:
                 if error.code not in ("UNIMPLEMENTED", "TOO_MANY_REQUESTS"):
                     raise
             self._has_samples = False
-        result = await _range(self._client, self._prefix, start, 20 * ROWS_PER_PAGE)  # few reads, as each one counts
+        # Ignore `limit` and read a large batch. Each range read counts all remaining keys, so there should be few
+        # reads.
+        result = await _range(self._client, self._prefix, start, 20 * ROWS_PER_PAGE)
         return result.items, result.more
 
 
@@ -134,7 +153,8 @@ def _folded(data: bytes) -> str:
 async def _row(client: AsyncClient, entry: Item | bytes, with_value: bool) -> dict[str, Any]:
     if isinstance(entry, bytes):
         return {"id": entry.hex(), "folder": True}
-    if with_value and isinstance(entry, KeyValue):  # a range read has left the value out
+    if with_value and isinstance(entry, KeyValue):
+        # This entry comes from a keys-only range read, so its value must be read separately.
         entry = await client.get(entry.key, serializable=True) or entry
     row = {"id": entry.key.hex(), "version": entry.version, "revision": entry.mod_revision, "leased": bool(entry.lease)}
     return {**row, "value": as_text(entry.value)} if with_value else row

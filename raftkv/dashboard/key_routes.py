@@ -16,7 +16,10 @@ Handler = Callable[[Fields], Awaitable[dict[str, Any]]]
 
 
 def key_reads(live: LiveCluster, user: str) -> dict[str, Handler]:
-    """Return the handlers of GET requests by path. `user` is the name with which `live` logs in, if any."""
+    """Return the key browser's handlers of GET requests, by path.
+
+    `user` is the name with which the dashboard logs in to the cluster, or "" if it does not log in.
+    """
 
     def node() -> AsyncClient:
         return live.best_node_client() or live.client
@@ -42,7 +45,7 @@ def key_reads(live: LiveCluster, user: str) -> dict[str, Handler]:
 
 
 def key_writes(client: AsyncClient) -> dict[str, Handler]:
-    """Return the handlers of POST requests by path."""
+    """Return the key browser's handlers of the POST requests that put and delete keys, by URL path."""
     return {
         "put": lambda fields: key_edits.put(client, hex_field(fields, "key"), _value(fields), _revision(fields)),
         "delete": lambda fields: key_edits.delete(client, hex_field(fields, "key"), _revision(fields)),
@@ -51,7 +54,7 @@ def key_writes(client: AsyncClient) -> dict[str, Handler]:
 
 
 def hex_field(fields: Fields, name: str, default: str | None = None) -> bytes:
-    """Decode a field. Without a `default`, it is required."""
+    """Return the bytes that the request's field `name` holds in hex. The field is required if there is no `default`."""
     try:
         return bytes.fromhex(fields[name] if default is None else fields.get(name, default))
     except (TypeError, ValueError):

@@ -13,9 +13,12 @@ from typing import Any
 from raftkv._pb.samples_pb2 import KeyVersion
 from raftkv.client import AsyncClient, KeyValue
 
-CHANGES_SHOWN = 50  # how many recent key changes the dashboard lists
-VERSIONS_SHOWN = 20  # the most versions that a key's history shows
-PREVIEW_BYTES = 200  # how much of a key or value a row shows by default
+# The number of recent key changes that the dashboard lists.
+CHANGES_SHOWN = 50
+# The maximum number of versions that a key's history shows.
+VERSIONS_SHOWN = 20
+# The number of bytes of a key or value that a row shows by default.
+PREVIEW_BYTES = 200
 
 
 def as_text(data: bytes, limit: int = PREVIEW_BYTES) -> str:
@@ -37,7 +40,8 @@ def contender_row(item: KeyValue | KeyVersion) -> dict[str, Any]:
 def key_row(item: KeyValue | KeyVersion) -> dict[str, Any]:
     """Return the row for one version of a key, with key and value cut to `PREVIEW_BYTES`."""
     return {
-        "id": item.key.hex(),  # the exact key, since the text below may be truncated or escaped
+        # "id" is the exact key, whereas the text in "key" may be truncated or escaped.
+        "id": item.key.hex(),
         "key": as_text(item.key),
         "value": as_text(item.value),
         "bytes": len(item.value),
@@ -55,16 +59,19 @@ def whole_version(item: KeyValue | None) -> dict[str, Any]:
 
 
 async def read_version(client: AsyncClient, key: bytes, revision: int) -> dict[str, Any]:
-    """Return the key as of `revision`, or as it is now if that is 0."""
+    """Return the key's value and metadata as of `revision`, or the current ones if `revision` is 0."""
     return whole_version(await client.get(key, revision=revision, serializable=True))
 
 
 async def history(client: AsyncClient, key: bytes) -> dict[str, Any]:
-    """Return the latest versions of a key without their values, the newest first. "end" explains why the list ends.
+    """Return the latest versions of a key without their values, newest first.
 
-    Each version's "at" is a revision at which to read it. The one that wrote it may have been compacted.
+    The result's "end" field is a sentence that explains why the list ends. Each version's "at" field is a revision at
+    which that version can be read. The revision that wrote the version may be unreadable, because it may have been
+    compacted.
     """
-    # The page asks again after every change, and must work without a leader. So it does not search for deletions.
+    # `since_created` avoids the search for deletions of the key, which needs a leader. The page repeats this read after
+    # every change, and must work without a leader.
     changes = await client.history(key, limit=VERSIONS_SHOWN, since_created=True, keys_only=True, serializable=True)
     readable_at = [changes.revision, *(event.revision - 1 for event in changes)]
     versions = [{**_version_facts(event.item), "at": at} for event, at in zip(changes, readable_at, strict=False)]

@@ -1,7 +1,9 @@
-"""Works out what each lease holds and whose it is, from the names of its first keys.
+"""Determines what each lease is used for and who owns it, from the names of the first keys attached to the lease.
 
-A *holding* has a "kind" and the "name" of its lock or recipe. It may have an "owner" and, if it stands in a queue,
-"holds": whether it holds or waits. Values are read only from keys in which a lock or recipe publishes its owner.
+A *holding* describes one use of a lease. It has a "kind", and the "name" of its lock or recipe. It may have an "owner".
+If the lease's key is in a queue, "holds" is True for a holder and False for a waiter.
+
+This module reads the value of a lease's key only if a lock or recipe publishes its owner in that key.
 """
 
 from __future__ import annotations
@@ -20,10 +22,10 @@ from raftkv.dashboard.node_feed import dashboard_time
 from raftkv.recipes.coordination.job_records import JobKeys
 
 REUSE_FACTOR = 20
-"""If reads are slow, their results are reused for this many times as long as they took."""
+"""If the reads that describe the leases are slow, their results are cached for this many times the reads' duration."""
 
 _Read = tuple[Callable[[AsyncClient, bytes], Awaitable[Any]], bytes]
-"""A function that reads a fact, and the key or name to call it with."""
+"""A deferred read from the cluster: the function that performs the read, and the key or name to pass to it."""
 
 
 class _Holding(NamedTuple):
@@ -35,13 +37,14 @@ class _Holding(NamedTuple):
 
 
 class LeaseDescriber:
-    """Describes the successive states of one page of leases."""
+    """Adds to each lease on one page of the Leases view what the lease is used for. It caches reads between updates."""
 
     def __init__(self) -> None:
-        self._recent: dict[_Read, tuple[float, Any]] = {}  # until when each result is reused, and the result
+        # The cached reads. Each value is the time at which the result expires, and the result itself.
+        self._recent: dict[_Read, tuple[float, Any]] = {}
 
     async def describe(self, client: AsyncClient, leases: list[Row]) -> list[Row]:
-        """Return the leases with their "holdings"."""
+        """Return the lease rows, each with an added "holdings" list of the locks and recipes that use the lease."""
         holdings = {
             lease["id"]: [_holding(bytes.fromhex(key), lease["id"].encode()) for key in lease["keyIds"]]
             for lease in leases
@@ -79,7 +82,8 @@ def _holding(key: bytes, lease_id: bytes) -> _Holding:
         is_lock = folder and last == lease_id
         return _Holding("lock", folder, owner, queue, (_is_leader_job, folder)) if is_lock else _Holding("keys")
     match path.split(b"/"):
-        case [b"adopted", _] | [*_, b".adopted", _]:  # only counts how often a lock was handed over
+        case [b"adopted", _] | [*_, b".adopted", _]:
+            # Such a key only counts how often a lock was handed over. The empty kind hides it from the page.
             return _Holding("")
         case [b"schedule" | b"group", b"leader", _]:
             return _Holding("job", name, owner, queue)
@@ -112,7 +116,7 @@ def _holding(key: bytes, lease_id: bytes) -> _Holding:
 
 async def _attempt(client: AsyncClient, read: _Read) -> Any:
     function, key = read
-    # The key may be unreadable, or somebody may have overwritten it.
+    # The read may fail, or someone may have overwritten the key with a value that cannot be parsed.
     with contextlib.suppress(RaftkvError, ValueError, KeyError, TypeError, RecursionError):
         return await function(client.with_options(timeout=READ_TIMEOUT_S), key)
     return None
@@ -124,7 +128,10 @@ async def _read_owner(client: AsyncClient, key: bytes) -> str | None:
 
 
 async def _is_leader_job(client: AsyncClient, name: bytes) -> bool:
-    """The election of a `LeaderTask` looks like any other, but has a record next to it."""
+    """Return whether the election `name` belongs to a `LeaderTask`.
+
+    Such an election looks like any other, except that the job's record key exists beside it.
+    """
     return bool(await client.range(JobKeys(name, "leader").record, keys_only=True, serializable=True))
 
 

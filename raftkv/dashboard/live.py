@@ -23,9 +23,9 @@ from raftkv.dashboard.local_faults import LocalFaults
 from raftkv.dashboard.node_feed import NodeFeed
 
 BATCH_DELAY_S = 0.02
-"""A frame is built this long after a node's report, so that the frame also includes the other nodes' reports."""
+"""After a node's report arrives, the page's next update waits this long, to include the other nodes' reports too."""
 FRAME_INTERVAL_MAX_S = 0.15
-"""How long to wait for a report before building a frame without one."""
+"""If no node sends a report for this long, the page's next update (a *frame*) is built anyway."""
 MEMBERS_INTERVAL_S = 5.0
 """How often the member list is read. It is also read whenever a node reports a membership change."""
 MEMBERS_INTERVAL_MIN_S = 0.3
@@ -46,17 +46,21 @@ class LiveCluster:
         self.client = connect(endpoints)
         self.view = ClusterView()
         self.faults = LocalFaults(directory, self.client.endpoints, self.view)
-        self.load_rate = load_rate  # the test load's writes per second, while a page is open
-        self.open_list_count = 0  # how many of the open pages show a list of keys, jobs, locks or leases
+        # The writes per second of the test load, which runs only while a page is open.
+        self.load_rate = load_rate
+        # The number of open pages that show a list of keys, jobs, locks or leases.
+        self.open_list_count = 0
         self._connect = connect
         self.directory = directory
         self._frame: dict[str, Any] = {}
-        self._page_events: set[asyncio.Event] = set()  # one for each open page; set when there is a new frame
+        # One event for each open page. The events are set when there is a new frame.
+        self._page_events: set[asyncio.Event] = set()
         self._report_arrived = asyncio.Event()
         self._members_changed = asyncio.Event()
         self._feed_tasks: dict[str, asyncio.Task[None]] = {}  # by node address
         self._node_clients: dict[str, AsyncClient] = {}  # by node address
-        self._error_text = ""  # shown on the page
+        # The error message that the page shows, or "" if there is none.
+        self._error_text = ""
 
     async def run(self) -> None:
         """Follow the cluster until cancelled."""
@@ -69,7 +73,8 @@ class LiveCluster:
                     self.client, lambda: self.load_rate if self._page_events else 0, self.view.call_statistics
                 )
         finally:
-            # An "error" section marks the page as offline. A "problem" section only shows a message.
+            # The page shows itself as offline when it receives an "error" field. A "problem" field would only show a
+            # message.
             self._publish({"error": "The command has stopped monitoring the cluster."})
 
     async def updates(self) -> AsyncGenerator[dict[str, Any], None]:
@@ -88,7 +93,7 @@ class LiveCluster:
             self._page_events.remove(has_frame)
 
     async def is_local(self) -> bool:
-        """Return whether the endpoints lead only to the cluster that now runs in the directory."""
+        """Return whether all endpoints belong to the local cluster that is currently running in `self.directory`."""
         return await asyncio.to_thread(locality.is_local, self.directory, self.client.endpoints)
 
     def best_node_client(self) -> AsyncClient | None:
@@ -136,7 +141,8 @@ class LiveCluster:
             else:
                 self.view.members = {member.id: member for member in members}
                 self._error_text = ""
-                # At first, follow only the endpoints. `_member_addresses` needs their reports to tell who they are.
+                # In the first round, follow only the user's endpoints. `_member_addresses` needs the reports from these
+                # endpoints to know which members they belong to.
                 self._set_feeds({*self.client.endpoints, *(() if is_first_read else self._member_addresses())}, tasks)
             await asyncio.sleep(MEMBERS_INTERVAL_MIN_S)
             if not (is_first_read or self._error_text):
@@ -158,7 +164,8 @@ class LiveCluster:
             self._feed_tasks.pop(address).cancel()
             del self._node_clients[address]
         for address in addresses - self._feed_tasks.keys():
-            with contextlib.suppress(ConfigError):  # a member with an unusable address is shown as not responding
+            # A member with an unusable address gets no feed, so the page shows it as not responding.
+            with contextlib.suppress(ConfigError):
                 client = self._node_clients[address] = self._connect([address])
                 feed = NodeFeed(address)
                 feed.wants_slow_reports = self._shows_only_lists

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from raftkv.client import AsyncClient, RaftkvError
 from raftkv.dashboard.call_statistics import CallStatistics
-from raftkv.dashboard.node_feed import dashboard_time  # a monotonic clock, in seconds
+from raftkv.dashboard.node_feed import dashboard_time
 
 KEY = "raftkv-dashboard/load"
 RATES = (0, 100, 1000)
@@ -20,7 +20,10 @@ RATES = (0, 100, 1000)
 BATCH_INTERVAL_S = 0.01
 WRITES_PER_READ = 4
 BACKLOG_S = 0.2
-"""At most this many seconds' worth of calls are in flight. Also the interval for polling the rate while it is 0."""
+"""The test load keeps at most this many seconds' worth of calls in flight.
+
+This is also the interval at which `run_load` checks for a new rate while the rate is 0.
+"""
 
 
 async def run_load(client: AsyncClient, get_rate: Callable[[], int], call_statistics: CallStatistics) -> None:
@@ -59,6 +62,8 @@ async def run_load(client: AsyncClient, get_rate: Callable[[], int], call_statis
                 next_batch_at = max(next_batch_at + interval_s, dashboard_time() - BACKLOG_S)
                 await asyncio.sleep(next_batch_at - dashboard_time())
     finally:
-        if next(call_numbers) > 1:  # at least one write was attempted
-            with contextlib.suppress(RaftkvError):  # the cluster may have no majority
+        # Delete the key only if at least one write was attempted.
+        if next(call_numbers) > 1:
+            # The delete can fail, because the cluster may have no majority.
+            with contextlib.suppress(RaftkvError):
                 await client.delete(KEY, timeout=1.0)

@@ -30,7 +30,8 @@ _PROCESS_EVENTS = {
     "restart": ("repair", "{} is restarted"),
     "resume": ("repair", "{} resumes"),
 }
-_PROCESS_STATES = {"running": "up", "paused": "paused"}  # the supervisor's name for a state -> the page's name
+# Maps the supervisor's name for a process state to the page's name.
+_PROCESS_STATES = {"running": "up", "paused": "paused"}
 
 
 class LocalFaults:
@@ -44,12 +45,15 @@ class LocalFaults:
     """
 
     def __init__(self, directory: Path, endpoints: Sequence[str], view: ClusterView) -> None:
-        self.actions: tuple[str, ...] = ()  # the actions that the page may currently request
-        self.is_allowed: Callable[[], bool] = lambda: True  # while this returns False, no actions are offered
+        # The actions that the page may currently request.
+        self.actions: tuple[str, ...] = ()
+        # While this function returns False, no actions are offered.
+        self.is_allowed: Callable[[], bool] = lambda: True
         self._directory = directory
         self._endpoints = {endpoint.replace("localhost:", "127.0.0.1:") for endpoint in endpoints}
         self._view = view
-        self._announced_faults: list[RecordedFault] = []  # faults with a start event but no repair event yet
+        # The faults that have a start event, but no repair event yet.
+        self._announced_faults: list[RecordedFault] = []
 
     async def follow(self) -> None:
         """Keep the view's processes and faults up to date, including faults injected with the CLI."""
@@ -68,7 +72,9 @@ class LocalFaults:
         view.process_states = {node["name"]: _PROCESS_STATES.get(node["process"], "down") for node in overview["nodes"]}
         view.faults = overview["faults"]
         if not overview["nodes"]:
-            return  # without an overview, announce no repairs, because the faults may still be active
+            # The supervisor has given no overview of this cluster. Do not announce the known faults as healed, because
+            # they may still be active.
+            return
         for fault in overview["faults"]:
             fault["text"] = fault["text"][:1].upper() + fault["text"][1:]
             if fault not in self._announced_faults:

@@ -1,7 +1,7 @@
 """Decides whether endpoints belong to a local cluster, which the page may write to without --allow-writes.
 
-A loopback address is not enough, because it may be a tunnel to a production cluster. A tunnel can even have a local
-node's port: on ::1, or on 127.0.0.1 while the node is down.
+A loopback address is not proof enough, because it may be a tunnel to a production cluster. A tunnel can even listen on
+the same port as a local node, either on ::1, or on 127.0.0.1 while that node is down.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ TIMEOUT_S = 30.0
 
 
 def is_local(directory: Path, endpoints: Sequence[str]) -> bool:
-    """Return whether each endpoint is a node of the cluster in `directory`, and nothing else listens there."""
+    """Return whether all endpoints are nodes of the local cluster in `directory`.
+
+    The result is False if another process, such as a tunnel, listens at a node's address.
+    """
     try:
         nodes = ask_cluster(directory, "overview", timeout_s=TIMEOUT_S)["nodes"]
     except (LocalClusterError, OSError):

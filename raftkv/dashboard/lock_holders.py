@@ -1,8 +1,9 @@
-"""Works out who holds a lock and who waits, by the rules of the recipe that the lock belongs to.
+"""Determines who holds a lock and who waits, by the rules of the recipe that the lock belongs to.
 
-The nodes list *queues*: the keys `<name>/<lease id in hex>` that share a name, the oldest first. In a plain lock, the
-first one holds. Recipes follow other rules, which need a few more keys. This module reads those with ordinary requests,
-so it works with any server. `list_locks` also finds the queues itself, for `raftkv locks`.
+The nodes report *queues*. A queue consists of the keys `<name>/<lease id in hex>` with the same name, oldest first. In
+a plain lock, the owner of the first key holds the lock. Recipes follow other rules, which depend on a few more keys,
+such as a semaphore's number of permits. This module reads those keys with ordinary requests, so it works with any
+server. For `raftkv locks`, `list_locks` also finds the queues itself.
 """
 
 from __future__ import annotations
@@ -22,56 +23,67 @@ from raftkv.common.lock_keys import contender_key, has_lock_mark, named_lease
 from raftkv.dashboard.keys import as_text, contender_row
 from raftkv.dashboard.node_feed import dashboard_time
 
-LISTED = 20  # the most contenders that are listed after reading a queue again
+# The maximum number of contenders that the page lists for a read-write lock.
+LISTED = 20
 REUSE_S = 2.0
-"""An unchanged queue is looked at again after this long, because a key that is not on the page may have changed."""
+"""The cached description of a lock expires after this long, even if the lock's queue has not changed.
+
+The description also depends on keys that are not on the page, and those keys may have changed.
+"""
 READ_TIMEOUT_S = 5.0
 READS_AT_ONCE = 50
 
 Row = dict[str, Any]
-"""A queue has "id" (its name in hex), "name", "queue" (the first contenders) and "more" (the number of the others).
+"""A JSON object for the page. Most often it describes the queue of a lock.
 
-`describe` adds "kind", "holding" (how many contenders hold, from the first on; None if unknown) and, if the recipe
-has one, its "limit".
+A queue has the fields "id" (its name in hex), "name", "queue" (the first contenders) and "more" (the number of further
+contenders). `LockDescriber.describe` adds "kind", "holding" and, if the recipe has a limit, "limit". "holding" is the
+number of holders at the front of the queue, or None if that number is unknown.
 """
 
 Read = partial[Coroutine[Any, Any, RangeResult]]
-"""`AsyncClient.range`, with the options that choose which state it reads."""
+"""`AsyncClient.range` with some options already bound, such as a fixed `revision` or `serializable=True`."""
 
 _RECIPE = re.compile(rb"(.*?)/\.(.*)", re.DOTALL)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Contender:
-    """A holder or a waiter."""
+    """A holder of a lock, or a client that waits for the lock."""
 
     owner: bytes
-    holds: bool | None  # None if the rules of its queue are unknown
-    mode: str | None  # "read" or "write" in a read-write lock
+    holds: bool | None
+    """Whether the contender holds the lock, or None if the rules of the lock's queue are unknown."""
+    mode: str | None
+    """In a read-write lock, the mode "read" or "write". In any other lock, None."""
     fence: int
     lease: int
-    remaining_s: float | None  # None if the lease has just ended
+    remaining_s: float | None
+    """The seconds until the contender's lease expires, or None if the lease has just ended or the key has no lease."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Lock:
-    """A lock, an election or a recipe's queue, with all its contenders in their order."""
+    """A lock, an election or the queue of a recipe, with all its holders and waiters, oldest first."""
 
     name: bytes
     kind: str
     limit: int | None
-    behind: bytes  # the nested lock that comes first, if any
+    behind: bytes
+    """The name of the nested lock that this lock waits for, such as `a/b` for the lock `a`. Empty if there is none."""
     queue: list[Contender]
 
 
 class LockDescriber:
-    """Describes the successive states of one page of locks."""
+    """Determines the holders of the locks on one page of the Locks view. It caches the results between updates."""
 
     def __init__(self) -> None:
-        self._recent: dict[str, tuple[float, list[Row], Row]] = {}  # by id: the time, the related queues, the result
+        # The cached results by queue id. Each value is the time of the read, the related queues at that time, and the
+        # resulting row.
+        self._recent: dict[str, tuple[float, list[Row], Row]] = {}
 
     async def describe(self, client: AsyncClient, queues: list[Row], *, has_next_page: bool) -> list[Row]:
-        """Return one row for each lock that these queues belong to."""
+        """Return one row for each lock that `queues` belong to, with the lock's kind and its number of holders."""
         by_name = {bytes.fromhex(queue["id"]): queue for queue in queues}
         last_name = max(by_name, default=b"")
         previous, self._recent = self._recent, {}
@@ -85,7 +97,9 @@ class LockDescriber:
                 at = dashboard_time()
                 row = {**queue, "kind": "unknown", "holding": None}
                 read = partial(client.range, serializable=True, timeout=READ_TIMEOUT_S)
-                with contextlib.suppress(RaftkvError, ValueError):  # such as an unreadable or overwritten setting
+                # The kind stays "unknown" if, for example, the key with a recipe's setting is unreadable or was
+                # overwritten.
+                with contextlib.suppress(RaftkvError, ValueError):
                     row |= await _apply_rules(client, read, name, queue, may_nest=may_nest)
             self._recent[queue["id"]] = (at, related, row)
             return row
@@ -95,7 +109,11 @@ class LockDescriber:
 
 
 async def read_holders(client: AsyncClient, name: bytes) -> dict[str, bool]:
-    """Read the queue `name`. Return whether each of its first contenders holds, by its lease id in hex."""
+    """Read the queue of the lock `name`, and return which of its first contenders hold the lock.
+
+    The result maps each contender's lease id in hex to True for a holder and False for a waiter. It is empty if the
+    holders cannot be determined.
+    """
     result = await client.range(name + b"/", prefix=True, sort="create", keys_only=True, limit=1000, serializable=True)
     queue = [contender_row(item) for item in result.items if item.key == b"%s/%x" % (name, item.lease)]
     row: Row = {"queue": queue, "more": result.count - len(result.items), "holding": None}
@@ -108,7 +126,7 @@ async def read_holders(client: AsyncClient, name: bytes) -> dict[str, bool]:
 
 
 async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
-    """Return the locks whose names begin with `prefix`, by name, as they were at one revision."""
+    """Return the locks whose names begin with `prefix`, sorted by name. All queues are read at the same revision."""
     queues, revision = await _find_queues(client, prefix)
     read = partial(client.range, revision=revision)
     slots = asyncio.Semaphore(READS_AT_ONCE)
@@ -127,7 +145,9 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
         name = names[0]
         row = {"queue": found, "more": 0}
         rules: Row = {}
-        with contextlib.suppress(PermissionDenied, ValueError):  # an unreadable or overwritten setting
+        # The key with a recipe's setting, such as its number of permits, may be unreadable or may have been
+        # overwritten.
+        with contextlib.suppress(PermissionDenied, ValueError):
             async with slots:
                 rules = await _apply_rules(client, read, name, row, may_nest=name in outer_names)
         holding = rules.get("holding")
@@ -142,7 +162,9 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
             )
             for place, (item, remaining_s) in enumerate(found)
         ]
-        if "name" in rules:  # a recipe's title may be cut or escaped, so take its name from the key
+        if "name" in rules:
+            # `rules["name"]` is meant for display, and the recipe's name in it may be truncated or escaped. So take
+            # that part of the name from the key.
             root = name.partition(b"/.")[0]
             name = root + rules["name"].removeprefix(as_text(root)).encode()
         return Lock(name, rules.get("kind", "unknown"), rules.get("limit"), rules.get("behind", "").encode(), queue)
@@ -154,9 +176,11 @@ async def list_locks(client: AsyncClient, prefix: bytes) -> list[Lock]:
 
 
 async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, list[bytes]], int]:
-    """Return the contenders' keys by the name of their queue, and the revision at which they were read."""
+    """Return the keys of each lock's holders and waiters by queue name, and the revision at which they were read."""
     items: dict[bytes, list[KeyValue]] = {}
-    overwritten: set[tuple[bytes, int]] = set()  # the queue and the named lease of keys that may have lost that lease
+    # The keys that may have lost their lease by being overwritten. Each item is the name of the key's queue, and the
+    # lease id at the end of the key.
+    overwritten: set[tuple[bytes, int]] = set()
     names: set[bytes] = set()
     revision = (await client.range(prefix, prefix=True, keys_only=True, limit=1)).revision
     async for item in client.scan(prefix, revision=revision, keys_only=True, page_size=5000):
@@ -173,10 +197,11 @@ async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, 
         with contextlib.suppress(PermissionDenied):
             leases = set(await client.leases())
             names.update(name for name, lease in overwritten if lease in leases)
-    # A prefix that reaches into a recipe's or a queue's keys would show only a part of the contenders.
+    # Skip a lock if `prefix` is longer than the common prefix of the keys of the lock or its recipe, because the scan
+    # may then have found only some of the contenders.
     whole = (name for name in names if _is_lock(name) and (name.partition(b"/.")[0] + b"/").startswith(prefix))
     queues = {
-        # A recipe counts every key in its own folder.
+        # In the queue of a recipe, whose name contains "/.", every key that was found counts as a contender.
         name: items[name]
         if b"/." in name
         else await contenders_among(client._context, name + b"/", items[name], namespace=client.namespace)
@@ -186,7 +211,8 @@ async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, 
 
 
 def _is_lock(name: bytes) -> bool:
-    # These only count how often a lock was handed over, or show that a worker is alive.
+    # Some keys look like contenders but are not. Keys under ".adopted" count how often a lock was handed over, and keys
+    # under ".shards/worker" show that a worker is alive.
     return not name.endswith(b"/.adopted") and b"/.shards/worker/" not in name
 
 
@@ -222,13 +248,18 @@ async def _apply_rules(client: AsyncClient, read: Read, name: bytes, queue: Row,
 
 async def _setting(read: Read, key: bytes) -> int:
     number = int(b"".join(item.value for item in (await read(key)).items))
-    if not 0 < number < 2**63:  # a larger one could not be sent as JSON
+    # The upper limit is needed because a larger number could not be sent as JSON.
+    if not 0 < number < 2**63:
         raise ValueError(f"{as_text(key)} is out of range")
     return number
 
 
 async def _with_nested(client: AsyncClient, read: Read, name: bytes) -> Row:
-    """As in etcd, the lock `a` also waits for older contenders of `a/b`."""
+    """Return the changes to the row of the lock `name` that result from nested locks.
+
+    As in etcd, the lock `a` also waits for older contenders of the lock `a/b`. If such a contender is first in the
+    queue, the lock has no holder, and "behind" names the nested lock.
+    """
     prefix = name + b"/"
     result = await read(prefix, prefix=True, sort="create", keys_only=True, limit=1000)
     first = next(
@@ -242,12 +273,15 @@ async def _with_nested(client: AsyncClient, read: Read, name: bytes) -> Row:
 
 
 async def _read_write_lock(read: Read, prefix: bytes) -> Row:
-    """Merge readers and writers into one queue. A writer holds alone, and readers hold up to the first writer."""
+    """Read the readers and writers of a read-write lock as one queue, and count the holders.
+
+    A writer at the front of the queue holds the lock alone. Otherwise, all readers before the first writer hold it.
+    """
     result = await read(prefix, prefix=True, sort="create", limit=LISTED)
     modes = ["write" if item.key.startswith(prefix + b"write/") else "read" for item in result.items]
     holding = max(1, modes.index("write")) if "write" in modes else result.count
     if "write" not in modes and result.count > LISTED:
-        # `read` keeps its own revision, if it has one.
+        # Read at the revision of the first read, unless `read` is already bound to a `revision`.
         options: dict[str, Any] = {"prefix": True, "keys_only": True, "revision": result.revision, **read.keywords}
         for writer in (await read(prefix + b"write/", sort="create", limit=1, **options)).items:
             holding = len((await read(prefix, max_create_revision=writer.create_revision - 1, **options)).items)

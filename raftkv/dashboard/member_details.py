@@ -1,4 +1,4 @@
-"""What the Members view shows about a node, apart from its part in consensus."""
+"""Provides the Members view with each node's version, database size, memory use, certificates and conditions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raftkv.dashboard.node_feed import NodeFeed
 
 
 def details_of(feed: NodeFeed) -> dict[str, Any]:
-    """Return the details of a node. Those that it does not tell are None."""
+    """Return a node's details for the Members view. A detail that the node does not report is None."""
     status = feed.status
     facts = feed.facts
     return {
@@ -25,7 +25,11 @@ def details_of(feed: NodeFeed) -> dict[str, Any]:
 
 
 def conditions_of(feeds: Iterable[NodeFeed], name_of: Callable[[int], str]) -> list[dict[str, str]]:
-    """Describe the conditions that these nodes report, once each. Alarms come from the node that has applied most."""
+    """Return a description of each condition that the nodes report, without duplicates.
+
+    A condition is a state that needs an operator's attention. Alarms are taken only from the node with the highest
+    applied index.
+    """
     described = {}
     for rank, feed in enumerate(sorted(feeds, key=lambda feed: -feed.status.raftAppliedIndex)):
         for row, member, detail in conditions_in(feed.status):

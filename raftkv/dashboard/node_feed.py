@@ -27,18 +27,20 @@ RECONNECT_DELAY_S = 0.1
 STATUS_EVERY_S = 0.15
 """The interval for polling etcd's Status call when the Activity service is missing or forbidden."""
 DETAILS_EVERY_S = 2.0
-"""The interval for polling the Status call otherwise, for the version, the size and the alarms."""
+"""The interval for polling a responding node's Status call for its version, database size and alarms."""
 SLOW_INTERVAL_S = 0.5
 """The interval between reports while the dashboard shows nothing that needs frequent updates."""
 SILENT_S = 0.7
 """A node counts as silent if no report has come for this long."""
 SAME_CLOCK_S = 1.0
-"""If a node on loopback sends timestamps that are less than this old on our monotonic clock, it shares that clock.
+"""The limit for deciding whether a node at a loopback address shares the dashboard's monotonic clock.
 
-A larger difference means that the loopback address is a tunnel to another machine.
+The node shares the clock if its timestamps are less than this old on arrival. A larger difference means that the
+loopback address is a tunnel to another machine.
 """
 
-_UNIX_TIME_OFFSET = time.time() - time.perf_counter()  # converts a `perf_counter` value to Unix time
+# Adding this offset converts a `perf_counter` value to Unix time.
+_UNIX_TIME_OFFSET = time.time() - time.perf_counter()
 
 
 def dashboard_time() -> float:
@@ -52,14 +54,20 @@ class NodeFeed:
     def __init__(self, address: str) -> None:
         self.address = address
         self.report = ActivityReport()
-        self.facts = NodeFacts()  # the latest that a report has included
+        # The latest `NodeFacts` that the node has sent. Not every report includes them.
+        self.facts = NodeFacts()
         self.status = StatusResponse()
-        self.following_since = 0.0  # the `dashboard_time` since which no report was missed
-        self.reported_at = 0.0  # the `dashboard_time` at which `report` arrived
-        self.wants_slow_reports: Callable[[], bool] = lambda: False  # whether two reports per second are enough
+        # The `dashboard_time` since which reports have been arriving without an outage.
+        self.following_since = 0.0
+        # The `dashboard_time` at which `report` arrived.
+        self.reported_at = 0.0
+        # This function returns whether two reports per second are enough.
+        self.wants_slow_reports: Callable[[], bool] = lambda: False
         self._is_slow_stream = False
-        self.is_leader_hidden = False  # whether the node is an etcd that denies this user its status
-        self.error = ""  # why no reports can be received now
+        # Whether the node is an etcd server that denies this user the Status call, so that its leader is unknown.
+        self.is_leader_hidden = False
+        # The reason why no reports can be received now, or "" if there is none.
+        self.error = ""
         # Each delay is a report's arrival time (our clock) minus its send time (the node's clock).
         self._delays: deque[float] = deque(maxlen=100)
 
@@ -81,8 +89,10 @@ class NodeFeed:
 
     def add_report(self, report: ActivityReport) -> None:
         """Store a report that has just arrived."""
-        if report.incarnation != self.report.incarnation:  # this id changes whenever the node restarts
-            self._delays.clear()  # if the machine rebooted, the node's clock was reset
+        # The incarnation changes whenever the node restarts.
+        if report.incarnation != self.report.incarnation:
+            # If the machine has rebooted, the node's clock was reset.
+            self._delays.clear()
             self.facts = NodeFacts()
         if self.error or not self.reported_at:
             self.following_since = dashboard_time()
@@ -94,7 +104,10 @@ class NodeFeed:
         self.error = ""
 
     async def follow(self, client: AsyncClient, on_change: Callable[[NodeFeed], None]) -> None:
-        """Call `on_change` after each report, and once per outage. `client` has only this node's address."""
+        """Receive the node's reports until cancelled. Call `on_change` after each report, and once for each outage.
+
+        The only endpoint of `client` must be this node's address.
+        """
         async with client, asyncio.TaskGroup() as tasks:
             tasks.create_task(self._poll_status(client))
             while True:
@@ -109,7 +122,8 @@ class NodeFeed:
     async def _poll_status(self, client: AsyncClient) -> None:
         while True:
             if self.is_responding:
-                with contextlib.suppress(RaftkvError):  # `follow` reports outages
+                # Errors can be ignored here, because `follow` detects and reports an outage of the node.
+                with contextlib.suppress(RaftkvError):
                     self.status = await self._read_status(client)
                 await asyncio.sleep(DETAILS_EVERY_S)
             else:
@@ -144,7 +158,8 @@ class NodeFeed:
         try:
             status = await once.call(STATUS, StatusRequest(), purpose)
             self.is_leader_hidden = False
-        except PermissionDenied:  # etcd 3.5.30 shows the status only to root
+        except PermissionDenied:
+            # etcd 3.5.30 allows the Status call only for root, so derive a partial status from the member list.
             members = await once.call(MEMBER_LIST, MemberListRequest(), purpose)
             status = status_from_members(members)
             self.is_leader_hidden = not (members.history or members.header.leader)

@@ -23,8 +23,10 @@ from raftkv.dashboard.node_feed import dashboard_time
 from raftkv.dashboard.watched_keys import UPDATE_INTERVAL_S, WATCH_PAUSE_S
 
 LEASES_SHOWN = 100
-KEYS_PER_LEASE = 5  # the maximum number of keys shown for one lease
-QUEUE_SHOWN = 100  # the maximum number of contenders shown for one lock
+# The maximum number of keys that are shown for one lease.
+KEYS_PER_LEASE = 5
+# The maximum number of contenders that are shown for one lock.
+QUEUE_SHOWN = 100
 REFRESH_S = 1.0
 """A lease that was not read for this long is polled. Each update polls at most one lease."""
 CHANGES_PER_UPDATE_MAX = 20
@@ -35,7 +37,8 @@ LIST_S_PER_LEASE = 0.0005
 
 class _PolledLease(NamedTuple):
     info: LeaseInfo
-    read_at: float  # from `dashboard_time`: a monotonic clock that counts seconds since 1970
+    # The `dashboard_time` at which the lease was read, in seconds since 1970.
+    read_at: float
 
 
 class _LeaseTracker:
@@ -43,21 +46,28 @@ class _LeaseTracker:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self.lease_count = 0  # the number of leases in the cluster, shown or not
+        # The number of leases in the cluster, including those that are not shown.
+        self.lease_count = 0
         self._leases: dict[int, _PolledLease] = {}  # by lease id
-        self._locks: dict[bytes, dict[str, Any]] = {}  # lock name -> its row in the browser's table
-        self._stale_ids: set[int] = set()  # leases to read at the next update
-        self._change_count = 0  # watch events since the last update
+        # Maps the name of each lock to its row in the browser's table.
+        self._locks: dict[bytes, dict[str, Any]] = {}
+        # The leases to read at the next update.
+        self._stale_ids: set[int] = set()
+        # The number of watch events since the last update.
+        self._change_count = 0
 
     async def watch(self, start: bytes, end: bytes) -> None:
         """Mark leases as stale when their keys in this range change, until cancelled."""
         has_paused = False
         while True:
-            with contextlib.suppress(RaftkvError):  # the user may lack permission to watch everything
+            # The user may lack the permission to watch all keys.
+            with contextlib.suppress(RaftkvError):
                 async with self._client.watch(start, end, prev=True) as watch:
-                    # After a pause, rereading all leases would burden a busy cluster, so rely on polling instead.
+                    # Mark all leases as stale only when the first watch begins. When the watch is reopened after a
+                    # pause, rereading all leases would burden a busy cluster, so rely on polling instead.
                     if not has_paused:
-                        self._stale_ids.update(self._leases)  # the leases may have changed before the watch began
+                        # The leases may have changed before the watch began.
+                        self._stale_ids.update(self._leases)
                     async for event in watch:
                         self._stale_ids.update(
                             item.lease
@@ -148,11 +158,13 @@ async def follow_leases(client: AsyncClient, commit_index: Callable[[], int]) ->
 
 async def _read_lease(client: AsyncClient, lease_id: int) -> LeaseInfo | None:
     try:
-        with contextlib.suppress(PermissionDenied):  # the user is not allowed to read the keys of this lease
+        # The user may not be allowed to read the keys of this lease.
+        with contextlib.suppress(PermissionDenied):
             return await client.lease_info(lease_id, keys=True)
         return await client.lease_info(lease_id)
     except LeaseNotFound:
-        return None  # the lease has just expired or been revoked
+        # The lease has just expired or been revoked.
+        return None
 
 
 def _lock_name(key: bytes, lease_id: int) -> bytes:
@@ -165,7 +177,8 @@ def _lease_row(lease: LeaseInfo, read_at: float) -> dict[str, Any]:
     return {
         "id": f"{lease.id:x}",
         "ttl": lease.granted_s,
-        "ends": read_at + lease.remaining_s,  # when the lease expires unless it is renewed
+        # The Unix time at which the lease expires unless it is renewed.
+        "ends": read_at + lease.remaining_s,
         "keys": [as_text(key) for key in lease.keys[:KEYS_PER_LEASE]],
         "keyIds": [key.hex() for key in lease.keys[:KEYS_PER_LEASE]],
         "keyCount": len(lease.keys),

@@ -27,7 +27,8 @@ class RateMeter:
 
     def __init__(self) -> None:
         self._buckets: deque[tuple[float, LatencyBucket]] = deque()  # (arrival time, bucket)
-        self._seconds: defaultdict[int, Counter[tuple[float, float]]] = defaultdict(Counter)  # by second of arrival
+        # A latency histogram for each second, which counts the requests of the reports that arrived in that second.
+        self._seconds: defaultdict[int, Counter[tuple[float, float]]] = defaultdict(Counter)
 
     def add(self, at: float, buckets: Iterable[LatencyBucket]) -> None:
         """Record the histogram buckets of a report that arrived at the time `at`."""
@@ -36,7 +37,7 @@ class RateMeter:
             self._seconds[int(at)][bucket.low, bucket.high] += bucket.count
 
     def pop_second(self, second: int) -> Summary:
-        """Summarize a second that has passed, and forget it along with earlier ones."""
+        """Return the rate and latencies of a past `second`. Discard the data of that second and all earlier ones."""
         counts = self._seconds[second]
         for old_second in [each for each in self._seconds if each <= second]:
             del self._seconds[old_second]
@@ -61,7 +62,8 @@ def _quantile_ms(counts: Counter[tuple[float, float]], quantile: float) -> float
 
     `counts` maps (low, high) bucket bounds to request counts. The bounds are in seconds. For p99, `quantile` is 0.99.
     """
-    rank = counts.total() * quantile  # the position of the wanted request, if all requests are sorted by latency
+    # `rank` is the position of the quantile's request when all requests are sorted by latency.
+    rank = counts.total() * quantile
     for (low, high), count in sorted(counts.items()):
         if rank <= count:
             return round(1000 * (low + (high - low) * rank / count), 3)

@@ -29,24 +29,36 @@ class NodeState(TypedDict, total=False):
     """One node at one moment. Fields that are not known are left out."""
 
     name: str
-    process: str  # "up", "down", "paused", "removed", or "silent" (not responding, for an unknown reason)
-    role: str  # the Raft role, or "proposer" or "acceptor" in Paxos
+    process: str
+    """The state of the node's process: "up", "down", "paused", "removed" or "silent".
+
+    A "silent" node does not respond, for an unknown reason.
+    """
+    role: str
+    """The node's Raft role. In Paxos, the role is "proposer" or "acceptor"."""
     term: int
-    last: int  # the index of the last log entry
+    last: int
+    """The index of the last log entry."""
     commit: int
     applied: int
-    lag: int  # see `set_lags`
-    contact: bool  # whether the node and the leader hear each other; only for a live cluster
-    log: list[int]  # the terms of the last entries, up to `last`
-    notes: list[str]  # remarks to show with the node, such as why it is not serving requests
-    caption: str  # a label beside the node, such as "accepted nothing"; only for Paxos
-    timer: tuple[float, float]  # when the election timer started, and when it expires
+    lag: int
+    """The number of entries by which the node's log is behind the leader's. See `set_lags`."""
+    contact: bool
+    """Whether the node and the leader receive each other's messages. This is set only for a real cluster."""
+    log: list[int]
+    """The terms of the last log entries, up to the index `last`."""
+    notes: list[str]
+    """Remarks to show with the node, such as why it is not serving requests."""
+    caption: str
+    """A label beside the node, such as "accepted nothing". Only the Paxos simulation sets it."""
+    timer: tuple[float, float]
+    """The times at which the election timer started and at which it expires."""
 
 
 def set_lags(nodes: Sequence[NodeState]) -> None:
-    """Set each node's `lag`: how many entries of the leader's log it lacks, or cannot be shown to have.
+    """Set each node's `lag`, the number of entries in the leader's log that the node is not known to have.
 
-    Without a leader, the most up-to-date log takes the place of the leader's.
+    If there is no leader, the nodes are compared with the most up-to-date log instead.
     """
     nodes = [node for node in nodes if "last" in node]
     leaders = [node for node in nodes if node["role"] == "leader" and node["process"] == "up"]
@@ -57,10 +69,13 @@ def set_lags(nodes: Sequence[NodeState]) -> None:
         return
     terms = _terms_by_index(reference)
     for node in nodes:
-        # Two logs agree up to any entry that both have with the same term, and on all that is committed.
+        # Two logs agree up to any entry that has the same index and term in both. They also agree on all committed
+        # entries.
         shared = [index for index, term in _terms_by_index(node).items() if terms.get(index) == term]
         if node["log"] and node["log"][-1] in terms.values() and node["last"] not in terms:
-            # The node's last entry is outside the known part of the log, but stems from the same leader.
+            # The node's last index is outside the reported part of the reference log, but the reference log has entries
+            # of the same term. One leader wrote all entries of that term, so the logs agree up to the last index at
+            # which both have that term.
             last_of_term = max(index for index, term in terms.items() if term == node["log"][-1])
             shared.append(min(node["last"], last_of_term))
         node["lag"] = max(0, reference["last"] - max([min(node["commit"], node["last"]), *shared]))
@@ -75,9 +90,11 @@ class RecordedFault(TypedDict):
 
     id: int
     kind: str
-    text: str  # a description for the user
+    text: str
+    """A description for the user."""
     nodes: list[str]
-    links: list[tuple[str, str]]  # (sender, receiver) for each affected network link
+    links: list[tuple[str, str]]
+    """The (sender, receiver) pair of each affected network link."""
 
 
 class Flight(TypedDict):
@@ -85,11 +102,14 @@ class Flight(TypedDict):
 
     sender: str
     receiver: str
-    kind: str  # a value of MESSAGE_KINDS, or "refusal" for a reply that rejects a request
+    kind: str
+    """A value of `MESSAGE_KINDS`, or "refusal" for a reply that rejects a request."""
     sent: float
     arrived: float
-    lost: NotRequired[bool]  # the message never arrives; the page fades it out between `sent` and `arrived`
-    text: NotRequired[str]  # a short label for the message
+    lost: NotRequired[bool]
+    """True if the message never arrives. The page then fades it out between the times `sent` and `arrived`."""
+    text: NotRequired[str]
+    """A short label for the message."""
 
 
 class RecordedStep(TypedDict):
@@ -98,7 +118,8 @@ class RecordedStep(TypedDict):
     at: float
     node: str
     text: str
-    major: bool  # whether the page highlights the step
+    major: bool
+    """Whether the page highlights the step."""
 
 
 class Recording(TypedDict):
@@ -107,7 +128,12 @@ class Recording(TypedDict):
     title: str
     start: float
     end: float
-    states: list[tuple[float, NodeState]]  # (time, state); a node's first state is at `start`, or when it was added
-    faults: list[tuple[float, list[RecordedFault]]]  # (time, the faults that are active from then on)
+    states: list[tuple[float, NodeState]]
+    """The nodes' states as (time, state) pairs.
+
+    A node's first state has the time `start`, or the time at which the node was added to the cluster.
+    """
+    faults: list[tuple[float, list[RecordedFault]]]
+    """Pairs of a time and the faults that are active from that time on."""
     flights: list[Flight]
     steps: list[RecordedStep]

@@ -33,9 +33,10 @@ action is a (time in ms, action, target) tuple, such as (500, "kill", "n1").
 
 
 def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> list[Route]:
-    """Return the routes for a real cluster. `live` is the dashboard's connection to it, which logs in as `user`.
+    """Return the HTTP routes for a real cluster.
 
-    Without `allows_writes`, each write first checks that the cluster is a local one.
+    `live` is the dashboard's connection to the cluster, and logs in as `user`. Without `allows_writes`, requests that
+    change data are accepted only if the cluster is a local cluster on this machine.
     """
     jobs = JobList(live, user)
 
@@ -69,13 +70,16 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
         return _Stream(live.updates())
 
     async def follow_list(subject: SampleRequest.Subject.ValueType, request: Request) -> Response:
-        """Stream samples of the `subject`: locks or leases. A *sample* holds only the rows that are on screen."""
+        """Stream the updates of one page of the list of locks or leases, depending on `subject`."""
         # `cursor` selects the page of the list. It is empty for the first page.
         sample_request = sampled_lists.request_for(subject, "", request.query_params.get("cursor", ""))
         return _Stream(sampled_lists.follow_list(live, sample_request))
 
     async def follow_keys(request: Request) -> Response:
-        """Stream the first keys and the changes under a prefix, which is given as text or else in hex."""
+        """Stream one page of the keys under a prefix, and their recent changes.
+
+        The query gives the prefix either as text in "prefix", or in hex in "hex".
+        """
         query = request.query_params
         sample_request = sampled_lists.request_for(SampleRequest.KEYS, query.get("prefix", ""), query.get("cursor", ""))
         sample_request.prefix = sample_request.prefix or hex_field(query, "hex", default="")
@@ -86,7 +90,7 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
         return _Stream(jobs.follow(request.query_params))
 
     async def story(request: Request) -> Response:
-        """Return a story as a self-contained HTML file. A *story* records one failover, identified by Raft term."""
+        """Return the recording of the failover in the requested Raft term, as a self-contained HTML file."""
         stored_story = live.view.stories.get(request.path_params["term"])
         if stored_story is None:
             raise HTTPException(404, "No failover recording is available for this term.")
@@ -98,7 +102,8 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
         return JSONResponse({})
 
     async def set_load(request: Request) -> Response:
-        rate = (await request.json())["rate"]  # writes per second of the dashboard's test load
+        # The rate is the number of writes per second of the dashboard's test load.
+        rate = (await request.json())["rate"]
         if rate not in load.RATES:
             raise ValueError(f"rate: {rate!r} is not one of {load.RATES}")
         live.load_rate = rate
@@ -174,7 +179,8 @@ class _Stream(Response):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with asyncio.TaskGroup() as tasks:
             sending = tasks.create_task(self._send_all(send))
-            while (await receive())["type"] != "http.disconnect":  # also received when the response is complete
+            # "http.disconnect" is also received when the response is complete.
+            while (await receive())["type"] != "http.disconnect":
                 pass
             sending.cancel()
 

@@ -41,7 +41,7 @@ RECOUNT_S_PER_KEY = 0.002
 """The extra pause per key. Counting is costly, because it visits every key with the prefix."""
 
 JsonObject = dict[str, Any]
-"""A page, or one row of a page, as it is sent to the browser."""
+"""One page of a list, or one row of such a page, in the form in which it is sent to the browser."""
 
 
 def request_for(subject: SampleRequest.Subject.ValueType, prefix: str, cursor: str) -> SampleRequest:
@@ -67,7 +67,7 @@ def request_for(subject: SampleRequest.Subject.ValueType, prefix: str, cursor: s
 
 
 async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerator[JsonObject, None]:
-    """Yield the page whenever it changes. A slow consumer skips intermediate states.
+    """Yield the requested page of keys, locks or leases whenever it changes. A slow consumer skips intermediate states.
 
     `live` holds the dashboard's connections to the cluster.
     """
@@ -76,10 +76,12 @@ async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerat
     task.add_done_callback(lambda _: updater.changed.set())
     locks = LockDescriber()
     leases = LeaseDescriber()
-    live.open_list_count += 1  # counts the browser tabs that show keys, locks or leases
+    # `open_list_count` counts the browser tabs that show a list. If all tabs do, the nodes can report less often.
+    live.open_list_count += 1
     try:
         while not task.done():
-            # A waiter can become the holder without any change to its lease.
+            # Refresh the Leases view periodically, because a lease that waits for a lock can become the lock's holder
+            # without any change to the lease itself.
             await wait_at_most(updater.changed, REUSE_S if request.subject == SampleRequest.LEASES else None)
             updater.changed.clear()
             if page := dict(updater.page):
@@ -100,7 +102,8 @@ class SampleDecoder:
 
     def __init__(self, request: SampleRequest) -> None:
         self._request = request
-        self._versions: dict[bytes, KeyVersion] = {}  # by version id, which identifies one change of a key
+        # The key versions by version id, which identifies one change of a key.
+        self._versions: dict[bytes, KeyVersion] = {}
         self._leases: dict[int, JsonObject] = {}  # rows by lease id
         self._changes: deque[JsonObject] = deque(maxlen=CHANGES_SHOWN)  # the newest first
 
@@ -117,7 +120,8 @@ class SampleDecoder:
 
     def _keys_page(self, sample: Sample) -> JsonObject:
         for item in sample.changes:
-            kind = "put" if item.version else "expire" if item.expired else "delete"  # a deletion has version 0
+            # A change with version 0 is a deletion.
+            kind = "put" if item.version else "expire" if item.expired else "delete"
             self._changes.appendleft({**_version_row(item), "kind": kind})
         page = {
             "keys": [_version_row(item) for item in self._versions.values()],
@@ -125,7 +129,8 @@ class SampleDecoder:
             "sampled": sample.has_skipped_changes,
             "next": sample.next_key.hex(),
         }
-        if not sample.next_key and not self._request.start:  # all keys fit on this page
+        if not sample.next_key and not self._request.start:
+            # All keys fit on this page, so their total number is known.
             page["count"] = len(sample.version_ids)
         return page
 
@@ -194,26 +199,30 @@ class _PageUpdater:
     async def _follow_while_best(self, client: AsyncClient) -> None:
         reading = asyncio.create_task(self._read(client))
         try:
-            while self._live.best_node_client() in (client, None):  # if no node responds, keep the current one
+            # If no node responds, `best_node_client` returns None. In that case, keep following the current node.
+            while self._live.best_node_client() in (client, None):
                 if reading.done():
                     return reading.result()
                 await asyncio.sleep(SOURCE_CHECK_S)
         except Overloaded:
-            raise  # the browser shows this error, and retries more slowly
+            # The browser shows this error, and retries more slowly.
+            raise
         except Unavailable:
             await asyncio.sleep(RECONNECT_DELAY_S)
         finally:
             reading.cancel()
 
     async def _read(self, client: AsyncClient) -> None:
-        # If a page exists already, this stream replaces an earlier stream, and the changes in between were missed.
+        # If `page` already has data, this stream replaces an earlier stream, and the key changes in between were
+        # missed. The field "sampled" tells the browser that the list of changes has gaps.
         gap_fields = {"sampled": True} if self.page else {}
         try:
             async with contextlib.aclosing(client.stream(FOLLOW, self._request)) as samples:
                 async for sample in samples:
                     page = self._decoder.decode(sample)
                     self._publish({**page, **gap_fields, "polled": False})
-                    if "count" not in page:  # the keys fill several pages, so `_count_keys` must count them
+                    if "count" not in page:
+                        # The keys fill several pages, so `_count_keys` must count them.
                         self._needs_count.set()
         except RaftkvError as error:
             if error.code != "UNIMPLEMENTED":

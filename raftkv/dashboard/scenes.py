@@ -1,7 +1,8 @@
-"""Works out what the replay of a failover draws at each moment: the state of each node, and the active faults.
+"""Determines what the replay of a failover draws at each moment: the state of each node, and the active faults.
 
-A node is "down" or "paused" only on a local cluster, and otherwise "silent". For the time before the dashboard started,
-a node is "silent" unless its own events show that it ran.
+The dashboard knows that a node is "down" or "paused" only in a local cluster. In any other cluster, such a node is
+shown as "silent". For the time before the dashboard started, a node is shown as "silent" unless its own events prove
+that it was running.
 """
 
 from __future__ import annotations
@@ -23,11 +24,16 @@ _ROLE_AFTER = {
     "vote_granted": "follower",
     "leader_changed": "follower",
 }
-_ABOUT_A_NODE = ("fault", "repair", "unreachable", "last_write")  # the dashboard may add these for a dead node
+# The dashboard may create these kinds of events for a dead node, so they do not prove that the node was running.
+_ABOUT_A_NODE = ("fault", "repair", "unreachable", "last_write")
 
 
 class Scenes:
-    """The part of `events` from `start` to `end`, which are in milliseconds since the time `began`."""
+    """Computes the node states and the active faults that the replay of one failover shows.
+
+    The replay lasts from `start` to `end`. These times, and the times in the results, are in milliseconds since the
+    Unix time `began`.
+    """
 
     def __init__(self, events: Sequence[NodeEvent], began: float, start: float, end: float) -> None:
         self._began = began
@@ -38,16 +44,17 @@ class Scenes:
     def states(
         self, sightings: Mapping[str, Sequence[Sighting]], old_election: NodeEvent
     ) -> list[tuple[float, NodeState]]:
-        """Return the states of the nodes that were members at the time."""
+        """Return the (time, state) pairs of all nodes that were members during the replay, sorted by time."""
         names = sorted({*sightings, old_election.leader}, key=lambda name: (len(name), name))
         states = [each for name in names for each in self._states_of(name, sightings.get(name, ()), old_election)]
         return sorted(states, key=lambda each: each[0])
 
     def faults(self, active_now: Sequence[RecordedFault]) -> list[tuple[float, list[RecordedFault]]]:
-        """Return the active faults over time."""
+        """Return pairs of a time and the faults that are active from that time on, beginning at the replay's start."""
         changes = [(at, event.kind, event.fault) for at, event in self._events if event.fault]
         injected = [fault for _, kind, fault in changes if kind == "fault"]
-        # A fault without its event is older than all events.
+        # If `events` has no event for the injection of a fault, the fault was injected before the oldest event, and so
+        # is active from the start.
         active = [fault for fault in (*active_now, *(fault for _, _, fault in changes)) if fault not in injected]
         by_time = {self._start: active}
         for at, kind, fault in changes:
@@ -69,14 +76,18 @@ class Scenes:
             if at > self._end:
                 break
             if state["role"] == "learner" and "process" not in change:
-                change = {**change, "role": "learner"}  # only a sighting tells of a promotion
+                # A change without "process" comes from an event, which cannot show that a learner was promoted. Only
+                # the states that the dashboard has observed can show a promotion.
+                change = {**change, "role": "learner"}
             if state["process"] == "down" and state["role"] != "learner":
-                state = {**state, "role": "follower"}  # as which a node starts again
-            # An event without a process shows that the node runs.
+                # A node that was down restarts as a follower.
+                state = {**state, "role": "follower"}
+            # A change without "process" comes from one of the node's own events, which proves that the node is running.
             state = {**state, "process": "up", **change}
             if was_leader and at < 0:
                 state = {**state, "role": "leader", "term": old_election.term}
-                # Its loss is time 0, although its last report came a little earlier.
+                # Show the old leader as running until time 0, the start of the failover, even if its last report came a
+                # little earlier.
                 states[self._start] = {**state, "process": "up"}
                 states[0] = state
             else:
@@ -86,7 +97,7 @@ class Scenes:
         return list(states.items())
 
     def _changes(self, name: str, sightings: Sequence[Sighting], was_leader: bool) -> Iterator[tuple[float, NodeState]]:
-        """Yield what the dashboard has seen of a node, and what the node's own events prove."""
+        """Yield (time, state change) pairs for a node, from its own events and from the dashboard's observations."""
         own = [(at, event) for at, event in self._events if event.node == name and event.kind not in _ABOUT_A_NODE]
         for at, event in own:
             change = NodeState()
@@ -97,7 +108,9 @@ class Scenes:
         seen = [(self._in_story(at), state) for at, state in sightings]
         yield from seen
         if not any(at <= self._start for at, _ in seen):
-            # The page was opened later. Only a node that has events before and during the story is known to have run.
+            # The dashboard has no observation of this node from before the replay's start. A node is known to have been
+            # running only if it has its own events both before and during the replay. Show any other node as silent,
+            # and also the old leader.
             is_active = any(self._start < at <= self._end for at, _ in own)
             if was_leader or not is_active:
                 yield self._start, NodeState(process="silent")

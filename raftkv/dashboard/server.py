@@ -47,12 +47,14 @@ class Page:
 class _Server(uvicorn.Server):
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        yield  # the command handles signals itself, because it may have to stop nodes
+        # Install no signal handlers. The CLI command handles signals itself, because it may have to stop nodes.
+        yield
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         for listener in self.servers:
             listener.close()
-        for connection in list(self.server_state.connections):  # the page's streams never end by themselves
+        # Abort the connections, because the page's streams never end by themselves.
+        for connection in list(self.server_state.connections):
             connection.transport.abort()
         await super().shutdown(sockets)
 
@@ -61,7 +63,7 @@ class _Server(uvicorn.Server):
 async def serve(
     routes: Sequence[Route], page_settings: Mapping[str, Any], listener: socket.socket
 ) -> AsyncIterator[Page]:
-    """Serve the page during the block.
+    """Serve the dashboard's page and its API for the duration of the `async with` block, and yield the page's URLs.
 
     Args:
         routes: the API.
@@ -69,7 +71,8 @@ async def serve(
         listener: a listening socket, which is closed when the block exits.
     """
     host, port = listener.getsockname()[:2]
-    access = PageAccess(host)  # creates the token and the ticket, and decides which requests are allowed
+    # `PageAccess` creates the secrets for the page's URLs, and decides which requests are allowed.
+    access = PageAccess(host)
 
     async def serve_hello(request: Request) -> Response:
         # Only a browser on this machine may change the cluster.

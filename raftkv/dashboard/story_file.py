@@ -36,7 +36,8 @@ def story_file(story: Story) -> str:
     styles = "".join(path.read_text("utf-8") for path in sorted(STATIC_DIRECTORY.glob("styles/*.css")))
     return _PAGE.format(
         title=html.escape(story["title"]),
-        story=json.dumps(story).replace("<", "\\u003c"),  # a node's name could contain "</script>"
+        # Escape "<", because a node's name could contain "</script>".
+        story=json.dumps(story).replace("<", "\\u003c"),
         styles=styles.replace(f"../{_FONT}", _data_url("font/woff2", (STATIC_DIRECTORY / _FONT).read_bytes())),
         imports=json.dumps({"imports": modules}),
         licences=html.escape((STATIC_DIRECTORY / "vendor/LICENSES.txt").read_text("utf-8")),

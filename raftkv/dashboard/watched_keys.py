@@ -17,7 +17,8 @@ from raftkv.dashboard import load
 from raftkv.dashboard.keys import CHANGES_SHOWN, key_row
 
 KEYS_SHOWN = 100
-UPDATE_INTERVAL_S = 0.1  # the interval between updates sent to the browser
+# The interval between two updates that are sent to the browser.
+UPDATE_INTERVAL_S = 0.1
 CHANGES_PER_UPDATE_MAX = 100
 """If more changes arrive between two updates, the watch pauses for `WATCH_PAUSE_S` to save the node's CPU time."""
 WATCH_PAUSE_S = 2.0
@@ -27,16 +28,20 @@ class _KeyListing:
     """The first `KEYS_SHOWN` keys under a prefix, kept up to date by a watch."""
 
     def __init__(self) -> None:
-        self.rows: dict[bytes, dict[str, Any]] = {}  # key -> its table row in the browser
-        self.count = 0  # the number of keys under the prefix, including those without a row
+        # Maps each key to its row in the browser's table.
+        self.rows: dict[bytes, dict[str, Any]] = {}
+        # The number of keys under the prefix, including those without a row.
+        self.count = 0
         self.changes: deque[dict[str, Any]] = deque(maxlen=CHANGES_SHOWN)
-        self.unsent_change_count = 0  # changes since the last update
+        # The number of changes since the last update.
+        self.unsent_change_count = 0
 
     async def follow(self, watch: Watch) -> None:
         """Apply changes. Return when changes arrive too fast or deletions leave too few rows."""
         async for event in watch:
             row = key_row(event.item)
-            # The dashboard's own test load writes to `load.KEY`. Those writes would crowd out all other changes.
+            # The dashboard's own test load writes to `load.KEY`. Leave those writes out of the list of recent changes,
+            # where they would displace all other changes.
             if row["key"] != load.KEY:
                 self.changes.appendleft({**row, "kind": "expire" if event.expired else event.kind})
             self.unsent_change_count += 1
@@ -44,10 +49,12 @@ class _KeyListing:
                 self.count -= 1
                 self.rows.pop(event.key, None)
             else:
-                # If some keys have no row, skip a key that sorts after the last row, because it could leave a gap.
+                # If only the first keys are listed, skip a key that sorts after the last row, because unlisted keys may
+                # lie between that row and this key.
                 if self.count == len(self.rows) or event.key <= max(self.rows):
                     self.rows[event.key] = row
-                self.count += event.item.version == 1  # version 1 is a new key
+                # Version 1 means that the put has created a new key.
+                self.count += event.item.version == 1
                 if len(self.rows) > KEYS_SHOWN:
                     del self.rows[max(self.rows)]
             if self.unsent_change_count > CHANGES_PER_UPDATE_MAX or len(self.rows) < min(self.count, KEYS_SHOWN // 2):
@@ -83,6 +90,8 @@ async def follow_keys(client: AsyncClient, prefix: bytes) -> AsyncGenerator[dict
                     watch_task.result()
             finally:
                 watch_task.cancel()
-        has_skipped_changes = True  # the next watch starts after the pause, and misses the changes in between
+        # The next watch starts after the pause below, so the changes in between will be missed.
+        has_skipped_changes = True
         yield listing.update(has_skipped_changes=has_skipped_changes)
-        await asyncio.sleep(max(WATCH_PAUSE_S, 20 * read_s))  # spend at most about 5% of the time on range reads
+        # Pause long enough that at most about 5% of the time is spent on range reads.
+        await asyncio.sleep(max(WATCH_PAUSE_S, 20 * read_s))
