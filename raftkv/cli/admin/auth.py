@@ -1,11 +1,4 @@
-"""The commands `auth`, `user` and `role`, with etcdctl's options and output.
-
-`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
-`settings.hex` is the option --hex, which shows keys in hexadecimal. A `SuggestingGroup` answers a misspelled command
-with a suggestion. The option --output selects what `print_response(settings, response, lines, columns, rows)` prints:
-the response as JSON, the plain lines, or the columns and rows.
-"""
+"""The commands `auth`, `user` and `role`, with etcdctl's options and output."""
 
 from __future__ import annotations
 
@@ -23,7 +16,7 @@ from raftkv.cli.common.ranges import parse_key_range
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_response
 from raftkv.client import methods
-from raftkv.client.auth import PERMISSION_TYPES, Access  # `Access` is "read", "write" or "readwrite"
+from raftkv.client.auth import PERMISSION_TYPES, Access
 from raftkv.client.connections.credentials import check_nonempty_text, split_user
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import InvalidRequest
@@ -31,12 +24,14 @@ from raftkv.client.errors import InvalidRequest
 # FROM_KEY is b"\0". As the start of a range, it is the lowest possible key. As the end, it means "no upper bound".
 from raftkv.client.keys import FROM_KEY, prefix_end
 
-ROOT = "root"  # the name of both the superuser and the role that grants all permissions
+# The name of both the superuser and the role that grants all permissions.
+ROOT = "root"
 
 
 def _validate_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     """Reject a user or role name that is empty or is not valid UTF-8. This is a click callback."""
-    if not ctx.resilient_parsing:  # click sets this flag during shell completion
+    # click sets `resilient_parsing` during shell completion, when arguments must not be validated.
+    if not ctx.resilient_parsing:
         check_nonempty_text(param.human_readable_name, value)
     return value
 
@@ -124,7 +119,7 @@ def user_add(
         raise click.UsageError("--no-password and --new-user-password are mutually exclusive; choose one")
     # USER may have the form NAME:PASSWORD. It is split only if no option has supplied the password.
     name, password = split_user(user_name, "" if no_password else new_user_password)
-    check_nonempty_text("USER", name)  # raises if the text is empty or is not valid UTF-8
+    check_nonempty_text("USER", name)
     if password is None:
         password = read_new_password(name, interactive=interactive)
     if not no_password:

@@ -1,4 +1,4 @@
-"""The command `snapshot save`. Slow imports are inside the functions, to keep `--help` fast."""
+"""The commands `snapshot save` and `confirm`. Slow imports are inside the functions, to keep `--help` fast."""
 
 from __future__ import annotations
 
@@ -88,7 +88,9 @@ def save(
         else:
             file = _save_in_directory(settings, file, keep, min_free, compact)
     if not no_confirm:
-        _confirm(settings)  # etcd and older nodes do not know the call. If it fails otherwise, the backup is still good
+        # An error is ignored, because the backup is valid even if the node does not record it. etcd and older nodes do
+        # not support the confirmation at all.
+        _confirm(settings)
     if not is_stream(file):
         click.echo(f"{journal.prefix(1, 'info')}Snapshot saved at {file}")
 
@@ -120,7 +122,8 @@ def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int 
 
     directory = BackupDirectory(path, min_free)
     with directory.locked():
-        # A node that is cut off still gives backups, and those stale ones would displace the good ones.
+        # Check with a linearizable read that the node has a quorum. A node that is cut off from its cluster still
+        # serves backups, and those stale backups would displace the good ones.
         if error := _call_node(settings, RANGE, RangeRequest(key=b"health", count_only=True)):
             raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; nothing was saved")
         with file_writer(directory.new_file, overwrite=not directory.new_file.is_symlink()) as write:
@@ -130,7 +133,7 @@ def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int 
 
 
 def _call_node(settings: Settings, method: Method[RequestT, ResponseT], request: RequestT) -> RaftkvError | None:
-    """Make a call to the first endpoint alone, and return its error."""
+    """Make a call to the first endpoint only. Return the call's error, or None if the call succeeds."""
     from raftkv.cli.common.calls import endpoint_addresses, query_endpoints
     from raftkv.client.errors import RaftkvError
 

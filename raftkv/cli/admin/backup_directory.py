@@ -22,13 +22,21 @@ from raftkv.common import journal
 from raftkv.common.own_files import is_plain_file
 
 FREE_BYTES: Final = 1 << 30
-"""By default, backups leave this much free, or a third of a small disk. A node calls a disk with less `disk_low`."""
-_FREEING_S: Final = 40  # btrfs frees the space of a deleted file within 30 s, and ZFS within 5
+"""By default, backups leave this many bytes free, or a third of the disk if that is less.
+
+A node whose disk has less free space reports the condition `disk_low`.
+"""
+# The longest wait for the file system to free the space of a deleted backup. btrfs frees the space within 30 s, and ZFS
+# within 5 s.
+_FREEING_S: Final = 40
 _NAME: Final = re.compile(r"\d{8}T\d{6}Z\.backup", re.ASCII)
 
 
 class BackupDirectory:
-    """Links, and files with other names, are never touched."""
+    """Manages a directory of backups whose names are timestamps, and deletes the old ones.
+
+    Links, and files whose names are not those of backups, are never touched.
+    """
 
     def __init__(self, path: Path, free_bytes_min: int | None) -> None:
         self._path = path
@@ -39,7 +47,7 @@ class BackupDirectory:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Keep other runs out, and delete what interrupted ones have left."""
+        """Lock the directory against other `snapshot save` runs, and delete the partial files of interrupted runs."""
         with contextlib.ExitStack() as stack:
             try:
                 self._lock(stack)
@@ -51,7 +59,9 @@ class BackupDirectory:
             yield
 
     def _lock(self, stack: contextlib.ExitStack) -> None:
-        if sys.platform == "win32":  # it cannot lock a directory, but an unfinished file has only one writer
+        if sys.platform == "win32":
+            # Windows cannot lock a directory. An unfinished `NewFile` serves as the lock, because it can have only one
+            # writer.
             stack.callback(NewFile(self._path / ".raftkv-lock", replace=True).discard)
         else:
             import fcntl
@@ -63,16 +73,19 @@ class BackupDirectory:
             except BlockingIOError:
                 raise
             except OSError:
-                pass  # NFS cannot lock a directory
+                # NFS cannot lock a directory, so continue without the lock.
+                pass
 
     def make_room(self, size_bytes: int) -> None:
-        """Delete the oldest backups until `size_bytes` more fit, but never the newest one that is intact.
+        """Delete the oldest backups until another `size_bytes` fit on the disk. Never delete the newest intact backup.
 
         Raises:
-            click.ClickException: they would not fit even then, or deleting frees nothing, so no more were deleted.
+            click.ClickException: deleting backups could not free enough space, so none is deleted. Or the backups that
+                were deleted have not freed their space, so no more are deleted.
         """
         usage = shutil.disk_usage(self._path)
-        if not usage.total:  # ramfs and some FUSE file systems report no sizes
+        # ramfs and some FUSE file systems report no sizes, so their free space cannot be checked.
+        if not usage.total:
             return
         free_bytes = usage.free
         if (missing_bytes := size_bytes + self._free_bytes_min - free_bytes) <= 0:
@@ -93,7 +106,9 @@ class BackupDirectory:
             click.echo(journal.prefix(2, "warning") + text, err=True)
             if (deleted_bytes := deleted_bytes + file_bytes) >= missing_bytes:
                 break
-        self._wait_for_space(free_bytes + deleted_bytes // 2)  # half, because others may write meanwhile
+        # Wait for only half of the deleted bytes to become free, because other programs may write to the disk
+        # meanwhile.
+        self._wait_for_space(free_bytes + deleted_bytes // 2)
 
     def keep(self, count: int) -> None:
         """Once `new_file` is complete, delete all but the newest `count` backups."""
@@ -102,7 +117,11 @@ class BackupDirectory:
             path.unlink()
 
     def _wait_for_space(self, free_bytes: int) -> None:
-        """Without this, each further chunk would find the same shortage and delete more backups."""
+        """Wait until the disk has `free_bytes` free, and raise ClickException if that takes longer than `_FREEING_S`.
+
+        Some file systems free space with a delay. Without this wait, `make_room` would find the same shortage for each
+        further chunk of the new backup, and would delete more backups.
+        """
         deadline = time.monotonic() + _FREEING_S
         while shutil.disk_usage(self._path).free < free_bytes:
             if time.monotonic() >= deadline:
@@ -113,7 +132,7 @@ class BackupDirectory:
             time.sleep(0.1)
 
     def _backups(self) -> list[Path]:
-        """Return the oldest first. Those from the future, which a wrong clock has named, come before all others."""
+        """Return the backups, oldest first. A backup that a wrong clock has dated in the future comes first."""
         now = _name_for_now()
         paths = (path for path in self._path.iterdir() if _NAME.fullmatch(path.name) and is_plain_file(path))
         return sorted(paths, key=lambda path: (path.name <= now, path.name))

@@ -42,7 +42,8 @@ class _ValueSize(Size):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         try:
             size = super().convert(value, param, ctx)
-        except click.BadParameter:  # its message names another limit
+        except click.BadParameter:
+            # The message of `Size` states a different maximum, so let the check below report the error.
             size = 0
         if not 1 <= size <= VALUE_BYTES_MAX:
             self.fail(f"{value!r} is not a size from 1 byte to {VALUE_BYTES_MAX >> 20}M, such as 256 or 4K", param, ctx)
@@ -50,7 +51,8 @@ class _ValueSize(Size):
 
 
 def _check_prefix(ctx: click.Context, param: click.Parameter, prefix: str) -> str:
-    if not prefix.isprintable() or len(prefix) > PREFIX_LENGTH_MAX:  # the user may have to paste it, to clean up
+    # The prefix must be printable, because the user may have to paste it into a command that deletes the keys.
+    if not prefix.isprintable() or len(prefix) > PREFIX_LENGTH_MAX:
         raise click.BadParameter(f"must be printable text of at most {PREFIX_LENGTH_MAX} characters", ctx, param)
     return prefix
 
@@ -192,14 +194,15 @@ def _bench(
 
 
 async def _execute(settings: Settings, run: Run) -> int:
-    """Measure until the end or a signal, clean up, and print the results. Return the exit code."""
+    """Run the benchmark until it ends or a signal arrives, clean up, and print the results. Return the exit code."""
     received: list[int] = []
     load = asyncio.create_task(run.measure())
 
     def on_signal(signum: int) -> None:
         if not received:
             load.cancel()
-        elif signum == signal.SIGINT and run.phase == "cleaning up":  # not SIGTERM, which `timeout` sends twice
+        elif signum == signal.SIGINT and run.phase == "cleaning up":
+            # A further Ctrl-C aborts the cleanup. A further SIGTERM does not, because timeout(1) sends SIGTERM twice.
             cleanup.cancel()
         received.append(signum)
 
@@ -219,7 +222,8 @@ async def _execute(settings: Settings, run: Run) -> int:
                 print_error(f"could not clean up: {'interrupted' if cleanup.cancelled() else cleanup.exception()}")
                 click.echo(f"To delete the remaining keys, run:\n  {_cleanup_command(settings, run)}", err=True)
     if not load.cancelled():
-        load.result()  # raises the error of a failed preparation
+        # If the preparation of the benchmark has failed, this call raises its error.
+        load.result()
     if run.may_have_keys:
         return 1
     if received:
@@ -230,7 +234,10 @@ async def _execute(settings: Settings, run: Run) -> int:
 
 
 def _cleanup_command(settings: Settings, run: Run) -> str:
-    """Return the command that deletes the run's keys. It has no password; leases expire by themselves."""
+    """Return the shell command that deletes the keys of the benchmark run.
+
+    The command contains no password. It need not revoke the run's leases, because they expire by themselves.
+    """
     words = ["raftkv", "del", f"--endpoints={','.join(settings.endpoints)}"]
     for variable, path in settings.tls_settings.environment.items() if settings.tls_settings else ():
         words.append(f"--{variable.removeprefix('RAFTKV_').lower()}={path}")

@@ -22,7 +22,9 @@ from raftkv.cli.printing.progress import progress
 from raftkv.common.durations import format_duration
 
 PERCENTS: Final = (50, 90, 99, 99.9)
-CPU_SHARE_MAX: Final = 0.8  # of one core; above this, requests spend much of their time in the tool's own event loop
+# The report warns if the benchmark uses more than this share of one core. Requests then spend much of their time in the
+# benchmark's own event loop.
+CPU_SHARE_MAX: Final = 0.8
 STARVED_SHARE_MAX: Final = 0.2
 QUEUED_SHARE_MAX: Final = 0.1
 REDRAW_S: Final = 0.25
@@ -32,11 +34,11 @@ TEXT_WIDTH: Final = 80
 
 @contextlib.asynccontextmanager
 async def showing_progress(run: Run, settings: Settings) -> AsyncIterator[None]:
-    """Keep a line on the terminal up to date during the block."""
+    """Show the benchmark's progress in one line on the terminal, and keep updating it during the `with` body."""
 
     async def redraw() -> None:
         shown = settings.output != "json"
-        # A terminal that has gone away must not prevent the cleanup.
+        # Ignore OSError, because a terminal that has been closed must not prevent the deletion of the benchmark's keys.
         with contextlib.suppress(OSError), progress("bench", format_amount=lambda _: _status(run), shown=shown) as draw:
             while True:
                 await asyncio.sleep(REDRAW_S)
@@ -79,7 +81,7 @@ def print_results(run: Run, settings: Settings, *, interrupted: bool) -> None:
 
 
 def _facts(run: Run, settings: Settings, interrupted: bool) -> dict[str, Any]:
-    """Return the JSON output."""
+    """Return the settings and results of the run as a dict, which is the output of `-o json`."""
     result = run.result
     latency = run.result.latency
     data = {"keys": run.keys.key_count, "value_bytes": run.keys.value_bytes}
@@ -168,7 +170,7 @@ def _lines(run: Run, facts: dict[str, Any]) -> Iterator[str]:
 
 
 def _describe(run: Run) -> tuple[str, str]:
-    """Return the workload in words, and what its throughput counts."""
+    """Return a description of the workload, and the unit of its throughput, such as "puts"."""
     data = f"{_counted(run.keys.key_count, 'key')} of {format_size(run.keys.value_bytes)}"
     match run.workload:
         case workloads.Puts():

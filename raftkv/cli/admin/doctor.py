@@ -1,4 +1,4 @@
-"""The `doctor` command, which prints what `doctor_findings` makes of the answers that `doctor_survey` collects."""
+"""The `doctor` command. `doctor_survey` queries the nodes, `doctor_findings` diagnoses, and this module prints."""
 
 from __future__ import annotations
 
@@ -104,7 +104,11 @@ def doctor(settings: Settings) -> int:
 
 
 def _for_this_terminal(findings: Sequence[Finding], survey: Survey) -> Iterator[Finding]:
-    """Make the remedies reach this cluster. If the local cluster has stopped nodes or faults, say how to undo that."""
+    """Yield the findings with remedies that the user can paste into this terminal.
+
+    Each suggested command gets the connection flags of this command line. If a local cluster has stopped nodes or
+    injected faults, the findings about unreachable nodes say how to undo that.
+    """
     from raftkv.cli.printing.down_nodes import explain_trouble
 
     silent = {answer.address for answer in survey.answers if answer.status is None}
@@ -158,7 +162,10 @@ def _lines(
 
 
 def _paragraph(label: str, text: str) -> Iterator[str]:
-    """Indent text, and wrap it for a terminal. A `command` stays on one line, so that it can be copied."""
+    """Yield `text` as indented lines, which are wrapped if stdout is a terminal.
+
+    A command in backticks stays on one line, so that it can be copied.
+    """
     indent = " " * 10
     lines = textwrap.wrap(
         re.sub("`[^`]+`", lambda command: command[0].replace(" ", "\0"), _printable(text)),

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from raftkv.cli.admin.doctor_findings import Survey
 
 IDLE_S = 2
-"""A shorter pause of a backup's client is not mentioned."""
+"""`doctor` mentions that the client of a running backup has stopped reading only after a pause of this length."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -16,7 +16,8 @@ class Backup:
     """The last backup of one member."""
 
     member: str
-    age_seconds: int  # by that member's clock; negative if the clock has been set back since
+    # The age is measured by the member's own clock. It is negative if that clock has been set back since the backup.
+    age_seconds: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -25,9 +26,11 @@ class Download:
 
     member: str
     age_seconds: int
-    idle_seconds: int  # since the client last took a part
+    # The time since the client last read a part of the backup.
+    idle_seconds: int
     sent_bytes: int
-    total_bytes: int  # 0 while the member is measuring the backup
+    # The size of the backup, or 0 while the member is still measuring that size.
+    total_bytes: int
 
 
 def running_backups(survey: Survey) -> list[Download]:
@@ -43,7 +46,7 @@ def running_backups(survey: Survey) -> list[Download]:
 
 
 def running_lines(survey: Survey) -> Iterator[str]:
-    """Describe each running backup."""
+    """Yield a line of text for each running backup."""
     for each in running_backups(survey):
         text = f"{100 * each.sent_bytes // each.total_bytes}% sent" if each.total_bytes else "being measured"
         if each.idle_seconds >= IDLE_S:
@@ -62,7 +65,10 @@ def last_backup(survey: Survey) -> Backup | None:
 
 
 def backup_line(survey: Survey) -> str:
-    """Describe the newest backup. Return "" if the members do not tell, as etcd and older nodes do not."""
+    """Return a line that describes the newest backup.
+
+    Return "" if no member reports the time of its last backup. etcd and older nodes never report it.
+    """
     if (backup := last_backup(survey)) is None:
         knows = any(answer.facts and answer.facts.HasField("last_backup_time") for _, _, answer in survey.nodes)
         return "Last backup: none recorded." if knows else ""
@@ -71,6 +77,6 @@ def backup_line(survey: Survey) -> str:
 
 
 def age_text(seconds: int) -> str:
-    """Return a duration in the largest unit of which it has at least two."""
+    """Format a duration in the largest unit that gives a number of at least 2, such as "90 min" or "3 h"."""
     units = ((86400, "days"), (3600, "h"), (60, "min"))
     return next((f"{seconds // size} {unit}" for size, unit in units if seconds >= 2 * size), f"{seconds} s")

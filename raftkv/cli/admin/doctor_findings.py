@@ -24,45 +24,56 @@ from raftkv.common.conditions import CONDITIONS, NOTES, RECOVER, Condition
 from raftkv.common.host_port import split_host_port
 
 SEVERITIES = ("critical", "warning", "note")
-CLOCK_OFFSET_MAX_S = 1.0  # etcd warns from the same offset
+# A larger offset between the nodes' clocks is reported. etcd uses the same threshold for its warning.
+CLOCK_OFFSET_MAX_S = 1.0
 SLOW_SYNC_S = 0.1
-SLOW_SYNCS_MIN = 10  # fewer say little about a disk
+# A disk is reported as slow only after this many slow log syncs, because fewer say little about the disk.
+SLOW_SYNCS_MIN = 10
 _PAGE = "docs/operate/doctor.md#findings"
 _AS_ROOT = "Run `raftkv doctor --user root`, or pass root's certificate with --cert and --key."
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Answer:
-    """What one address has told."""
+    """The information that `doctor` has collected from the node at one address."""
 
     address: str
     status: StatusResponse | None = None
     members: tuple[Member, ...] = ()
-    error: str = ""  # why there is no status, or else why the test read failed
-    is_refused: bool = False  # whether `error` is about credentials
-    is_login_stuck: bool = False  # whether the node accepts connections, but the login has timed out
+    # The error of the status request if `status` is None. Otherwise the error of doctor's test read, if that failed.
+    error: str = ""
+    # True if `error` means that the node has rejected the credentials.
+    is_refused: bool = False
+    # True if the node accepts connections, but the login has timed out.
+    is_login_stuck: bool = False
     facts: NodeFacts | None = None
     are_facts_refused: bool = False
-    clock_offset_s: tuple[float, float] | None = None  # the least and the most that its clock is ahead of ours
-    lacks_authentication: bool = False  # only for nodes that do not report their `exposure`
+    # The lower and the upper bound of how far the node's clock is ahead of this machine's clock.
+    clock_offset_s: tuple[float, float] | None = None
+    # True if authentication is disabled. This field is set only for nodes whose status has no `exposure` field.
+    lacks_authentication: bool = False
     has_client_certificate: bool = False
-    largest: LargestResponse | None = None  # only if the node reports a condition of `ABOUT_THE_QUOTA`
+    # The folders that use the most space. They are fetched only if the node reports a condition in `ABOUT_THE_QUOTA`.
+    largest: LargestResponse | None = None
 
 
 @dataclasses.dataclass(frozen=True)
 class Survey:
-    """The answers of all addresses, beginning with the given endpoints."""
+    """The `Answer`s from all addresses that `doctor` has queried. The endpoints that the user has given come first."""
 
     answers: tuple[Answer, ...]
 
     @functools.cached_property
     def cluster_id(self) -> int:
-        """The cluster of the first endpoint that answered, or 0."""
+        """The cluster ID of the first endpoint that reported its status, or 0 if none did."""
         return next((each.status.header.cluster_id for each in self.answers if each.status), 0)
 
     @functools.cached_property
     def nodes(self) -> list[tuple[str, StatusResponse, Answer]]:
-        """The name, status and answer of each node of the cluster that answered, once each, by name."""
+        """The name, status and `Answer` of each node of the cluster that has responded, sorted by name.
+
+        A node that has responded at several addresses appears only once.
+        """
         names = {member.ID: name_of(member) for member in self.members}
         by_id = {
             status.header.member_id: (names.get(status.header.member_id, answer.address), status, answer)
@@ -73,7 +84,7 @@ class Survey:
 
     @functools.cached_property
     def members(self) -> list[Member]:
-        """The member list of the node that is furthest ahead, by name."""
+        """The members, sorted by name, as listed by the node with the highest term and applied index."""
         lists = [
             (status.raftTerm if status.leader else 0, status.raftAppliedIndex, answer.members)
             for answer in self.answers
@@ -87,25 +98,27 @@ class Survey:
         return [member for member in self.members if not member.isLearner]
 
     def answer_of(self, member: Member) -> Answer | None:
-        """Return the answer that has a member's status."""
+        """Return the `Answer` that contains the status of `member`, or None if the member has reported none."""
         return next((answer for _, status, answer in self.nodes if status.header.member_id == member.ID), None)
 
     def attempts_at(self, member: Member) -> list[Answer]:
-        """Return the answers of the addresses that a member advertises."""
+        """Return the `Answer`s from the client addresses that `member` advertises, including the failed ones."""
         return [answer for answer in self.answers if answer.address in client_addresses(member)]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Finding:
-    """Something that a person should know. Every finding but a note is a problem."""
+    """One item of doctor's report. A finding counts as a problem unless its severity is "note"."""
 
     name: str
     severity: str  # one of SEVERITIES
     summary: str
     remedy: str
-    members: tuple[str, ...] = ()  # names or addresses; empty for the whole cluster
+    # The names or addresses of the affected members. This is empty if the finding concerns the whole cluster.
+    members: tuple[str, ...] = ()
     manual: str = _PAGE
-    details: tuple[str, ...] = ()  # the particulars, which may differ between the members
+    # Additional lines of text. Unlike `summary`, they may differ between the affected members.
+    details: tuple[str, ...] = ()
 
 
 def name_of(member: Member) -> str:
@@ -114,7 +127,7 @@ def name_of(member: Member) -> str:
 
 
 def diagnose(survey: Survey) -> list[Finding]:
-    """Return the findings, the most severe first. Equal findings about several members become one."""
+    """Return the findings, the most severe first. Findings that differ only in members and details are merged."""
     checks = (_quorum, _silent, _strangers, _conditions, _voters, _exposure, _versions, _settings, _disks, _clocks)
     groups: dict[Finding, list[Finding]] = {}
     for check in (*checks, _unchecked):
@@ -132,7 +145,7 @@ def diagnose(survey: Survey) -> list[Finding]:
 
 
 def _with_largest(findings: list[Finding], survey: Survey) -> list[Finding]:
-    """Add the largest folders to the first finding about the quota."""
+    """Return the findings, with the largest key folders added to the details of the first one about the quota."""
     for _, _, answer in survey.nodes:
         for number, finding in enumerate(findings):
             if answer.largest is not None and finding.name in ABOUT_THE_QUOTA:
@@ -145,7 +158,8 @@ def _with_largest(findings: list[Finding], survey: Survey) -> list[Finding]:
 
 
 def _quorum(survey: Survey) -> Iterator[Finding]:
-    # A voter that refuses our credentials runs, and one that only we cannot reach may still follow a leader.
+    # A voter that rejects doctor's credentials counts as running. A voter that doctor cannot reach may still follow a
+    # leader, so the quorum is not reported as lost if some node knows a leader and has no error.
     voters = survey.voters
     running = [
         each for each in voters if survey.answer_of(each) or any(one.is_refused for one in survey.attempts_at(each))
@@ -230,9 +244,11 @@ def _conditions(survey: Survey) -> Iterator[Finding]:
         conditions = [each.condition for each in reported]
         for row, member, detail in reported:
             if row.name == "member_unreachable" and member in silent:
-                continue  # `_silent` says more
+                # `_silent` already reports this unreachable member, with more detail.
+                continue
             subject = name if member == status.header.member_id else names.get(member, f"{member:x}")
-            if row.name == "mixed_versions":  # each side reports the other
+            if row.name == "mixed_versions":
+                # Older and newer members report each other, so the finding names no member.
                 yield _from_table(row, "", detail)
             else:
                 yield _from_table(row, subject if member else "", "" if row.alarm else detail)
@@ -287,7 +303,10 @@ def _exposure(survey: Survey) -> Iterator[Finding]:
 
 
 def _advertised_exposure(member: Member, answer: Answer) -> str:
-    """Describe what other machines reach unprotected, for etcd and for older nodes, which do not say so themselves."""
+    """Describe which of the member's advertised URLs other machines can reach without TLS or authentication.
+
+    This is needed for etcd and for older nodes, whose status has no `exposure` field.
+    """
     parts = []
     for who, urls in (("clients", member.clientURLs), ("peers", member.peerURLs)):
         for url in urls:
@@ -342,12 +361,13 @@ def _clocks(survey: Survey) -> Iterator[Finding]:
     offsets = [(name, answer.clock_offset_s) for name, _, answer in survey.nodes if answer.clock_offset_s]
     if len(offsets) < 2:
         return
-    # The reference is the median clock. Of two in the middle, it is the one that is closer to this machine's.
+    # The clocks are compared with the median clock. If the number of nodes is even, the reference is whichever of the
+    # two middle clocks is closer to this machine's clock.
     ranked = sorted(offsets, key=lambda each: sum(each[1]))
     middle = ranked[(len(ranked) - 1) // 2 : len(ranked) // 2 + 1]
     reference, (reference_least, reference_most) = min(middle, key=lambda each: abs(sum(each[1])))
     for name, (least, most) in offsets:
-        # Only the part of an offset counts that the delay of the answers cannot explain.
+        # Count only the part of the clock offset that the network delay of the responses cannot explain.
         for offset_s, direction in ((least - reference_most, "ahead of"), (reference_least - most, "behind")):
             if offset_s > CLOCK_OFFSET_MAX_S:
                 summary = (
@@ -372,7 +392,7 @@ def _unchecked(survey: Survey) -> Iterator[Finding]:
 
 
 def _grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
-    """Turn (name, value) pairs into the names by value."""
+    """Group (name, value) pairs by value, and return the list of names for each value."""
     groups: dict[str, list[str]] = {}
     for name, value in pairs:
         groups.setdefault(value, []).append(name)
@@ -384,7 +404,7 @@ def _listed(groups: dict[str, list[str]]) -> str:
 
 
 def _is_local(survey: Survey) -> bool:
-    """Return whether the cluster is confined to one machine, as for development."""
+    """Return whether all members use only loopback addresses, as a development cluster does."""
     urls = [url for member in survey.members for url in (*member.peerURLs, *member.clientURLs)]
     return all(is_loopback(_address(url)) for url in urls)
 

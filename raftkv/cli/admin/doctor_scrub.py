@@ -1,4 +1,4 @@
-"""Describes the members' last scrub, for `doctor`. This module does no I/O."""
+"""Describes each member's last scrub (the background check of its data), for `doctor`. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -21,17 +21,18 @@ _PHRASES: dict[Result, str] = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Scrub:
-    """The last pass of one member."""
+    """The result of one member's last scrub, which is the background check of its stored data."""
 
     member: str
     result: Result
-    age_seconds: int | None  # None before the first pass
+    # The time since the member finished its last scrub, or None if it has not finished one yet.
+    age_seconds: int | None
     index: int
     is_running: bool
 
 
 def scrubs(survey: Survey) -> list[Scrub]:
-    """Return the last pass of each member that scrubs."""
+    """Return the result of the last scrub for each member that reports on its scrubs."""
     facts = {name: answer.facts for name, _, answer in survey.nodes if answer.facts and answer.facts.HasField("scrub")}
     contents = Counter((each.scrub.index, each.scrub.digest) for each in facts.values() if each.scrub.digest)
     found = []
@@ -52,14 +53,19 @@ def scrubs(survey: Survey) -> list[Scrub]:
 
 
 def scrub_line(survey: Survey) -> str:
-    """Describe the last passes. Return "" if no member scrubs, as etcd and older nodes do not."""
+    """Return a line that describes the members' last scrubs.
+
+    Return "" if no member reports on scrubs. etcd and older nodes do not scrub their data.
+    """
     found = scrubs(survey)
     ages = [each.age_seconds for each in found if each.age_seconds is not None]
     running = " A scrub is running." if any(each.is_running for each in found) else ""
     if not ages:
         return f"Last scrub: none since the nodes started.{running}" if found else ""
     phrases = _PHRASES | {"sound": "consistent data on"} if len(survey.members) == 1 else _PHRASES
-    groups: dict[tuple[Result, int], list[str]] = {}  # members agree only with those at the same index
+    # Group the members by result. Those with the result "agrees" are also grouped by log index, because only scrubs at
+    # the same index are compared.
+    groups: dict[tuple[Result, int], list[str]] = {}
     for each in sorted(found, key=lambda each: list(phrases).index(each.result)):
         groups.setdefault((each.result, each.index * (each.result == "agrees")), []).append(each.member)
     results = (f"{phrases[result]} {', '.join(names)}" for (result, _), names in groups.items())

@@ -1,4 +1,4 @@
-"""Names what fills the storage quota, for `doctor`. This module does no I/O."""
+"""Describes which keys fill the storage quota, for `doctor`. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -8,12 +8,13 @@ from raftkv._pb.usage_pb2 import KeyUsage, LargestResponse
 from raftkv.cli.printing.output import escaped, format_size
 
 ABOUT_THE_QUOTA = ("nospace", "database_full", "quota_filling")
-"""The conditions that the largest folders explain, the most severe first."""
+"""The conditions about the storage quota, most severe first. `doctor` lists the largest key folders for them."""
 FOLDERS_MAX = 5
 
 _DEAD_LETTERS = "dead letters, which stay until you take them from the queue's dead_letters"
 _QUEUE = "items of a queue; limit them with a quota on the prefix"
-_RECORDS = {  # the first match counts
+# The advice for the keys that each recipe stores, by key prefix. The first prefix that matches is used.
+_RECORDS = {
     b".saga/": "sagas; limit them with Saga(keep=...), and remove the finished ones with delete_finished()",
     b".once/": "stored results; limit them with keep= of once() or of the idempotency middleware",
     b".log/snapshots/": "snapshots of event logs; remove old ones with delete_snapshots()",
@@ -28,12 +29,13 @@ _RECORDS = {  # the first match counts
 
 
 def largest_lines(largest: LargestResponse) -> Iterator[str]:
-    """Describe the largest folders, and the history that compaction cannot free."""
+    """Yield lines that describe the largest key folders, and the size of the history if it is significant."""
     if 20 * largest.total.history_bytes > largest.total.current_bytes:
         yield f"History: {format_size(largest.total.history_bytes)}. Shorten --auto-compaction-retention to free it."
     for folder in largest.folders[:FOLDERS_MAX]:
         has_listed_parts = any(each.name.startswith(folder.name) for each in largest.folders if each != folder)
-        name = escaped(folder.name).replace("`", "\\x60") or "the top level"  # backticks would mark a command
+        # Escape backticks in the folder's name, because doctor's output treats text in backticks as a command.
+        name = escaped(folder.name).replace("`", "\\x60") or "the top level"
         keys = f"{folder.keys:,} key{'s' * (folder.keys != 1)}"
         yield (
             f"{'The rest of' if has_listed_parts else 'Prefix' if folder.name else 'At'} {name}: "

@@ -1,4 +1,4 @@
-"""Collects what `doctor` judges: the answers of the given endpoints, and of every member that they name."""
+"""Collects the data for `doctor`, by querying the given endpoints and every member that those endpoints list."""
 
 from __future__ import annotations
 
@@ -30,14 +30,18 @@ _LARGEST = Method("/raftkv.v1.Usage/Largest", LargestRequest.SerializeToString, 
 
 
 def survey_cluster(settings: Settings) -> Survey:
-    """Ask the endpoints, and then the remaining members. No call needs a leader, except the test read."""
+    """Query the given endpoints, and then the members that were not among them.
+
+    None of the calls needs a leader, except for the linearizable read with which each node is tested.
+    """
     answers: dict[str, Answer] = {}
     addresses = list(endpoint_addresses(settings))
     while addresses:
         for address, answer in query_endpoints(settings, addresses, functools.partial(_ask, settings)):
             answers[address] = _failure(address, answer) if isinstance(answer, RaftkvError) else answer
         survey = Survey(tuple(answers.values()))
-        # Behind a port mapping, a member answers at a given endpoint but not at the address that it advertises.
+        # Query only the members that have not responded yet. Behind a port mapping, a member responds at an endpoint
+        # that the user has given, but not at the address that it advertises.
         silent = (member for member in survey.members if survey.answer_of(member) is None)
         addresses = sorted({address for member in silent for address in client_addresses(member)} - answers.keys())
     return Survey(tuple(answers.values()))
@@ -54,9 +58,10 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
     except DeadlineExceeded as error:
         return Answer(node.endpoint.address, error=error.message, is_login_stuck=node.pool.login.is_required)
     answer = Answer(node.endpoint.address, status, has_client_certificate=bool(settings.tls and settings.tls.cert))
-    # A login may need a quorum, so the list is first requested without one.
+    # A login may need a quorum, so the member list is first requested without logging in.
     for needs_login in (False, True):
-        with contextlib.suppress(RaftkvError):  # etcd's learners do not list the members
+        # An error is ignored, because etcd's learners do not list the members.
+        with contextlib.suppress(RaftkvError):
             call = (
                 node.call(MEMBER_LIST, MemberListRequest()) if needs_login else _members_without_login(node, settings)
             )
@@ -66,14 +71,19 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
         answer = await _with_facts(answer, node, settings.timeout_s)
     is_about_clients = any(each.name.startswith("client_") for each in (*status.conditions, *status.notes))
     if is_about_clients and answer.facts and settings.credentials:
-        with contextlib.suppress(RaftkvError):  # only root is told which clients, and the first status had no login
+        # Request the status again, now with a login. A node names the clients that its conditions concern only to root,
+        # and the first request had no login.
+        with contextlib.suppress(RaftkvError):
             answer = dataclasses.replace(answer, status=await node.status())
     if any(condition.name in ABOUT_THE_QUOTA for condition in status.conditions):
-        with contextlib.suppress(RaftkvError):  # an older node, or a caller who is not root
+        # The request fails if the node is too old for it, or if the caller is not root.
+        with contextlib.suppress(RaftkvError):
             if (largest := await node.call(_LARGEST, LargestRequest())).HasField("total"):
                 answer = dataclasses.replace(answer, largest=largest)
     if other_errors(status.errors) or not status.leader or status.isLearner:
-        return answer  # the status has the reason; a read would only wait for its timeout
+        # Skip the test read, which would only wait for its timeout. The status already shows why the node cannot serve
+        # it.
+        return answer
     try:
         _, was_key_read = await timed_read(node)
     except AuthError as error:
@@ -81,7 +91,8 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
     except RaftkvError as error:
         return dataclasses.replace(answer, error=error.message)
     if not status.raftkv_version:
-        # etcd 3.4 has no AuthStatus, but there an anonymous read succeeds only without authentication.
+        # etcd 3.4 has no AuthStatus call. On that version, a successful anonymous read shows that authentication is
+        # disabled.
         is_open = was_key_read and settings.credentials is None and not answer.has_client_certificate
         if not is_open:
             with contextlib.suppress(RaftkvError):
@@ -100,19 +111,24 @@ async def _members_without_login(node: NodeClient, settings: Settings) -> Member
 
 
 async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Answer:
-    """Add the facts of the node's first activity report, which only root may read while authentication is enabled."""
+    """Return `answer` with the facts and the clock offset from the node's first activity report.
+
+    While authentication is enabled, only root may read that report.
+    """
     try:
         async with time_limits.timeout(timeout_s):
             call = await prepare_stream(node._client._context, node.endpoint, timeout_s)
             asked_at = time.time()
             async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True), node.headers)) as reports:
                 async for report in reports:
-                    if not (clock := report.facts.wall_clock):  # an older node
+                    # An older node sends no facts, so its `wall_clock` is 0.
+                    if not (clock := report.facts.wall_clock):
                         break
                     offset_s = (clock - time.time(), clock - asked_at)
                     return dataclasses.replace(answer, facts=report.facts, clock_offset_s=offset_s)
     except AuthError:
         return dataclasses.replace(answer, are_facts_refused=True)
     except (RaftkvError, TimeoutError):
-        pass  # `doctor` says which nodes it could not check
+        # The answer then has no facts, and `doctor` reports the node as `not_checked`.
+        pass
     return answer

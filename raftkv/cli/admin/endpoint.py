@@ -1,7 +1,6 @@
 """The `status`, `health` and `hash` commands, which query each endpoint directly, like `etcdctl endpoint …`.
 
-`@client_command` passes the shared options, such as --endpoints, to a command as `settings`. A command returns
-its exit code. Slow imports are inside the functions, so that `--help` is fast.
+A command returns its exit code. Slow imports are inside the functions, so that `--help` is fast.
 """
 
 from __future__ import annotations
@@ -48,7 +47,8 @@ def status(settings: Settings, all_members: bool) -> int:
     addresses = target_endpoints(settings, all_members)
     responses, exit_code = _report_errors(query_endpoints(settings, addresses, NodeClient.status))
     for address, response in responses:
-        if response.exposure:  # a warning that the node is reachable from the network without protection
+        # `exposure` is a warning that the node is reachable from the network without protection.
+        if response.exposure:
             click.echo(f"Warning: {address}: {response.exposure}", err=True)
     rows = [
         (
@@ -56,7 +56,8 @@ def status(settings: Settings, all_members: bool) -> int:
             f"{response.header.member_id:x}",
             response.version,
             output.format_size(response.dbSize),
-            str(response.leader == response.header.member_id != 0).lower(),  # a `leader` of 0 means no leader
+            # A `leader` of 0 means that the node knows no leader.
+            str(response.leader == response.header.member_id != 0).lower(),
             str(response.isLearner).lower(),
             str(response.raftTerm),
             str(response.raftIndex),
@@ -82,7 +83,7 @@ def status(settings: Settings, all_members: bool) -> int:
 
 
 def _status_json(response: StatusResponse) -> dict[str, Any]:
-    """Return etcdctl's fields of a status, and the version of raftkv if the server reports one."""
+    """Return a status as a dict for JSON, with etcdctl's fields and, if the server reports it, raftkv's version."""
     document = output.as_json(response)
     if response.raftkv_version:
         document["raftkv_version"] = response.raftkv_version
@@ -145,7 +146,8 @@ def health(settings: Settings, all_members: bool) -> int:
     return 0 if all(entry["health"] for entry in entries) else 1
 
 
-@click.command("hash", cls=ClientCommand)  # runs as `raftkv hash` and as `raftkv endpoint hashkv`
+# This command runs both as `raftkv hash` and as `raftkv endpoint hashkv`.
+@click.command("hash", cls=ClientCommand)
 @click.option(
     "--rev",
     type=Int64(least=0),
@@ -187,7 +189,8 @@ def endpoint() -> None:
 endpoint.add_command(status, "status")
 endpoint.add_command(health, "health")
 _as_in_etcdctl = copy.copy(hashkv)
-_as_in_etcdctl.name = "hashkv"  # the command reference goes by this name
+# The manual's command reference lists a command under its `name`, so the copy needs the name that etcdctl uses.
+_as_in_etcdctl.name = "hashkv"
 endpoint.add_command(_as_in_etcdctl)
 
 

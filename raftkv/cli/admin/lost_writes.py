@@ -14,9 +14,12 @@ from raftkv.cli.common.options import output_option, resolve_output_format
 if TYPE_CHECKING:
     from raftkv._pb.common_pb2 import Event
 
-_OPERATIONS_MAX = 128  # what a node allows in one transaction by default
-_BYTES_MAX = 1536 * 1024  # the same for its size
-_FRAMING_BYTES = 16  # what an operation adds to its key and value at most
+# The most operations that a node allows in one transaction by default.
+_OPERATIONS_MAX = 128
+# The largest transaction that a node allows by default.
+_BYTES_MAX = 1536 * 1024
+# The most bytes that an operation adds to a request, besides its key and value.
+_FRAMING_BYTES = 16
 _ESCAPES = {byte: f"\\x{byte:02x}" for byte in range(256) if not 32 <= byte < 127}
 _ESCAPES |= {ord('"'): '\\"', ord("\\"): "\\\\", ord("\n"): "\\n"}
 _SCRIPT_HEAD = """\
@@ -63,7 +66,8 @@ def command(directory: Path, from_revision: int | None, output: str | None) -> N
             return
         from_revision = loss.first_revision
     is_json = resolve_output_format(output) == "json"
-    with exit_on_signals():  # the copy must also be removed on SIGTERM and SIGHUP
+    # `preserved.export` works on a temporary copy of the directory, which must also be removed on SIGTERM and SIGHUP.
+    with exit_on_signals():
         revisions = preserved.export(directory, from_revision, lambda text: click.echo(f"Warning: {text}.", err=True))
         for number, (revision, events) in enumerate(revisions):
             if is_json:
@@ -76,16 +80,19 @@ def command(directory: Path, from_revision: int | None, output: str | None) -> N
 
 
 def _script(revision: int, events: Sequence[Event]) -> Iterator[str]:
-    """Yield the lines of the script that repeat one revision."""
+    """Yield the lines of the shell script that apply the writes of one revision again."""
     yield f"\n# revision {revision}"
     batches: list[list[str]] = []
     room = 0
-    for event in {event.kv.key: event for event in events}.values():  # a transaction may name a key only once
+    # Keep only the last event of each key, because a transaction may write a key only once.
+    for event in {event.kv.key: event for event in events}.values():
         key = _quoted(event.kv.key)
         operation = f"del -- {key}" if event.type == event.DELETE else f"put -- {key} {_quoted(event.kv.value)}"
         if event.expired:
             yield f"# its lease expired: {operation}"
-        elif event.kv.lease:  # without its lease, the key of a lock would be held for ever
+        elif event.kv.lease:
+            # The write is commented out. If the key of a lock were restored without its lease, the lock would be held
+            # forever.
             yield f"# with lease {event.kv.lease:x}: {operation}"
         else:
             size = len(event.kv.key) + len(event.kv.value) + _FRAMING_BYTES
@@ -99,5 +106,5 @@ def _script(revision: int, events: Sequence[Event]) -> Iterator[str]:
 
 
 def _quoted(data: bytes) -> str:
-    """Quote any bytes as `raftkv txn` reads them, in printable ASCII."""
+    """Return `data` as a quoted string of printable ASCII, in the syntax that `raftkv txn` reads."""
     return f'"{data.decode("latin-1").translate(_ESCAPES)}"'

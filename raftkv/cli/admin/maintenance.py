@@ -1,6 +1,5 @@
 """The commands `alarm`, `defrag` and `snapshot`.
 
-`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
 A command may return its exit code. Slow imports are inside the functions, to keep `--help` fast.
 """
 
@@ -40,17 +39,19 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import ALARM
 
-    request = maintenance_pb2.AlarmRequest(all_types=True)  # the default action lists the alarms
+    # The request's default action lists the alarms.
+    request = maintenance_pb2.AlarmRequest(all_types=True)
     if disarm:
         request.action = maintenance_pb2.AlarmRequest.DEACTIVATE
-    # `ALARM` is the RPC. The `RoutingPurpose` determines which node gets the request.
     response = call_cluster(settings, ALARM, request, RoutingPurpose.WRITE if disarm else RoutingPurpose.READ)
-    document = output.as_json(response)  # it has only etcd's fields
+    # `as_json` returns only the fields that etcd has, so the loop below adds `lost_writes`.
+    document = output.as_json(response)
     alarm_names = {number: name for name, number in maintenance_pb2.AlarmType.items()}
     lines = []
     member_alarms = []
     for entry, shown in zip(response.alarms, document.get("alarms", ()), strict=True):
-        name = alarm_names.get(entry.alarm, str(entry.alarm))  # a newer node may know more alarms
+        # Fall back to the number, because a newer node may report an alarm type that this version does not know.
+        name = alarm_names.get(entry.alarm, str(entry.alarm))
         member_alarms.append((entry.memberID, name))
         lines += [f"memberID:{entry.memberID} alarm:{name} ", *(f"  {loss.detail}" for loss in entry.lost_writes)]
         if entry.lost_writes:
@@ -94,6 +95,6 @@ def snapshot() -> None:
 
 snapshot.add_command(backup.save)
 snapshot.add_command(backup.confirm)
-snapshot.add_command(restore.status)  # `snapshot status`, which inspects a backup file
+snapshot.add_command(restore.status)
 snapshot.add_command(restore.restore)
 snapshot.add_command(restore.export)

@@ -1,9 +1,4 @@
-"""The commands `member …` and `move-leader`.
-
-`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
-`completers.members` offers the cluster's members for shell completion.
-"""
+"""The commands `member …` and `move-leader`."""
 
 from __future__ import annotations
 
@@ -89,8 +84,8 @@ def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
     request = cluster_pb2.MemberAddRequest(peerURLs=_parse_peer_urls(peer), isLearner=learner, name=name)
     response = _write(settings, MEMBER_ADD, request)
     peer_address = response.member.peerURLs[0].removeprefix("http://")
-    # The new node may join through any member that has started. It has no user, which --strict-auth requires at the
-    # client port.
+    # The new node may join through any member that has started. If this command uses a login or TLS, suggest a peer
+    # address: the new node has no user, and --strict-auth requires one at the client port.
     has_login = settings.credentials is not None or settings.tls is not None
     urls = (each.peerURLs if has_login else each.clientURLs for each in response.members if each.clientURLs)
     join_url = next(urls, settings.endpoints)[0]

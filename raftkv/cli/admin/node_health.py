@@ -1,4 +1,7 @@
-"""Checks the health of nodes, for `health` and `doctor`: a linearizable read, the active alarms, and the vote."""
+"""Checks the health of nodes, for `health` and `doctor`.
+
+The checks are whether a linearizable read succeeds, whether alarms are active, and whether a member has lost its vote.
+"""
 
 from __future__ import annotations
 
@@ -24,19 +27,26 @@ _NOT_ON_RECORD = CONDITIONS["store_not_on_record"].reason
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Health:
-    """The result of a check."""
+    """The result of the health check of one node."""
 
-    error: str = ""  # empty if the node is healthy
-    took_s: float | None = None  # None if the read failed
+    # The reason why the node is unhealthy, or "" if it is healthy.
+    error: str = ""
+    # The duration of the linearizable read, or None if that read failed.
+    took_s: float | None = None
     alarms: tuple[str, ...] = ()
 
 
 async def check_health(node: NodeClient) -> Health:
-    """Check a node. An alarm makes it unhealthy where it also fails the node's /health."""
+    """Check a node's health with a linearizable read, and look for active alarms.
+
+    An alarm makes the node unhealthy if it also makes the node's HTTP endpoint /health fail.
+    """
     node.headers = PROBE_HEADERS
     member = 0
     alarms = None
-    with contextlib.suppress(AuthError):  # unlike the alarm list, the status needs no quorum, but it may need root
+    # Take the alarms from the status if possible, because the Alarm call needs a quorum and the status does not.
+    # However, the status may need root's credentials.
+    with contextlib.suppress(AuthError):
         status = await node.status()
         member = status.header.member_id
         alarms = alarms_in(status.errors)
@@ -53,7 +63,8 @@ async def check_health(node: NodeClient) -> Health:
     except RaftkvError as error:
         errors.append(error.message)
     kinds = tuple(sorted({kind for _, kind in alarms or ()}))
-    # LOST_WRITES is about the past. A replica that differs from the majority stops only its own node.
+    # LOST_WRITES concerns the past, so it does not make a node unhealthy. Neither does a CORRUPT alarm about another
+    # member if this node has read a key, because a replica that differs from the majority stops only its own node.
     is_stopped = any(
         kind != "LOST_WRITES" and not (kind == "CORRUPT" and owner != member and was_key_read)
         for owner, kind in alarms or ()
@@ -66,8 +77,8 @@ async def check_health(node: NodeClient) -> Health:
 def check_votes(settings: Settings, results: Sequence[tuple[str, Health]]) -> list[tuple[str, Health]]:
     """Return the endpoints' results, with an error added for each member that has lost its vote.
 
-    A node learns of its own loss only a moment after it has caught up, whereas its peers notice when it connects. So
-    this function asks every node whose read has succeeded, and does so after all reads.
+    A node learns that it has lost its vote only a moment after it has caught up, whereas its peers notice when it
+    connects. This function therefore asks every node whose health read has succeeded, and does so after all reads.
     """
     errors: dict[str, str] = {}
     readable = [endpoint for endpoint, health in results if health.took_s is not None]
@@ -94,17 +105,18 @@ def _with_error(health: Health, error: str) -> Health:
 
 
 def alarms_text(kinds: tuple[str, ...]) -> str:
-    """Name alarms in the words of etcdctl 3.5, which scripts look for."""
+    """Return a text that lists the alarms. Its wording is that of etcdctl 3.5, because scripts search for it."""
     return f"Active Alarm(s): {' '.join(kinds)}"
 
 
 async def timed_read(node: NodeClient) -> tuple[float, bool]:
-    """Make a linearizable read. Return its seconds, and whether the caller was allowed to read a key."""
+    """Make a linearizable read. Return its duration in seconds, and whether the caller was allowed to read a key."""
     started_at = time.perf_counter()
     try:
         await node.call(RANGE, RangeRequest(key=HEALTH_KEY))
     except AuthError as error:
-        if error.code == "AUTH_FAILED":  # the user name or password is wrong
+        if error.code == "AUTH_FAILED":
+            # The user name or password is wrong.
             raise
         # A node can deny access without having a quorum, so the error says nothing about its health. Fall back to a
         # linearizable MemberList call, which needs a quorum but no permissions.

@@ -17,7 +17,8 @@ from raftkv.client.errors import AuthError, ConfigError, RaftkvError
 from raftkv.client.methods import MEMBER_LIST
 
 NO_ANSWER = "no answer"
-NEEDS_ROOT = "needs root"  # on etcd 3.5.30
+# The role that is shown for a member that denies its status to this user. etcd 3.5.30 shows its status only to root.
+NEEDS_ROOT = "needs root"
 
 
 def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[str, StatusResponse]) -> list[str]:
@@ -25,7 +26,7 @@ def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[s
     answers = query_endpoints(
         _impatient(settings), list(responses), lambda node: node.call(MEMBER_LIST, MemberListRequest())
     )
-    # The endpoints may belong to different clusters, so each node is asked for its own name.
+    # Combine the member lists of all nodes to find the names, because the endpoints may belong to different clusters.
     members = [member for _, answer in answers if not isinstance(answer, RaftkvError) for member in answer.members]
     name_by_id = {member.ID: member.name for member in members}
     name_by_address = {address: member.name for member in members for address in client_addresses(member)}
@@ -45,7 +46,8 @@ def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[s
 
 def member_lines(settings: Settings, members: Sequence[Member], standings: Sequence[str]) -> list[str]:
     """Return a table of the members, with the role and version that each reports."""
-    # Behind a port mapping, a member answers at a given endpoint but not at the address that it advertises.
+    # Query the given endpoints as well as the advertised addresses. Behind a port mapping, a member responds at a given
+    # endpoint, but not at the address that it advertises.
     addresses = {*endpoint_addresses(settings), *(each for member in members for each in client_addresses(member)[:1])}
     answers = query_endpoints(_impatient(settings), list(addresses), NodeClient.status)
     statuses = {answer.header.member_id: answer for _, answer in answers if not isinstance(answer, RaftkvError)}
@@ -65,19 +67,20 @@ def member_lines(settings: Settings, members: Sequence[Member], standings: Seque
 
 
 def _impatient(settings: Settings) -> Settings:
-    """Shorten the timeout, for details that the table can do without."""
+    """Return `settings` with a third of the timeout, for requests whose results are optional in the table."""
     return dataclasses.replace(settings, timeout_s=settings.timeout_s / 3)
 
 
 def client_addresses(member: Member) -> list[str]:
     """Return the `host:port` addresses that a member advertises to clients."""
-    with contextlib.suppress(ConfigError):  # etcd may advertise a Unix socket
+    # etcd may advertise a Unix socket, which `parse_endpoint` rejects.
+    with contextlib.suppress(ConfigError):
         return [parse_endpoint(url.rpartition("://")[2]) for url in member.clientURLs]
     return []
 
 
 def role_of(status: StatusResponse) -> str:
-    """Return the role that a node claims."""
+    """Return the Raft role that a node reports in its status, or "no leader" if it is a voter that knows none."""
     if status.isLearner:
         return "learner"
     if not status.leader:
@@ -86,14 +89,17 @@ def role_of(status: StatusResponse) -> str:
 
 
 def role_without_status(member: Member, refused: set[str]) -> str:
-    """Say why a member's role is unknown. `refused` has the addresses that did not accept the credentials."""
+    """Return the text for the ROLE column of a member that has not reported its status.
+
+    `refused` holds the addresses that have rejected the credentials.
+    """
     if refused.intersection(client_addresses(member)):
         return NEEDS_ROOT
     return NO_ANSWER if member.clientURLs else "unstarted"
 
 
 def role_table(columns: Sequence[str], rows: list[list[str]], right_aligned: Sequence[int] = ()) -> list[str]:
-    """Format rows whose third cell is a role. The last column is left out if it is empty."""
+    """Format a table whose third column is a node's role, shown in colour. Omit the last column if it is empty."""
     width = len(columns) if any(row[-1] for row in rows) else len(columns) - 1
     cells = [[output.escaped(cell.encode()) for cell in row[:width]] for row in rows]
     for row in cells:

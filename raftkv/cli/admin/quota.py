@@ -1,11 +1,4 @@
-"""The commands `quota set`, `list` and `delete`.
-
-`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
-`settings.hex` is the option --hex, which shows keys in hexadecimal. A `SuggestingGroup` answers a misspelled command
-with a suggestion. The option --output selects what `print_response(settings, response, lines, columns, rows)` prints:
-the response as JSON, the plain lines, or the columns and rows.
-"""
+"""The commands `quota set`, `list` and `delete`."""
 
 from __future__ import annotations
 
@@ -20,7 +13,7 @@ from raftkv._pb import quota_pb2
 from raftkv.cli.common.calls import call_cluster
 from raftkv.cli.common.hints import with_connection
 from raftkv.cli.common.options import INT64_MAX, Int64, Settings, SuggestingGroup, client_command
-from raftkv.cli.common.ranges import argument_bytes  # returns the bytes that the user typed, even if they are not UTF-8
+from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.user_input import not_empty
 from raftkv.cli.long_calls import write_to_cluster
 from raftkv.cli.printing import output
@@ -113,5 +106,6 @@ def _show_quotas(settings: Settings, response: Any, quotas: Sequence[quota_pb2.P
 
 def _size_text(size: int) -> str:
     """Format a size in powers of 1024, so that a limit entered as "64M" is displayed as "64 MiB"."""
-    power = min(len(_UNITS), max(0, size.bit_length() - 1) // 10)  # 0 for bytes, 1 for KiB, 2 for MiB, ...
+    # `power` is 0 for bytes, 1 for KiB, 2 for MiB, and so on.
+    power = min(len(_UNITS), max(0, size.bit_length() - 1) // 10)
     return f"{round(size / 1024**power, 1):g} {_UNITS[power - 1]}iB" if power else f"{size} B"

@@ -23,8 +23,9 @@ if TYPE_CHECKING:
 
 def report(recovered: Recovered) -> str:
     """Return the text of the report."""
-    survivor = recovered.old_cluster  # a summary of the surviving node's data directory
-    config = recovered.config  # the settings of the new node
+    # `old_cluster` is a summary of the surviving node's data directory.
+    survivor = recovered.old_cluster
+    config = recovered.config  # the new node's settings
     member_count = len(config.initial_cluster)
     membership = (
         "the only node of a new cluster" if member_count == 1 else f"one of the {member_count} nodes of a new cluster"
@@ -49,7 +50,7 @@ def report(recovered: Recovered) -> str:
 
 
 def describe_mending(mended: Mended) -> Iterator[str]:
-    """Yield the lines that say what was wrong with the data, and which keys were changed."""
+    """Yield the lines that say how the data was damaged, and which keys the repair has changed."""
     yield f"The data was damaged: {mended.problem}. If another member has intact data, use that instead."
     yield from (f"  key dropped, because it was deleted or has no value: {escaped(key)}" for key in mended.dropped)
     yield from (f"  key set to its latest value: {escaped(key)}" for key in mended.revived)
@@ -74,7 +75,8 @@ def _describe_survivor(survivor: OldClusterSummary) -> Iterator[str]:
             f"not used         {other.path} of node {other.name}, whose log is no newer: "
             f"index {other.last_index}, term {other.last_term}"
         )
-    yield from (f"note             {note}" for note in survivor.notes)  # problems repaired without data loss
+    # The notes describe problems that were repaired without data loss.
+    yield from (f"note             {note}" for note in survivor.notes)
 
 
 def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
@@ -87,7 +89,8 @@ def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
         yield f"Writes in {path}, which its node set aside. They may have been acknowledged, and were not read."
         yield f"  Export them with `raftkv lost-writes {quoted}`; if it asks for --from-revision, 1 exports everything."
         yield f"  Or recover from that data instead: `raftkv recover {quoted} --data-dir NEW`."
-    if survivor.has_majority:  # the user supplied the directories of a majority of the old cluster's nodes
+    # `has_majority` means that the user supplied the directories of a majority of the old cluster's nodes.
+    if survivor.has_majority:
         yield "Nothing, unless one of these directories was rolled back, for example to a volume snapshot. They are a"
         yield "majority of the old cluster, so every acknowledged write is in one of them. You need no new cluster:"
         yield "you can simply restart the nodes, which preserves sessions, watches and revisions."
@@ -121,7 +124,7 @@ def _effects_on_clients(recovered: Recovered) -> Iterator[str]:
 
 
 def describe_moved_files(replaced: Path | None) -> Iterator[str]:
-    """Say where the user's own files are that `--replace` has moved together with the old data."""
+    """Yield lines that list the files which `--replace` has moved with the old data, but which are not raftkv's."""
     paths = list(foreign_paths(replaced, REPLACED)) if replaced else []
     if paths:
         yield "These files are not raftkv's, and were moved with the old data:"

@@ -17,7 +17,7 @@ import click
 from raftkv.cli.common.data_dir_type import DataDirType
 from raftkv.cli.common.errors import explain_missing_package, refuse_on_windows
 from raftkv.cli.common.options import output_option, resolve_output_format
-from raftkv.cli.printing import fields  # etcdctl's "fields" output format
+from raftkv.cli.printing import fields
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.printing.output import format_size
 from raftkv.common.private_files import temporary_umask
@@ -57,7 +57,8 @@ _skip_hash_option = click.option(
 
 def check_file_name(ctx: click.Context, param: click.Parameter, value: Path) -> Path:
     """Reject an empty name for an output file."""
-    if not value.name:  # click has turned an empty argument into Path("."), the current directory
+    # click has turned an empty argument into Path("."), the current directory, whose name is empty.
+    if not value.name:
         raise click.BadParameter("must name a file, or - for stdout", ctx, param)
     return value
 
@@ -153,9 +154,12 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
         members = parse_initial_cluster(initial_cluster)
         config = RestoreConfig(name=name, data_dir=data_dir, initial_cluster=members, **options)
     with (
-        exit_on_signals(),  # cleanup code must also run on SIGTERM and SIGHUP
-        temporary_umask(),  # its default mask lets only the owner access the new files
-        seekable_backup(file, data_dir.absolute()) as backup,  # a piped backup is copied to the data's disk
+        # Cleanup code must also run on SIGTERM and SIGHUP.
+        exit_on_signals(),
+        # The default mask of `temporary_umask` lets only the owner access the new files.
+        temporary_umask(),
+        # A backup from a pipe is copied to the disk of the new data directory.
+        seekable_backup(file, data_dir.absolute()) as backup,
         progress("restoring") as show_progress,
     ):
         restored = restore_node(backup, config, show_progress)

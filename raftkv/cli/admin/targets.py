@@ -1,4 +1,4 @@
-"""Chooses the endpoints that `status`, `health`, `hash` and `defrag` ask, with or without --cluster."""
+"""Chooses the endpoints that the commands `status`, `health`, `hash` and `defrag` query, with or without --cluster."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def target_endpoints(settings: Settings, all_members: bool) -> list[str]:
 
 
 def endpoint_of(member: Member) -> str:
-    """Return the first client address of a member that has one."""
+    """Return the member's first client address. The member must have at least one."""
     # Drop http:// or https:// from the URL, so that this client's own TLS settings decide whether to use TLS.
     # The scheme may differ from those settings during a migration to TLS, when a member accepts both schemes.
     return parse_endpoint(member.clientURLs[0].rpartition("://")[2])

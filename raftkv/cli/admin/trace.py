@@ -1,8 +1,6 @@
 """The `trace` command, which shows a latency breakdown of a single request.
 
 The server times the *steps* of a traced request, and reports them in the response header.
-
-`@client_command` passes the shared options, such as --endpoints, to a command as `settings`.
 """
 
 from __future__ import annotations
