@@ -1,1 +1,1 @@
-"""Options, input and calls that several commands share."""
+"""Code that several commands share: options, user input, calls to the cluster, and running child processes."""

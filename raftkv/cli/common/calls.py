@@ -59,7 +59,7 @@ def call_cluster(
 def start_call(
     settings: Settings, method: Method[RequestT, ResponseT], request: RequestT, purpose: RoutingPurpose
 ) -> Coroutine[Any, Any, ResponseT]:
-    """Return the coroutine that `call_cluster` runs."""
+    """Return a coroutine that makes one call to the cluster. `call_cluster` is the blocking form."""
     arguments: dict[str, Any] = {"timeout_s": settings.timeout_s, "is_default": settings.is_endpoint_default}
     return call_once(settings.endpoints, method, request, purpose, **arguments, **settings.tls_and_login_arguments)
 
@@ -82,7 +82,7 @@ def endpoint_addresses(settings: Settings) -> tuple[str, ...]:
 
 
 class NodeClient:
-    """A client of one node, for requests that concern that node. It does not wait for a node that is down."""
+    """A client for requests to one particular node. If the node is down, it fails instead of waiting for the node."""
 
     def __init__(self, settings: Settings, address: str) -> None:
         from raftkv.client import AsyncClient
@@ -92,7 +92,8 @@ class NodeClient:
             [address], timeout=settings.timeout_s, discover="none", **settings.tls_and_login_arguments
         )
         self.pool = self._client._context.pool
-        self.cluster_id = 0  # from the latest response; 0 if there was none
+        # The cluster ID from the node's latest response, or 0 if there has been no response.
+        self.cluster_id = 0
         self.headers: tuple[tuple[str, str], ...] = ()  # sent with each call
 
     async def __aenter__(self) -> NodeClient:
@@ -116,7 +117,7 @@ class NodeClient:
         await self._client.close()
 
     async def log_in(self) -> None:
-        """Log in now, if there is a user. Otherwise the first call does."""
+        """Log in now if the settings have a user. If this method is not called, the first request logs in."""
         await self.pool.login.ensure_logged_in(asyncio.get_running_loop().time() + self._timeout_s)
 
     async def call(

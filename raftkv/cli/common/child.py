@@ -7,8 +7,8 @@ cases, `Descendants` finds the command's processes, and a `Stopper` signals them
 On Linux, the kernel sends SIGTERM to the child if raftkv dies. Without that signal, the child of `raftkv lock` would
 keep running after the lock has expired.
 
-Windows has neither process groups nor SIGTERM, so a child cannot be asked to stop. Only `raftkv watch`, which never has
-to ask, runs one there. Ctrl-C reaches the child through the console.
+Windows has neither process groups nor SIGTERM, so a child cannot be asked to stop. On Windows, only `raftkv watch` runs
+a child, because it never has to ask its child to stop. Ctrl-C reaches the child through the console.
 """
 
 from __future__ import annotations
@@ -78,17 +78,23 @@ def lock_variables(lock_key: bytes, fence: int) -> dict[str, str]:
     return {
         "RAFTKV_LOCK_KEY": key,
         "RAFTKV_FENCE": fencing_token,
-        "RAFTKV_GUARD": f"{key}:{fencing_token}",  # for `--guard`, which makes a write depend on the lock
+        # The command can pass this value to `--guard`, which makes a write conditional on the lock still being held.
+        "RAFTKV_GUARD": f"{key}:{fencing_token}",
         "ETCD_LOCK_KEY": key,
         "ETCD_LOCK_REV": fencing_token,
     }
 
 
 class _Request(enum.IntEnum):
-    """What the signals so far have asked of the command. A later signal never weakens it."""
+    """The strongest request that the signals received so far have made of the child command.
+
+    A later signal can raise the request from INTERRUPT to STOP, but never lowers it.
+    """
 
     NOTHING = enum.auto()
-    INTERRUPT = enum.auto()  # the terminal's Ctrl-C, which an interpreter survives, or SIGHUP, which reloads a service
+    # A signal that need not end the command: Ctrl-C from the terminal, which an interactive interpreter survives, or
+    # SIGHUP, which makes a service reload.
+    INTERRUPT = enum.auto()
     STOP = enum.auto()
 
 
@@ -131,23 +137,28 @@ class Child:
         stdin = None if inherit_stdin else asyncio.subprocess.DEVNULL
         variables = {**os.environ, **environment}
         if sys.platform == "win32":
-            program = shutil.which(command[0]) or command[0]  # Windows itself would find only an .exe
+            # Resolve the program with `shutil.which`, because Windows itself would find only an .exe file.
+            program = shutil.which(command[0]) or command[0]
             start = asyncio.create_subprocess_exec(program, *command[1:], stdin=stdin, stderr=stderr, env=variables)
             return cls(await start, None, None, shares_terminal=True)
         start_threads()
         shares_terminal = inherit_terminal and _is_in_foreground()
-        # A child with its own session cannot be confused with raftkv's other children.
+        # Bystanders are raftkv's other descendants, such as the `tee` in `raftkv ... > >(tee log)`. They need not be
+        # listed if the child gets its own session, because the session then identifies the command's processes.
         has_bystanders = inherit_terminal and reaper is not None and reaper.has_children()
         bystanders = await in_worker(find_bystanders) if has_bystanders else frozenset()
         start = asyncio.create_subprocess_exec(
             sys.executable,
-            *("-I", "-S", "-c", _LAUNCHER, str(os.getpid())),  # -I and -S: ignore PYTHON* variables and site-packages
+            # -I and -S make Python ignore the PYTHON* variables and site-packages.
+            *("-I", "-S", "-c", _LAUNCHER, str(os.getpid())),
             *command,
             stdin=stdin,
             stderr=stderr,
             env=variables,
-            start_new_session=not inherit_terminal,  # and with it a new group
-            process_group=0 if inherit_terminal and not shares_terminal else None,  # 0 creates a new group
+            # A new session also gives the child a new process group.
+            start_new_session=not inherit_terminal,
+            # The value 0 creates a new process group.
+            process_group=0 if inherit_terminal and not shares_terminal else None,
         )
         process = await (start if reaper is None else reaper.start_command(start))
         own_group = None if shares_terminal else process.pid
@@ -176,7 +187,11 @@ class Child:
             self._stopper.forward(signal_number)
 
     def release_groups(self) -> None:
-        """Stop leaving process groups to their owners, because an outer raftkv is stopping all processes."""
+        """Send SIGTERM to the process groups that earlier signals have skipped, and skip none from now on.
+
+        Normally, a group that a program has created for its child is left for that program to stop. This method is
+        called when an enclosing `raftkv lock` or `raftkv cron` is stopping all processes.
+        """
         if self._stopper is not None:
             self._stopper.release_groups()
 
@@ -184,30 +199,41 @@ class Child:
         """Wait for the child to exit. Return its exit code, or 128+N if it was killed by signal N."""
         if (code := self._process.returncode) is None:
             code = await self._process.wait()
-            # If one signal has reached both processes, asyncio may report the exit first. The event loop handles
-            # pending signals before any timer, so the child is not taken for one that has exited by itself.
+            # If one signal has reached both raftkv and the child, asyncio may report the child's exit first. The event
+            # loop handles pending signals before any timer, so after this sleep raftkv knows of the signal, and does
+            # not assume that the child has exited by itself.
             await asyncio.sleep(0.001)
         if self._reaper is not None:
             self._reaper.reap()
         return 128 - code if code < 0 else code
 
     async def finish(self, grace_s: float) -> int:
-        """Like `wait`, but if a signal has stopped the child, also stop its remaining processes."""
+        """Wait for the child to exit, and return its exit code.
+
+        If a signal has stopped the child, also stop its remaining processes.
+        """
         exit_code = await self.wait()
         if self._request is _Request.STOP or (self._request is _Request.INTERRUPT and exit_code != 0):
             await self.stop_remaining(grace_s)
         elif self._request is _Request.INTERRUPT and self._stopper is not None:
-            # The child may leave daemons behind, but a group that was left out has not had any signal yet.
+            # The child has exited with 0 after Ctrl-C or SIGHUP, so the daemons that it leaves behind may keep running.
+            # However, the process groups that the signal has skipped still need their SIGTERM.
             await self._stopper.stop_left_out(grace_s)
         return exit_code
 
     async def stop_remaining(self, grace_s: float) -> None:
-        """After the child's exit, send SIGTERM to its processes, and SIGKILL after `grace_s`. Wait for nested locks."""
+        """After the child's exit, send SIGTERM to its remaining processes, and SIGKILL after `grace_s`.
+
+        A nested `raftkv lock` or `raftkv cron` stops its own command, and is waited for instead of being killed.
+        """
         if self._stopper is not None:
             await self._stopper.stop_remaining(grace_s)
 
     async def terminate(self, grace_s: float) -> None:
-        """Send SIGTERM to the command's processes, and SIGKILL after `grace_s`, even to those under a nested lock."""
+        """Send SIGTERM to the command's processes and SIGKILL after `grace_s`, and wait for the child to exit.
+
+        Unlike `stop_remaining`, this also kills the processes under a nested `raftkv lock` or `raftkv cron`.
+        """
         assert self._stopper is not None
         await self._stopper.stop_all(grace_s)
         await self.wait()

@@ -14,7 +14,8 @@ from raftkv.cli.common.ranges import argument_text
 if TYPE_CHECKING:
     from raftkv.cli.common.options import Settings
 
-CALL_TIMEOUT_S = 0.3  # short, because the user's prompt is blocked during the call
+# The timeout is short, because the user's prompt is blocked during the call.
+CALL_TIMEOUT_S = 0.3
 KEYS_MAX = 1000
 """If more keys than this match, offer no completions.
 
@@ -30,7 +31,8 @@ def _completer(list_candidates: Callable[[click.Context, str], Iterable[str]]) -
 
     @wraps(list_candidates)
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-        with contextlib.suppress(Exception):  # never print an error into the user's prompt
+        # An error must never be printed into the user's prompt.
+        with contextlib.suppress(Exception):
             return [candidate for candidate in list_candidates(ctx, incomplete) if candidate.startswith(incomplete)]
         return []
 
@@ -51,7 +53,8 @@ def complete_keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
     response = call_cluster(_settings(ctx), RANGE, request, RoutingPurpose.STALE_READ)
     if response.more:
         return []
-    return [argument_text(kv.key) for kv in response.kvs if b"\0" not in kv.key]  # shell arguments cannot contain NUL
+    # Shell arguments cannot contain NUL.
+    return [argument_text(kv.key) for kv in response.kvs if b"\0" not in kv.key]
 
 
 @_completer
@@ -72,7 +75,7 @@ def nodes(ctx: click.Context, incomplete: str) -> Iterable[str]:
     """Return the node names of the cluster that `raftkv cluster` runs on this machine, including stopped nodes."""
     from raftkv.local import layout as layouts
 
-    directory = ctx.params.get("directory") or layouts.default_directory()  # where that cluster keeps its files
+    directory = ctx.params.get("directory") or layouts.default_directory()
     layout, _ = layouts.read_state_file(directory.expanduser().absolute())
     return [] if layout is None else layout.names
 
@@ -95,10 +98,11 @@ def _settings(ctx: click.Context) -> Settings:
     from raftkv.cli.common.options import Settings, resolve_endpoints_and_tls
     from raftkv.cli.common.tls import PARAMETERS as TLS_PARAMETERS
 
-    global_options = ctx.find_root().params  # options before the command's name
+    # The root context has the options that precede the command's name.
+    global_options = ctx.find_root().params
     option_values = {
         name: ctx.params.get(name) or global_options.get(name)
-        for name in ("endpoints", *TLS_PARAMETERS, *passwords.PARAMETERS)  # click's names for the options
+        for name in ("endpoints", *TLS_PARAMETERS, *passwords.PARAMETERS)
     }
     endpoints, tls_settings = resolve_endpoints_and_tls(option_values)
     return Settings(
@@ -107,5 +111,5 @@ def _settings(ctx: click.Context) -> Settings:
         timeout_s=CALL_TIMEOUT_S,
         hex=False,
         tls_settings=tls_settings,
-        credentials=passwords.credentials_from(option_values, may_prompt=False),  # never prompt for a password
+        credentials=passwords.credentials_from(option_values, may_prompt=False),
     )

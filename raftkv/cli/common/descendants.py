@@ -21,31 +21,37 @@ from typing import NamedTuple
 
 import psutil
 
-_GUARD = "RAFTKV_GUARD"  # it differs for each holder of a lock
-# The *marks* are the variables that tell one command from another. Subprocesses inherit them.
+# The variable with a lock's key and fencing token. Its value differs for each holder of a lock.
+_GUARD = "RAFTKV_GUARD"
+# The *marks* are the environment variables by which raftkv recognizes the processes of one command. They differ between
+# commands, and subprocesses inherit them.
 _MARKS = (_GUARD, "ETCD_WATCH_REVISION", "ETCD_WATCH_KEY", "ETCD_WATCH_VALUE")
 # A *runner* is a raftkv process that runs a command. These are the command lines that `process_title` gives to runners.
 _LOCK_HOLDERS = ("raftkv lock", "raftkv cron")
 _RUNNERS = (*_LOCK_HOLDERS, "raftkv watch")
-# The command line of timeout(1), unless its options include -f or --foreground, with which it signals only its child.
+# Matches the command line of a timeout(1) that signals its whole process group. With -f or --foreground, timeout(1)
+# signals only its child, so those command lines do not match.
 _TIMEOUT = re.compile(r"(\S*/)?timeout (?!([-\dA-Z]\S* )*--?f)")
 
 
 @dataclass(frozen=True, slots=True)
 class Descendant:
-    """A living process of a command. Two of these are equal if they describe the same process."""
+    """A living process of the user's command. Two `Descendant`s are equal if they describe the same process."""
 
     pid: int
     """As in kill(2), a negative number stands for a whole process group."""
     process: psutil.Process | None = None
-    """psutil tells a process from a later one with the same pid. This is None if the process table is unreadable."""
+    """The psutil object, which distinguishes this process from a later one with the same pid.
+
+    It is None if the process table is unreadable.
+    """
     group: int = field(default=0, compare=False)
     name: str = field(default="", compare=False)
     title: str = field(default="", compare=False)
     parent: Descendant | None = field(default=None, compare=False)
-    """The parent, if it belongs to the command too."""
+    """The parent process, or None if the parent is not one of the command's processes."""
     runner: Descendant | None = field(default=None, compare=False)
-    """The nested runner that forwards signals to this process."""
+    """The nested `raftkv lock`, `cron` or `watch` under which this process runs, and which forwards signals to it."""
 
     def __str__(self) -> str:
         if self.pid < 0:
@@ -54,35 +60,42 @@ class Descendant:
 
     @property
     def is_lock_holder(self) -> bool:
-        """Whether this is a nested `raftkv lock` or `raftkv cron`."""
+        """Whether this process is a `raftkv lock` or `raftkv cron` that the command has started."""
         return self.title in _LOCK_HOLDERS
 
     @property
     def is_runner(self) -> bool:
-        """Whether this is a nested `raftkv lock`, `raftkv cron` or `raftkv watch`."""
+        """Whether this process is a `raftkv lock`, `raftkv cron` or `raftkv watch` that the command has started."""
         return self.title in _RUNNERS
 
     @property
     def has_nested_lock(self) -> bool:
-        """Whether this process holds a nested lock or runs under one."""
+        """Whether this process is a `raftkv lock` or `raftkv cron` that the command has started, or runs under one."""
         return self.is_lock_holder or (self.runner is not None and self.runner.has_nested_lock)
 
     def forwards_to_group(self, signal_number: int) -> bool:
-        """Return whether this is a timeout(1) that will forward the signal to its process group. Only Linux tells."""
+        """Return whether this process is a timeout(1) that will forward the signal to its process group.
+
+        The check reads /proc, so the result is False on systems other than Linux.
+        """
         if self.pid != self.group or not _TIMEOUT.match(self.title):
             return False
         try:
             status = Path(f"/proc/{self.pid}/status").read_bytes()
         except OSError:
             return False
-        caught = re.search(rb"SigCgt:\s*(\w+)", status)  # `timeout` ignores a signal once it has sent it
+        # SigCgt is the mask of the signals that the process catches. Once timeout(1) has sent a signal, it ignores that
+        # signal and would not forward it again.
+        caught = re.search(rb"SigCgt:\s*(\w+)", status)
         return caught is not None and bool(int(caught[1], 16) & 1 << (signal_number - 1))
 
     def age_s(self) -> float:
         """Return the time since the process has started, or infinity if that is unknown."""
         with contextlib.suppress(OSError, psutil.Error):
             now = time.time()
-            if sys.platform == "linux":  # psutil counts from a boot time that is rounded to seconds
+            if sys.platform == "linux":
+                # On Linux, psutil computes a process's start time from a boot time that is rounded to seconds. Compute
+                # the current time from the same boot time, so that the rounding error cancels out.
                 now = psutil.boot_time() + time.clock_gettime(time.CLOCK_BOOTTIME)
             if self.process is not None:
                 return now - self.process.create_time()
@@ -103,16 +116,18 @@ def list_pids() -> list[int] | None:
     """Return the pids of all processes, or None if the process table cannot be read."""
     try:
         if sys.platform == "linux" and Path("/proc/self").readlink().name != str(os.getpid()):
-            return None  # this /proc shows another PID namespace
+            # This /proc belongs to another PID namespace, so its pids are not valid in this process.
+            return None
         return psutil.pids()
     except (OSError, psutil.Error):
         return None
 
 
 def find_bystanders() -> frozenset[psutil.Process]:
-    """Return raftkv's descendants in its own session. Call this before a command starts.
+    """Return the processes in raftkv's session that already descend from raftkv. Call this before a command starts.
 
-    A shell makes `tee` a child of raftkv in `raftkv ... > >(tee log)`, and an earlier command may have left a daemon.
+    These *bystanders* do not belong to the command. For example, a shell makes `tee` a child of raftkv in
+    `raftkv ... > >(tee log)`, and an earlier command may have left a daemon.
     """
     session = os.getsid(0)
     below = {os.getpid()}
@@ -124,7 +139,7 @@ def find_bystanders() -> frozenset[psutil.Process]:
 
 
 class Descendants:
-    """The living processes of one command, the command included.
+    """Finds the living processes of one command, including the command's own process.
 
     Args:
         variables: what raftkv has added to the command's environment.
@@ -153,8 +168,9 @@ class Descendants:
         self._known: dict[psutil.Process | None, Descendant] = {}
 
     def find(self) -> list[Descendant]:
-        """Return the processes, with parents before their children. Zombies do not count."""
-        # A reading of the table is not atomic, so it can miss the child of a process that forks and exits.
+        """Return the command's processes, with parents before their children. Zombies are omitted."""
+        # Search again if nothing is found. Reading the process table is not atomic, so one search can miss the child of
+        # a process that forks and exits.
         return self._find_once() or self._find_once()
 
     def _find_once(self) -> list[Descendant]:
@@ -173,7 +189,8 @@ class Descendants:
                 if is_command or (row.session == self._session and not row.is_zombie):
                     found.append(each)
         self._known = {each.process: each for each in by_pid.values()}
-        if command_pid is not None and command_pid not in by_pid:  # /proc can hide a setuid program
+        if command_pid is not None and command_pid not in by_pid:
+            # The command is running but is missing from the table, because /proc can hide a setuid program.
             return self._find_command() + found
         return found
 
@@ -185,7 +202,8 @@ class Descendants:
         except ProcessLookupError:
             return self._find_command()
         except PermissionError:
-            pass  # the group's processes run as another user
+            # The group exists, but its processes run as another user.
+            pass
         return [Descendant(-self._own_group, group=self._own_group)]
 
     def _find_command(self) -> list[Descendant]:
@@ -197,14 +215,18 @@ class Descendants:
     def _is_orphan_of_command(self, row: _Row) -> bool:
         if row.process in self._known or row.group == self._own_group:
             return True
-        if self._session == self._command.pid:  # nothing else can have entered the command's own session
+        if self._session == self._command.pid:
+            # The command has its own session, which no unrelated process can have entered.
             return row.session == self._session
         if not self._adopts_orphans:
-            # Only a guard is unique. Another `raftkv watch` gives its command the same marks.
+            # Only RAFTKV_GUARD identifies a command uniquely. Another `raftkv watch` gives its command the same
+            # ETCD_WATCH_* variables.
             return _GUARD in self._marks and self._has_marks(row.process)
         if row.parent_pid != os.getpid() or row.process in self._bystanders:
             return False
-        return not self._bystanders or self._has_marks(row.process)  # raftkv adopts the orphans of bystanders too
+        # raftkv also adopts the orphans of bystanders, its descendants that predate the command. If there are any
+        # bystanders, an orphan counts only if it has the command's environment variables (`_MARKS`).
+        return not self._bystanders or self._has_marks(row.process)
 
     def _has_marks(self, process: psutil.Process) -> bool:
         return self._marks.items() <= _marks_of(process).items()
@@ -216,11 +238,16 @@ class Descendants:
         title = earlier.title
         with contextlib.suppress(OSError, psutil.Error):
             name = process.name()
-            title = " ".join(process.cmdline()).strip() or title  # it is empty while the process exits
+            # Keep the earlier title if the command line is empty, as it is while a process exits.
+            title = " ".join(process.cmdline()).strip() or title
         if parent is None:
-            runner = earlier.runner  # not every runner adopts its orphans
+            # Keep the runner from the previous search. Not every nested raftkv adopts orphans, so an orphan's parent
+            # may not show which raftkv it runs under.
+            runner = earlier.runner
         elif parent.is_runner and _marks_of(process) != _marks_of(parent.process):
-            runner = parent  # a child with the runner's own marks is one of its bystanders
+            # The parent is a nested raftkv, and this process is its command. A child whose `_MARKS` variables equal the
+            # parent's would be an unrelated child, such as `tee`.
+            runner = parent
         else:
             runner = parent.runner
         if runner is not None and runner.process not in living:
@@ -229,7 +256,10 @@ class Descendants:
 
 
 def _read_table(session: int, extra_pid: int | None = None) -> list[_Row] | None:
-    """Return the session's processes, `extra_pid`, and their ancestors, parents first. Return None without a table."""
+    """Return the rows of the processes in `session`, of `extra_pid`, and of their ancestors, with parents first.
+
+    Return None if the process table cannot be read.
+    """
     if (pids := list_pids()) is None:
         return None
     pending = [pid for pid in pids if pid == extra_pid or _session_of(pid) == session]
@@ -240,7 +270,8 @@ def _read_table(session: int, extra_pid: int | None = None) -> list[_Row] | None
                 process = psutil.Process(pid)
                 is_zombie = process.status() in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD)
                 rows[pid] = _Row(process, process.ppid(), os.getpgid(pid), os.getsid(pid), is_zombie)
-                pending.append(rows[pid].parent_pid)  # a parent may have left the session after it has forked
+                # Read the parent even if it is not in the session, because it may have left the session after forking.
+                pending.append(rows[pid].parent_pid)
     order = TopologicalSorter({pid: [row.parent_pid] for pid, row in rows.items()}).static_order()
     return [rows[pid] for pid in order if pid in rows]
 

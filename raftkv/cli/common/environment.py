@@ -26,7 +26,7 @@ from raftkv.common.user_text import split_list, unquoted
 PREFIX = "RAFTKV_"
 # A variable's *bare name* omits the RAFTKV_ prefix. These are the bare names of the client commands' options.
 _CLIENT_VARIABLES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", "USER", "PASSWORD")
-# The bare names of all known variables that are not node settings.
+# `_NON_NODE_VARIABLES` holds the names, without RAFTKV_, of all known variables that are not node settings.
 # `raftkv cluster up` sets LIFELINE for the nodes that it starts, so that they exit when their parent process does.
 # `raftkv lock` sets LOCK_KEY, FENCE (the fencing token) and GUARD (key and token combined) for its child command.
 # `raftkv cron` sets these too, and JOB and JOB_TIME.
@@ -39,8 +39,10 @@ _VERBATIM_VARIABLES = ("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_JOB", "RAFTKV_
 _GENERATED_NAME = re.compile(
     r"(\w+_)?(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?|ENV_\w+)"
 )
-_GENERATED_URL = re.compile(r"(tcp|udp|sctp)://.*")  # the value of RAFTKV_PORT if Kubernetes or Docker sets it
-_MIN_SIMILARITY = 0.8  # minimum difflib ratio (0 to 1) for a "did you mean" suggestion
+# Matches the value of RAFTKV_PORT if Kubernetes or Docker sets it.
+_GENERATED_URL = re.compile(r"(tcp|udp|sctp)://.*")
+# The minimum difflib ratio (0 to 1) for a "did you mean" suggestion.
+_MIN_SIMILARITY = 0.8
 _ETCD_PREFIX = "ETCD_"
 
 
@@ -78,14 +80,16 @@ def find_suspects(
         node: the node's name.
         environment: the variables to check.
         flag_of_variable: returns the flag of etcd that an ETCD_* variable sets, or None.
-        second_names: the second spellings of flags, such as `listen_client_urls`, with their settings.
+        second_names: maps etcd's names for flags, such as `listen_client_urls`, to raftkv's settings.
     """
     setting_by_bare_name = {name.upper(): name for name in settings}
     spellings = {name.upper(): setting.upper() for name, setting in (second_names or {}).items()}
-    would_start_alone = not {"initial_cluster", "join"} & set(given)  # as a new single-node cluster
+    # Without either of these settings, a new node forms a single-node cluster.
+    would_start_alone = not {"initial_cluster", "join"} & set(given)
     suspects = []
     for variable, value in sorted(environment.items()):
-        normalized_name = variable.strip("\ufeff \t").upper()  # a .env file may leave a byte-order mark or whitespace
+        # A .env file may leave a byte-order mark or whitespace in the name.
+        normalized_name = variable.strip("\ufeff \t").upper()
         if normalized_name.startswith(_ETCD_PREFIX):
             if not (flag_of_variable(variable) or _is_generated(normalized_name.removeprefix(_ETCD_PREFIX), value)):
                 is_member_list = would_start_alone and _is_member_list_with_node(value, node)
@@ -96,7 +100,7 @@ def find_suspects(
         if not normalized_name.startswith(PREFIX.rstrip("_")):
             continue
         bare_name = normalized_name.removeprefix(PREFIX.rstrip("_")).removeprefix("_")
-        # Skip a variable that is known or generated, and whose name is spelled exactly right.
+        # Skip a correctly spelled variable that raftkv knows, or that Kubernetes or Docker has generated.
         if variable == PREFIX + bare_name and (
             bare_name in setting_by_bare_name or bare_name in _NON_NODE_VARIABLES or _is_generated(bare_name, value)
         ):
@@ -106,7 +110,8 @@ def find_suspects(
                 )
             continue
         suggestion = _closest_name(bare_name, setting_by_bare_name)
-        # Only a resemblance to a setting's own name stops a first start. A second spelling just corrects the hint.
+        # The variable can block a node's first start if it resembles raftkv's own name for a setting. A resemblance to
+        # etcd's name for the setting (`spellings`) only improves the suggestion.
         may_block = suggestion is not None and setting_by_bare_name[suggestion] not in given
         suggestion = spellings.get(_closest_name(bare_name, [*setting_by_bare_name, *spellings]) or "", suggestion)
         if would_start_alone and _is_member_list_with_node(value, node):

@@ -15,15 +15,18 @@ from raftkv.common import journal
 
 def print_error(reason: str) -> None:
     """Print the reason on stderr, as one line."""
-    line = " ".join(filter(None, map(str.strip, reason.splitlines())))  # the spaces in a quoted path must stay
-    if sys.stderr.isatty():  # the reason may quote a key
+    # Join the lines, but do not collapse the spaces within a line, which may be part of a quoted path.
+    line = " ".join(filter(None, map(str.strip, reason.splitlines())))
+    if sys.stderr.isatty():
+        # Escape control characters for the terminal, because the error message may quote a key.
         line = re.sub("[\x00-\x1f\x7f-\x9f]", lambda match: "".join(map("\\x{:02x}".format, match[0].encode())), line)
     click.echo(journal.as_error(f"Error: {line}"), err=True)
 
 
 def refuse_on_windows(command: str) -> None:
-    """On Windows, raise an error that says where `command` can run."""
-    if find_spec("fcntl") is None:  # only POSIX systems have this module
+    """On Windows, raise a ClickException that says that `command` needs Linux or macOS."""
+    # Only POSIX systems have the module fcntl.
+    if find_spec("fcntl") is None:
         raise click.ClickException(f"`raftkv {command}` needs Linux or macOS; on Windows, run it in WSL or Docker")
 
 

@@ -1,4 +1,4 @@
-"""Hints about command lines: printed commands reach the same cluster, and a missing `--` is named."""
+"""Adds connection flags to the commands that raftkv suggests, and warns if `--` is missing before a child command."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from click.core import ParameterSource
 
 from raftkv.common.user_text import shell_word
 
-# These commands call no cluster.
+# Matches a raftkv command in backticks, except for the commands that contact no cluster and so need no connection
+# flags.
 _COMMAND = re.compile(r"`raftkv (?!(?:cluster|node|recover|lost-writes|snapshot restore|snapshot status)\b)[^`]+`")
 _FLAGS = {
     "endpoints": "--endpoints",
@@ -25,7 +26,8 @@ def connection_flags() -> dict[str, str]:
     """Return the connection flags on this command line with their values, except for any password."""
     flags: dict[str, str] = {}
     context = click.get_current_context(silent=True)
-    while context is not None:  # a flag after the command's name wins
+    # Go from the subcommand to the root, so that a flag after the command's name wins over one before it.
+    while context is not None:
         for name, flag in _FLAGS.items():
             if context.get_parameter_source(name) is ParameterSource.COMMANDLINE and (value := context.params[name]):
                 if name == "user":
@@ -36,9 +38,9 @@ def connection_flags() -> dict[str, str]:
 
 
 def with_connection(text: str) -> str:
-    """Add `connection_flags` to each client command that `text` has in backticks.
+    """Return `text` with this command line's connection flags added to each client command in backticks.
 
-    Without them, a pasted `raftkv member remove n3` would go to the default cluster.
+    Without flags such as --endpoints, a pasted `raftkv member remove n3` would go to the default cluster.
     """
 
     def complete(command: re.Match[str]) -> str:
@@ -50,7 +52,10 @@ def with_connection(text: str) -> str:
 
 
 def warn_of_options_after_command(ctx: click.Context, args: list[str], own_arguments: int) -> None:
-    """Warn if options follow COMMAND without `--`. COMMAND comes after `own_arguments` positional arguments."""
+    """Warn if options follow the child COMMAND without a preceding `--`, because raftkv then reads them itself.
+
+    `own_arguments` is the number of raftkv's positional arguments that come before COMMAND.
+    """
     params = ctx.command.get_params(ctx)
     with_value = {name for each in params if isinstance(each, click.Option) and not each.is_flag for name in each.opts}
     words = iter(args)

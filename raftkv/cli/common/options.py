@@ -21,7 +21,7 @@ from click.core import ParameterSource
 
 from raftkv.cli.common import environment, passwords
 from raftkv.cli.common.tls import OPTIONS as TLS_OPTIONS
-from raftkv.cli.common.tls import PARAMETERS as TLS_PARAMETERS  # "tls_cacert", "tls_cert" and "tls_key"
+from raftkv.cli.common.tls import PARAMETERS as TLS_PARAMETERS
 from raftkv.cli.common.tls import TLSSettings, resolve_tls_settings
 from raftkv.common.durations import parse_seconds
 from raftkv.common.user_text import read_env_variable, split_list
@@ -33,8 +33,10 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
-FORMATS = ("simple", "json", "table")  # output formats of `raftkv cluster`
-CLIENT_FORMATS = (*FORMATS, "fields")  # output formats of the client commands, as in etcdctl
+# The output formats of `raftkv cluster`.
+FORMATS = ("simple", "json", "table")
+# The output formats of the client commands, as in etcdctl.
+CLIENT_FORMATS = (*FORMATS, "fields")
 TTL_MAX_S = 9_000_000_000  # etcd's limit
 INT64_MAX = (1 << 63) - 1
 
@@ -71,8 +73,10 @@ class SuggestingGroup(ClientGroup):
     """A group that supports command aliases and suggests the closest match for an unknown command."""
 
     aliases: Mapping[str, str] = {}  # alias -> command name
-    guesses: Mapping[str, str] = {}  # what a newcomer may type -> the words to suggest instead
-    notes: Mapping[str, str] = {}  # the words suggested for a guess -> a sentence to add
+    # Maps a name that a newcomer may type, such as "rm", to the command to suggest instead.
+    guesses: Mapping[str, str] = {}
+    # Maps a suggested command, which is a value of `guesses`, to a sentence that is printed after the suggestion.
+    notes: Mapping[str, str] = {}
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return the command with this name or alias."""
@@ -95,7 +99,7 @@ class SuggestingGroup(ClientGroup):
 
 
 def _show_help(ctx: click.Context, words: list[str]) -> None:
-    """Show the help of the subcommand that `words` begin with, and exit."""
+    """Print the help of the subcommand that `words` begin with, as in `raftkv help member add`, and exit."""
     while words and not words[0].startswith("-") and isinstance(ctx.command, click.Group):
         name, command, words = ctx.command.resolve_command(ctx, words)
         assert command is not None
@@ -141,7 +145,7 @@ class TimeToLive(Duration):
 
 
 class Int64(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
-    """A number that fits into a field of the API. Unlike `IntRange`, it keeps its long limits out of the help."""
+    """An integer that fits into an int64 field of the API. Unlike `IntRange`, it does not show its limits in --help."""
 
     name = "integer"
 
@@ -176,19 +180,29 @@ class LeaseId(click.ParamType):  # type: ignore[type-arg]  # generic only since 
 class Settings:
     """The shared options of one command."""
 
-    endpoints: tuple[str, ...]  # as the user wrote them, perhaps with http:// or https://
+    # The endpoints as the user wrote them, perhaps with http:// or https://.
+    endpoints: tuple[str, ...]
     output: str  # one of CLIENT_FORMATS
-    timeout_s: float  # for a whole call, with its retries
-    hex: bool  # whether to show keys and values in hexadecimal
-    tls_settings: TLSSettings | None = None  # the SDK's `TLS` object, and the equivalent environment variables
+    # The timeout for a whole call, including its retries.
+    timeout_s: float
+    # True if keys and values are shown in hexadecimal.
+    hex: bool
+    # The SDK's `TLS` object, and the equivalent environment variables.
+    tls_settings: TLSSettings | None = None
     credentials: Credentials | None = None
-    is_output_default: bool = False  # whether neither a flag nor a variable chose `output`
-    are_endpoints_given: bool = True  # by a flag or a variable
+    # True if neither a flag nor an environment variable has set `output`.
+    is_output_default: bool = False
+    # True if a flag or an environment variable has set `endpoints`.
+    are_endpoints_given: bool = True
     is_timeout_default: bool = False
 
     @property
     def is_endpoint_default(self) -> bool:
-        """Whether nothing has chosen the endpoints: not the user, a local cluster, or a command that replaced them."""
+        """Whether the command has fallen back to `DEFAULT_ENDPOINT`.
+
+        This is False if the endpoints come from the user or from a running local cluster, or if the command has
+        replaced them.
+        """
         return not self.are_endpoints_given and self.endpoints == (DEFAULT_ENDPOINT,)
 
     @property
@@ -239,7 +253,8 @@ def _explicit_endpoints(flag_value: str | None) -> tuple[str, ...]:
             if endpoints:
                 _check_endpoints(endpoints, source)
                 return endpoints
-            if text is flag_value:  # an empty variable is ignored, but an empty flag is an error
+            # An empty variable is ignored, but an empty flag is an error.
+            if text is flag_value:
                 raise click.BadParameter("must list at least one endpoint", param_hint="--endpoints")
     return ()
 
@@ -251,7 +266,7 @@ def _default_connection() -> tuple[tuple[str, ...], Mapping[str, str]]:
     """
     from raftkv.local.running import running_endpoints, running_layout
 
-    layout = running_layout()  # describes the running local cluster's nodes, ports and files
+    layout = running_layout()
     tls_files = {} if layout is None else layout.client_files()
     # An explicit http:// keeps TLS off even if environment variables specify certificates for some other cluster.
     scheme = "https" if tls_files else "http"

@@ -1,7 +1,8 @@
 """Makes raftkv the parent of a command's orphans, on Linux.
 
-A process whose parent exits normally becomes a child of init, and nothing then shows who has started it. The kernel
-gives it to raftkv instead if raftkv is a *subreaper*. In return, raftkv must reap it, or it would remain as a zombie.
+Normally, a process whose parent exits becomes a child of init, and nothing then shows who has started it. If raftkv is
+a *subreaper*, the kernel makes the orphan a child of raftkv instead. raftkv must then reap the orphan, or it would
+remain as a zombie.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 @contextlib.contextmanager
 def adopting_orphans() -> Iterator[Reaper | None]:
-    """Adopt and reap orphans during the `with` body. Yield None if the system cannot do that."""
+    """Make raftkv adopt and reap its orphaned descendants during the `with` body.
+
+    Yield the `Reaper`, or None if the system does not support subreapers.
+    """
     if not _set_subreaper(True):
         yield None
         return
@@ -33,14 +37,18 @@ def adopting_orphans() -> Iterator[Reaper | None]:
 
 
 class Reaper:
-    """Reaps raftkv's children except for the command, whose exit code asyncio must get."""
+    """Reaps raftkv's child processes, except for the user's command, whose exit code asyncio must collect."""
 
     def __init__(self) -> None:
         self._command: asyncio.subprocess.Process | None = None
         self._is_starting = False
 
     async def start_command(self, start: Awaitable[asyncio.subprocess.Process]) -> asyncio.subprocess.Process:
-        """Await `start`. Nothing is reaped meanwhile, because the command may exit before its pid is known."""
+        """Await `start`, which starts the user's command, and return the command's process.
+
+        No child is reaped meanwhile, because the command may exit before its pid is known, and its exit code would then
+        be lost.
+        """
         self._is_starting = True
         try:
             self._command = await start
@@ -50,7 +58,11 @@ class Reaper:
             self.reap()
 
     def reap(self) -> None:
-        """Reap the children that have exited. Call this after the command's exit too, since its zombie hides others."""
+        """Reap the child processes that have exited.
+
+        Call this again after asyncio has reaped the command. Until then, `waitid` may keep returning the command's
+        zombie, which hides the other zombies.
+        """
         with contextlib.suppress(ChildProcessError):
             while not self._is_starting and (pid := _next_zombie()):
                 if self._command is not None and self._command.returncode is None and pid == self._command.pid:

@@ -6,7 +6,7 @@ child stops. That program is the group's *owner*. raftkv does not signal the gro
     unknown --a signal finds it with an owner--> LEFT OUT --the owner exits or is killed--> RELEASED
 
 A group gets SIGTERM when it is released, and is never left out again. A shell script is not left out while it runs a
-step that gets the signal, such as one under `timeout`.
+subcommand (a *step*) that gets the signal, such as a step under `timeout`.
 
 Every list of processes in this module has parents before their children.
 """
@@ -26,14 +26,21 @@ import psutil
 from raftkv.cli.common.descendants import Descendant
 
 _SHELL = re.compile(r"-?((a|ba|c|da|fi|k|lk|mk|o|ok|pdk|rba|tc|y|ya|z)?sh|bsd-csh|elvish|nu|xonsh)(-?[\d.]+|-static)?")
-"""A shell makes groups for job control, and does not stop them when it gets a signal."""
+"""Matches the names of shells.
+
+A shell creates process groups for job control, but does not stop them when it gets a signal. It is therefore never
+treated as a group's owner.
+"""
 _WRAPPER = re.compile(r"g?(make|time|timeout)|tini(-static)?|docker-init|catatonit")
-"""These programs only wait for their child, or pass a signal on to it without reaching the rest of its group."""
+"""Matches wrapper programs, which cannot be relied on to stop the process group of their child.
+
+They only wait for their child, or pass a signal on to the child without reaching the rest of its group.
+"""
 _TIMEOUT = re.compile("g?timeout")
 
 
 class OwnedGroups:
-    """The groups of one command that are left out or have been released.
+    """Tracks which process groups of one command are left out of forwarded signals, and which were released.
 
     Args:
         own_group: the process group that raftkv has created for the command, if any. It is never left out.
@@ -42,12 +49,15 @@ class OwnedGroups:
     def __init__(self, own_group: int | None) -> None:
         self._own_group = own_group
         self._left_out: dict[int, Descendant] = {}
-        """The owner of each group that is left out."""
+        """The owner (the process that created the group) of each group that signals skip, by process group ID."""
         self._released_at: dict[int, float] = {}
         self._has_released_all = False
 
     def leave_out(self, processes: Sequence[Descendant]) -> list[Descendant]:
-        """Leave out the groups that have an owner, and return the other processes."""
+        """Mark the process groups that have an owner as left out, and return the processes outside such groups.
+
+        An owner is a program that has created a group for its child, and is expected to stop that group itself.
+        """
         if self._has_released_all:
             return list(processes)
         scripts = _interrupted_scripts(processes)
@@ -57,64 +67,73 @@ class OwnedGroups:
         return [each for each in processes if not self.is_left_out(each.group)]
 
     def include_interrupted_scripts(self, processes: Sequence[Descendant]) -> None:
-        """Stop leaving out the scripts that have started a step since the last signal, if the next one will hit it."""
+        """Stop leaving out the group of each shell script whose current subcommand will get the next signal.
+
+        Such a script may have started the subcommand after the previous signal had left out the script's group.
+        """
         for group in _interrupted_scripts(processes):
             self._left_out.pop(group, None)
 
     def release(self, killed: Collection[Descendant]) -> set[int]:
-        """Release and return the groups whose owner has exited or is in `killed`. This does not search the table."""
+        """Release and return the left-out groups whose owner has exited or is in `killed`.
+
+        The caller must send SIGTERM to the returned groups. This method does not search the process table.
+        """
         self._left_out = {group: owner for group, owner in self._left_out.items() if _exists(group)}
         groups = {group for group, owner in self._left_out.items() if owner in killed or not _runs(owner)}
         self.note_release(groups)
         return groups
 
     def release_all(self) -> set[int]:
-        """Release and return all groups that are left out, and leave out none from now on."""
+        """Release and return all process groups that signals have left out. Leave out no group from now on."""
         self._has_released_all = True
         groups = set(self._left_out)
         self.note_release(groups)
         return groups
 
     def note_release(self, groups: set[int]) -> None:
-        """Record that these groups get their SIGTERM now."""
+        """Mark `groups` as no longer left out of signals, and record the current time as that of their SIGTERM."""
         for group in groups:
             self._left_out.pop(group, None)
             self._released_at[group] = time.monotonic()
 
     def is_left_out(self, group: int) -> bool:
-        """Return whether the group still waits for its owner."""
+        """Return whether signals still skip the process group, because its owner is expected to stop it."""
         return group in self._left_out
 
     def is_any_left_out(self) -> bool:
-        """Return whether any group still waits for its owner."""
+        """Return whether signals still skip any process group, because its owner is expected to stop it."""
         return bool(self._left_out)
 
     def released_at(self, group: int) -> float:
-        """Return the monotonic time at which the group was released, or minus infinity if it was not."""
+        """Return the monotonic time at which a group stopped being left out and got SIGTERM, or minus infinity."""
         return self._released_at.get(group, -math.inf)
 
 
 def _find_owners(processes: Sequence[Descendant]) -> dict[int, Descendant]:
-    """Return the owner of each process group that has one among `processes`."""
+    """Return the owners among `processes`, by process group. An owner has created the group and stops it itself."""
     return {leader.group: parent for leader, parent in _leaders(processes) if _is_owner(parent, leader)}
 
 
 def _leaders(processes: Sequence[Descendant]) -> Iterator[tuple[Descendant, Descendant]]:
-    """Yield the leader of each group with its parent, if that is among `processes`. Children come first."""
+    """Yield (leader, parent) for each process group whose leader has a parent in another group among `processes`.
+
+    Children come before their parents.
+    """
     by_pid = {each.pid: each for each in processes}
     for each in reversed(processes):
         parent = each.parent
         if parent is None or parent.pid not in by_pid or parent.group == each.group or each.group == os.getpgrp():
             continue
-        # If the leader has exited, any other member shows which program has started the group.
+        # If the group's leader has exited, any member whose parent is outside the group takes the leader's place.
         if by_pid.get(each.group, each) == each:
             yield each, parent
 
 
 def _interrupted_scripts(processes: Sequence[Descendant]) -> set[int]:
-    """Return the groups of the shell scripts whose steps get a signal at once.
+    """Return the process groups of the shell scripts that run a subcommand which gets a forwarded signal at once.
 
-    Such a script must get the signal too, or it would go on with its next step.
+    Such a script must get the signal too, or it would go on with its next subcommand.
     """
     groups: set[int] = set()
     for leader, parent in _leaders(processes):
@@ -124,7 +143,10 @@ def _interrupted_scripts(processes: Sequence[Descendant]) -> set[int]:
 
 
 def _is_owner(parent: Descendant, leader: Descendant) -> bool:
-    """Return whether `parent` is assumed to have made the group of its child `leader` in order to stop it itself."""
+    """Return whether `parent` is assumed to own the process group of its child `leader`.
+
+    An owner has created the group so that it alone decides when the group stops.
+    """
     if leader.is_runner or _is_named(leader, _TIMEOUT):
         return False
     return not (parent.is_runner or _is_named(parent, _SHELL) or _is_named(parent, _WRAPPER))
@@ -140,10 +162,11 @@ def _is_in_script(process: Descendant) -> bool:
 
 
 def _is_named(process: Descendant, pattern: re.Pattern[str]) -> bool:
-    """Return whether the name of the process's program matches `pattern`.
+    """Return whether any of the names of the process's program matches `pattern`.
 
-    Each source of the name can mislead. The kernel names a process after its script, the executable of BusyBox's shell
-    is `busybox`, and a program can overwrite its command line.
+    The process name, the command line and the executable are all tried, because each can mislead. The kernel names a
+    process after its script, a program can overwrite its command line, and the executable of BusyBox's shell is
+    `busybox`.
     """
     paths = [process.name, process.title.partition(" ")[0]]
     if process.process is not None:
@@ -166,6 +189,6 @@ def _exists(group: int) -> bool:
     except ProcessLookupError:
         return False
     except PermissionError:
-        # The group's processes run as another user.
+        # The group exists, but its processes run as another user.
         pass
     return True

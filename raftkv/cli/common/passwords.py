@@ -16,8 +16,10 @@ from raftkv.common.user_text import decode_text
 if TYPE_CHECKING:
     from raftkv.client.connections.credentials import Credentials
 
-PARAMETERS = ("user", "password")  # the names under which click passes the options to a command
-STDIN_BYTES_MAX = 4096  # far more than any password
+# The names under which click passes the options to a command.
+PARAMETERS = ("user", "password")
+# The limit on reading a new password from stdin, which is far more than any password needs.
+STDIN_BYTES_MAX = 4096
 
 
 def hide_password(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
@@ -88,7 +90,8 @@ def read_new_password(name: str, *, interactive: bool) -> str:
         return str(click.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=interactive, err=True))
     try:
         password = decode_text(b"" if stdin is None else stdin.read(STDIN_BYTES_MAX)).partition("\n")[0]
-    except ValueError:  # hide the original error, which would reveal a byte of the password
+    except ValueError:
+        # Hide the original error, which would reveal a byte of the password.
         raise click.UsageError("the password on stdin is not UTF-8") from None
     if not password:
         raise click.UsageError("the first line of stdin must be the new password, but it is empty")
@@ -96,11 +99,15 @@ def read_new_password(name: str, *, interactive: bool) -> str:
 
 
 def _can_prompt() -> bool:
-    """Return whether there is a terminal. Without one, a prompt would take a line of the command's input from stdin."""
+    """Return whether there is a terminal on which to prompt for a password.
+
+    Without a terminal, the prompt would consume a line of the command's input from stdin.
+    """
     if sys.stdin is not None and sys.stdin.isatty():
         return True
     try:
         os.close(os.open("/dev/tty", os.O_RDWR))
     except OSError:
         return False
-    return sys.stderr.isatty()  # the prompt is written to stderr
+    # The prompt is written to stderr, so stderr must be a terminal too.
+    return sys.stderr.isatty()

@@ -13,7 +13,10 @@ def argument_bytes(text: str) -> bytes:
 
 
 def argument_text(data: bytes) -> str:
-    """Reverse `argument_bytes`. Unlike `os.fsdecode`, this accepts any bytes on Windows too."""
+    """Decode bytes as a command-line argument, which reverses `argument_bytes`.
+
+    Unlike `os.fsdecode`, this function accepts any bytes on Windows too.
+    """
     return data.decode(sys.getfilesystemencoding(), "surrogateescape")
 
 

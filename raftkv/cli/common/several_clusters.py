@@ -1,7 +1,7 @@
 """Warns if the endpoints of a command belong to different clusters.
 
-The warning rests on answers that the command gets anyway: those of single nodes, and those that the SDK's client
-compares by itself.
+The check needs no extra requests. It uses the cluster IDs in the responses of single nodes, and the error that the SDK
+logs when it finds an endpoint of another cluster.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ _CAUSE = (
 
 
 def is_about_another_cluster(record: logging.LogRecord) -> bool:
-    """Return whether this is the SDK's report of an endpoint in another cluster."""
+    """Return whether `record` is the SDK's log message about an endpoint that belongs to another cluster."""
     return hasattr(record, "cluster_ids")
 
 
 class _Warning(logging.Handler):
-    """Prints the warning at most once."""
+    """A log handler that warns, at most once per command, that the endpoints belong to different clusters."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -38,10 +38,11 @@ class _Warning(logging.Handler):
         if text := self.text_once(vars(record)["cluster_ids"]):
             from raftkv.cli.common.stderr_relay import write_in_background
 
-            write_in_background(f"{text}\n".encode(errors="replace"))  # the event loop may be renewing a lock
+            # Write from a thread, because a blocked stderr must not stall the event loop, which may be renewing a lock.
+            write_in_background(f"{text}\n".encode(errors="replace"))
 
     def text_once(self, cluster_ids: Mapping[str, int]) -> str:
-        """Note the addresses' clusters. Return the warning if it has just become due, and otherwise ""."""
+        """Record the cluster ID of each address. Return the warning when the IDs first differ, and otherwise ""."""
         self.cluster_ids |= {address: cluster for address, cluster in cluster_ids.items() if cluster}
         clusters = dict.fromkeys(self.cluster_ids.values())
         if len(clusters) < 2 or self.is_printed:
@@ -60,7 +61,10 @@ _WARNING = _Warning()
 
 @contextlib.contextmanager
 def watching() -> Iterator[None]:
-    """Print the warning if a client of the SDK finds another cluster during the block, which is one command."""
+    """Print a warning if an SDK client finds an endpoint of another cluster during the `with` body.
+
+    The body should run one command, because entering it forgets the cluster IDs that were seen earlier.
+    """
     _WARNING.cluster_ids = {}
     _WARNING.is_printed = False
     logging.getLogger("raftkv").addHandler(_WARNING)
@@ -71,6 +75,6 @@ def watching() -> Iterator[None]:
 
 
 def warn_if_several(cluster_ids: Mapping[str, int]) -> None:
-    """Print the warning if the command has now seen different cluster IDs. An ID of 0 is unknown."""
+    """Warn if the cluster IDs that this command has seen, including `cluster_ids`, differ. An ID of 0 is ignored."""
     if text := _WARNING.text_once(cluster_ids):
         click.echo(text, err=True)

@@ -1,4 +1,4 @@
-"""Passes a child's stderr on to raftkv's own, and keeps its end.
+"""Copies a child process's stderr to raftkv's own stderr, and remembers the last part of that output.
 
 A thread does the writing. A write to a full pipe or a suspended terminal would otherwise block the event loop, which
 renews the lease and stops the child.
@@ -14,14 +14,16 @@ from concurrent.futures import Future, ThreadPoolExecutor
 
 from raftkv.common.shield import shield
 
-READ_BYTES = 1 << 20  # the most that a pipe holds, so that one read empties it
+# This is the most that a pipe holds, so that one read empties the pipe.
+READ_BYTES = 1 << 20
 KEPT_BYTES = 4096
 _STDERR = 2
-_WRITER = ThreadPoolExecutor(1, "raftkv-stderr")  # one thread keeps the order; Python waits for it at exit
+# A single thread keeps the writes in order. Python waits for this thread at exit, so pending writes are not lost.
+_WRITER = ThreadPoolExecutor(1, "raftkv-stderr")
 
 
 def write_in_background(data: bytes) -> Future[None]:
-    """Write to stderr, after all earlier such writes. The data is dropped if stderr is broken."""
+    """Write `data` to stderr in a thread, in the order of the calls. The data is dropped if stderr is broken."""
     return _WRITER.submit(_write, data)
 
 
@@ -35,12 +37,15 @@ def _write(data: bytes) -> None:
         while data:
             try:
                 data = data[os.write(_STDERR, data) :]
-            except BlockingIOError:  # another process has made the shared descriptor non-blocking
+            except BlockingIOError:
+                # Another process has made the shared descriptor non-blocking, so wait until stderr is writable.
                 select.select([], [_STDERR], [])
 
 
 class StderrRelay:
-    """A pipe for one child. It is relayed until its last writer has closed it, even if that outlives the child.
+    """A pipe that serves as the stderr of one child process, and whose data is copied to raftkv's stderr.
+
+    Copying continues until the last writer has closed the pipe, even if that writer outlives the child.
 
     Attributes:
         write_end: the child's stderr. The caller closes it once the child has started.
@@ -56,15 +61,16 @@ class StderrRelay:
         self._loop.add_reader(self._read_end, self._relay)
 
     def end_text(self, bytes_max: int) -> str:
-        """Return the end of what the child has written so far."""
+        """Return at most the last `bytes_max` bytes that the child has written to stderr so far, as text."""
         self._relay()
         end = self._end.strip()
         if len(end) > bytes_max:
-            end = b"..." + end[3 - bytes_max :].lstrip(bytes(range(0x80, 0xC0)))  # without the rest of a character
+            # Strip the continuation bytes of a UTF-8 character that the cut has split.
+            end = b"..." + end[3 - bytes_max :].lstrip(bytes(range(0x80, 0xC0)))
         return end.decode(errors="replace")
 
     async def flush(self) -> None:
-        """Wait until what the child has written so far has been passed on."""
+        """Wait until the child's output so far has been written to raftkv's stderr."""
         self._relay()
         if self._written is not None:
             await shield(self._written)
@@ -76,7 +82,9 @@ class StderrRelay:
             data = os.read(self._read_end, READ_BYTES)
         except BlockingIOError:
             return
-        self._loop.remove_reader(self._read_end)  # until the data is written, so that a slow reader slows the child
+        # Stop reading from the pipe until this data is written, so that a slow reader of raftkv's stderr slows the
+        # child.
+        self._loop.remove_reader(self._read_end)
         if data:
             self._end = (self._end + data)[-KEPT_BYTES:]
             self._written = asyncio.wrap_future(write_in_background(data))

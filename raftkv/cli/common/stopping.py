@@ -1,13 +1,15 @@
-"""Stops a command's processes: it asks them with a signal first, and kills them after a grace period.
+"""Stops the processes of the user's command: it first sends them a signal, and kills them after a grace period.
 
-There are two deadlines. The exit of a stopped command sets one for its remaining processes, except those under a nested
-lock, whose own raftkv stops them. The loss of the lock or a time limit sets one for all processes.
+There are two deadlines for SIGKILL. When a stopped command exits, `_deadline_for_remaining` is set for its remaining
+processes. It does not apply under a nested `raftkv lock` or `raftkv cron`, which stops its own processes. When the lock
+is lost or a time limit has passed, `_deadline_for_all` is set for all processes.
 
-Until such a loss or time limit, a process group that a program has made for its child is left to that program, as
-`owned_groups` explains. The group's grace period begins when it gets its SIGTERM. A nested raftkv cannot tell a
-loss from a forwarded SIGTERM, so it gets SIGURG as well, and then releases the groups that it has left out.
+Until the lock is lost or a time limit has passed, signals skip a process group that a program has created for its
+child, because that program is expected to stop the group (see `owned_groups`). The group's grace period begins when it
+gets its SIGTERM. A nested raftkv cannot tell from SIGTERM whether the outer lock was lost. After a loss or a time limit
+it therefore gets SIGURG as well, and then sends SIGTERM to the groups that it has skipped.
 
-The calls of a `Stopper` block, so `AsyncStopper` makes them in a thread.
+The methods of a `Stopper` block, so `AsyncStopper` calls them in a thread.
 
 Every signal is sent with `os.kill`. On some versions of Python, asyncio's `send_signal` reaps the command, and its exit
 code is then lost.
@@ -28,9 +30,13 @@ from raftkv.cli.common.descendants import Descendant, Descendants, list_pids
 from raftkv.cli.common.owned_groups import OwnedGroups
 from raftkv.cli.common.stderr_relay import say
 
-KILL_WAIT_S = 1.0  # a process that outlasts SIGKILL belongs to another user, or is stuck in the kernel
-RELEASE_WAIT_S = 1.0  # for a nested raftkv to release its lock once its command has been killed
-HEAD_START_S = 0.04  # how much sooner than raftkv a script may react to a signal from the terminal
+# The longest wait for a process to exit after SIGKILL. A process that survives longer belongs to another user, or is
+# stuck in the kernel.
+KILL_WAIT_S = 1.0
+# The time that a nested `raftkv lock` or `raftkv cron` gets to release its lock after its command has been killed.
+RELEASE_WAIT_S = 1.0
+# A script may react to a signal from the terminal up to this much sooner than raftkv does.
+HEAD_START_S = 0.04
 
 
 class Stopper:
@@ -40,21 +46,27 @@ class Stopper:
         self._command = command
         self._descendants = descendants
         self._own_group = own_group
-        self._asked: set[Descendant] = set()  # these have had SIGTERM
+        # The processes that have been sent SIGTERM.
+        self._asked: set[Descendant] = set()
         self._killed: set[Descendant] = set()
         self._nested: set[Descendant] = set()
-        """The processes that held a nested lock or ran under one at the last check."""
+        """The processes that, at the last check, were a nested `raftkv lock` or `raftkv cron` or ran under one."""
         self._owned_groups = OwnedGroups(own_group)
         self._deadline_for_remaining = self._deadline_for_all = math.inf
 
     def forward(self, signal_number: int) -> None:
-        """Send a signal to each process that is left neither to a nested raftkv nor to the owner of its group."""
+        """Send a signal to the command's processes, except those that another process is expected to stop.
+
+        A nested raftkv forwards the signal to its own command, and the owner of a process group stops that group.
+        """
         processes = self._descendants.find()
         self._include_interrupted_scripts(processes)
         known_pids = {each.pid for each in processes}
         processes = self._recipients(processes)
         groups = _groups_of_timeouts(processes, signal_number)
-        # Finding takes a while, and a script may start a step meanwhile. What it starts after the signal is cleanup.
+        # The search above takes a while, and a script may start a subcommand meanwhile. List the pids again, so that
+        # such a subcommand is signalled too. A process that starts after the signal is taken for cleanup, and is not
+        # signalled.
         other_pids = set(list_pids() or ()) - known_pids
         targets = list(map(_with_current_group, processes))
         if self._own_group is not None and self._own_group not in groups:
@@ -77,50 +89,67 @@ class Stopper:
         processes = self._descendants.find()
         self._include_interrupted_scripts(processes)
         if signal_number == signal.SIGHUP and os.getsid(0) == os.getpid():
-            # A terminal that closes signals only the session's leader, which is raftkv itself under `ssh -t`.
+            # A terminal that closes sends SIGHUP only to the session's leader. Here the leader is raftkv itself, as
+            # under `ssh -t`, so raftkv must signal its own process group too.
             _signal([each for each in processes if each.runner is None or each.group == our_group], signal_number)
             return
-        # A newer group is the script's cleanup, as in `trap 'timeout 30 ./clean-up' EXIT`.
+        # Signal only the process groups that are older than the terminal's signal. A newer group is taken for a
+        # script's cleanup, as in `trap 'timeout 30 ./clean-up' EXIT`.
         sent_at = received_at - HEAD_START_S
         groups = {each.group for each in processes if time.monotonic() - each.age_s() < sent_at} - {our_group}
         _signal([each for each in self._recipients(processes) if each.group in groups], signal_number)
 
     def begin_to_stop_remaining(self, grace_s: float) -> None:
-        """Set the deadline for the processes that have outlived the command. `check_processes` then stops them."""
+        """Set the time at which `check_processes` kills the processes that have outlived the command."""
         self._deadline_for_remaining = time.monotonic() + grace_s
 
     def begin_to_stop_all(self, deadline: float) -> None:
-        """Send SIGTERM even to owned groups, and set the deadline for all processes unless there is an earlier one."""
+        """Send SIGTERM to the command's processes, and set the deadline at which all of them are killed.
+
+        Even the process groups that are normally left to their owners get SIGTERM. If a previous call has set an
+        earlier deadline, that deadline remains in force.
+        """
         self._deadline_for_all = min(self._deadline_for_all, deadline)
         if self._command.returncode is None:
             self._owned_groups.release_all()
             self.forward(signal.SIGTERM)
-        # This comes after the SIGTERM, because an owner that has only had SIGHUP would restart its children.
+        # `release_groups` must come after the SIGTERM above. A supervisor that has only received SIGHUP would restart
+        # its children when they are stopped.
         self.release_groups()
 
     def release_groups(self) -> None:
-        """Send SIGTERM to the groups that are left out, leave out no more, and make each nested raftkv do the same."""
+        """Send SIGTERM to the process groups that earlier signals have skipped, and skip no group from now on.
+
+        Each nested raftkv gets SIGURG, which makes it do the same.
+        """
         left_out = self._owned_groups.release_all()
         processes = self._recipients(self._descendants.find())
         self._ask_groups(processes, self._with_steps(processes, left_out))
         _tell_runners_to_release_groups(processes)
 
     def check_owners(self) -> bool:
-        """Send SIGTERM to the groups whose owner has ended. Return whether any group is still left out."""
+        """Send SIGTERM to each process group that signals have skipped, if its owner has exited or was killed.
+
+        The owner is the program that created the group. Return whether any group is still waiting for its owner.
+        """
         if groups := self._owned_groups.release(self._killed):
             processes = self._descendants.find()
             self._ask_groups([each for each in processes if each.runner is None], self._with_steps(processes, groups))
         return self._owned_groups.is_any_left_out()
 
     def check_processes(self, grace_s: float) -> bool:
-        """Send the signals that are due. Return whether any process is still worth waiting for."""
+        """Send SIGTERM and SIGKILL to the processes for which they are due. Return whether to keep waiting.
+
+        The result is False if no process remains, or if each is `KILL_WAIT_S` past its deadline for SIGKILL.
+        """
         self.check_owners()
         processes = self._descendants.find()
         if not processes:
             return False
         now = time.monotonic()
         if any(each in self._nested and not each.has_nested_lock for each in processes):
-            # A nested lock has left a daemon, which needs its time.
+            # A nested `raftkv lock` or `raftkv cron` has exited and left a daemon behind. Restart the grace period, so
+            # that the daemon has time to exit after its SIGTERM.
             self._deadline_for_remaining = now + grace_s
         self._nested = {each for each in processes if each.has_nested_lock}
         if self._command.returncode is not None:
@@ -137,11 +166,18 @@ class Stopper:
         self._owned_groups.include_interrupted_scripts([each for each in processes if each.runner is None])
 
     def _recipients(self, processes: Sequence[Descendant]) -> list[Descendant]:
-        """Return those of `processes` that get their signals from this raftkv, and leave out the owned groups."""
+        """Return those of `processes` that this raftkv must signal itself.
+
+        The result omits the processes under a nested raftkv. It also omits the process groups that have an owner, and
+        records them as left out.
+        """
         return self._owned_groups.leave_out([each for each in processes if each.runner is None])
 
     def _with_steps(self, processes: Sequence[Descendant], released: set[int]) -> set[int]:
-        """Return the `released` groups and the ownerless groups that they have started, such as those of `timeout`."""
+        """Return the `released` process groups, plus the groups without an owner that their processes have started.
+
+        An example is the group of a subcommand under `timeout`. The additional groups are recorded as released too.
+        """
         groups = set(released)
         for each in self._recipients(processes):
             if each.parent is not None and each.parent.group in groups:
@@ -158,10 +194,11 @@ class Stopper:
         return min(deadline, self._deadline_for_all)
 
     def _ask(self, processes: Sequence[Descendant]) -> None:
-        """Send SIGTERM to the processes that have not had it.
+        """Send SIGTERM to the processes that have not received it yet, with two exceptions.
 
-        What a process starts after its SIGTERM is its cleanup, such as the `rm` in a trap, and is not interrupted.
-        Neither is a step of a group that is left out, because the group's script would go on with its next step.
+        If a process has received SIGTERM, its new subprocesses are taken for its cleanup, such as the `rm` in a trap,
+        and are not interrupted. The subprocesses of a group that is left to its owner are not interrupted either,
+        because the group's script would just go on with its next subcommand.
         """
         recipients = self._recipients(processes)
         spared = set()
@@ -173,7 +210,7 @@ class Stopper:
         _signal(unasked, signal.SIGTERM)
 
     def _ask_groups(self, processes: Sequence[Descendant], groups: Collection[int]) -> None:
-        """Send SIGTERM to those of `processes` that are in `groups` and have not had it."""
+        """Send SIGTERM to those of `processes` that are in `groups` and have not received SIGTERM yet."""
         unasked = [each for each in processes if each.group in groups and each not in self._asked]
         self._asked.update(unasked)
         _signal(unasked, signal.SIGTERM)
@@ -195,9 +232,10 @@ class Stopper:
 
 
 def _tell_runners_to_release_groups(processes: Sequence[Descendant]) -> None:
-    """Send SIGURG to each directly nested raftkv. Older versions ignore that signal.
+    """Send SIGURG to each directly nested raftkv, so that it sends SIGTERM to the process groups that it has skipped.
 
-    Signalling the groups from here would reach them before their owners, and supervisord would restart its programs.
+    Older versions of raftkv ignore SIGURG. If this process signalled those groups itself, the signal would reach them
+    before their owners, and an owner such as supervisord would restart its programs.
     """
     for each in processes:
         if each.is_runner and each.runner is None:
@@ -210,17 +248,23 @@ def _signal(processes: Sequence[Descendant], signal_number: int) -> None:
 
 
 def _groups_of_timeouts(processes: Sequence[Descendant], signal_number: int) -> set[int]:
-    """Return the groups that get the signal from their leader. A second copy would abort a step's cleanup."""
+    """Return the process groups whose leader is a timeout(1) that will forward the signal to the group.
+
+    raftkv must not signal the other members too, because a second signal would abort their cleanup.
+    """
     return {each.group for each in processes if each.forwards_to_group(signal_number)}
 
 
 def _pids_without_members(processes: Sequence[Descendant], groups: set[int]) -> list[int]:
-    """Return the pids of `processes`, but for each of `groups` only that of its leader."""
+    """Return the pids of `processes`, omitting all members of `groups` except for their leaders."""
     return [each.pid for each in processes if each.group not in groups or each.pid == each.group]
 
 
 def _with_current_group(process: Descendant) -> Descendant:
-    """Update the group, because a `timeout` that was only starting during the search may have changed it since."""
+    """Return `process` with its current process group.
+
+    A timeout(1) that was just starting during the search of the process table may have created its own group since.
+    """
     try:
         return dataclasses.replace(process, group=os.getpgid(process.pid))
     except OSError:
@@ -228,7 +272,8 @@ def _with_current_group(process: Descendant) -> Descendant:
 
 
 def _send_and_continue(pids: Sequence[int], signal_number: int) -> None:
-    for number in (signal_number, signal.SIGCONT):  # a suspended process handles a signal only when it continues
+    # Send SIGCONT too, because a suspended process handles a signal only when it continues.
+    for number in (signal_number, signal.SIGCONT):
         for pid in pids:
             _send(pid, number)
 
