@@ -31,13 +31,17 @@ _SETTINGS = ("config", *(field.name for field in fields(NodeConfig) if not field
 _SECOND_NAMES = {
     field.metadata["etcd"].replace("-", "_"): field.name for field in fields(NodeConfig) if "etcd" in field.metadata
 }
-"""The second spellings of flags, which are etcd's, with their settings. They are neither keys nor variables."""
-_ETCD_SETTINGS = "raftkv.etcd_settings"  # the key in `Context.meta`
-_ETCD_ELECTION_MS = 1000  # etcd's default
+"""Maps etcd's name for a flag to raftkv's setting.
+
+etcd's names are accepted as flags, but not as keys of the --config file or in RAFTKV_* variables.
+"""
+# The key under which `Context.meta` holds the result of `etcd_settings.read`.
+_ETCD_SETTINGS = "raftkv.etcd_settings"
+_ETCD_ELECTION_MS = 1000  # etcd's default election timeout
 
 
 class _AliasedOption(click.Option):
-    """An option that accepts etcd's flag names as aliases. --help omits them, and the --no- form of a boolean."""
+    """An option that accepts etcd's flag names as aliases. --help omits the aliases and a boolean's --no- form."""
 
     def __init__(self, declarations: list[str], *, aliases: tuple[str, ...] = (), **kwargs: Any) -> None:
         super().__init__([*declarations, *aliases], **kwargs)
@@ -67,14 +71,16 @@ def _option_for_field(field: Field[Any]) -> click.Option:
         default = metadata["duration"]
     elif "choices" in metadata:
         value_type = click.Choice(metadata["choices"])
-    elif "least" in metadata:  # numeric fields declare their minimum value as "least"
+    elif "least" in metadata:
+        # Numeric fields declare their minimum value as "least".
         value_type = float if isinstance(metadata["least"], float) else int
     elif field.name == "data_dir":
         value_type = DataDirType()
     flag = field.name.replace("_", "-")
     return _AliasedOption(
         [f"--{flag}/--no-{flag}" if value_type is bool else f"--{flag}", field.name],
-        aliases=(f"--{metadata['etcd']}",) if "etcd" in metadata else (),  # etcd's name for the flag
+        # metadata["etcd"] is etcd's name for the flag.
+        aliases=(f"--{metadata['etcd']}",) if "etcd" in metadata else (),
         type=value_type,
         is_flag=value_type is bool,
         **({"required": True} if required else {"default": default}),
@@ -155,7 +161,8 @@ def _check_environment(ctx: click.Context, node_config: NodeConfig) -> list[str]
     suspects = environment.find_suspects(
         _SETTINGS, explicit_settings, node_config.name, os.environ, etcd_settings.flag_of_variable, _SECOND_NAMES
     )
-    if not (node_config.data_dir / "log").exists():  # the node has no data yet
+    # A node without a log directory has no data yet.
+    if not (node_config.data_dir / "log").exists():
         for suspect in suspects:
             if suspect.blocks_first_start:
                 raise click.UsageError(f"{suspect.text} (unset it if it is not meant for raftkv)", ctx)
@@ -163,11 +170,15 @@ def _check_environment(ctx: click.Context, node_config: NodeConfig) -> list[str]
 
 
 def _origin_hint(ctx: click.Context, setting: str, problem: str) -> str:
-    """Return a remark that names the ETCD_* variable or the key of etcd's file from which a setting comes, or ""."""
+    """Return a remark for an error message, such as " (set by ETCD_NAME)", that says where `setting` comes from.
+
+    Return "" unless the value comes from an ETCD_* variable or from etcd's YAML file.
+    """
     given = ctx.meta[_ETCD_SETTINGS].defaults.get(setting)
     if given is None or (ctx.default_map or {}).get(setting) != given.value:
         return ""
-    source = ctx.get_parameter_source(setting)  # click 8.4 does not record it for a value that it rejects
+    # `source` may be None, because click 8.4 does not record the source of a value that it rejects.
+    source = ctx.get_parameter_source(setting)
     is_used = source is ParameterSource.DEFAULT_MAP if source else repr(given.value) in problem
     return f" (set by {given.origin})" if is_used else ""
 
@@ -176,7 +187,10 @@ class _NodeCommand(click.Command):
     """The `node` command. If a required setting is missing, the error also points out misnamed variables."""
 
     def _read_etcd_settings(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Make etcd's variables and file the defaults. Return the arguments in the form that click understands."""
+        """Use the ETCD_* variables and etcd's --config-file as the options' defaults.
+
+        Return `args`, converted from etcd's syntax to the form that click understands.
+        """
         options = {name.lstrip("-"): param for param in self.params for name in param.opts}
         is_boolean = {flag: getattr(option, "is_flag", False) for flag, option in options.items()}
         try:
@@ -185,7 +199,8 @@ class _NodeCommand(click.Command):
             raise click.UsageError(error.message, ctx) from None
         etcd.defaults = {str(options[flag].name): given for flag, given in etcd.defaults.items()}
         defaults: dict[str, Any] = {setting: given.value for setting, given in etcd.defaults.items()}
-        if "config-file" in etcd.flags:  # etcd's sample file has no data directory
+        if "config-file" in etcd.flags:
+            # etcd's sample configuration file sets no data directory, so fall back to NAME.etcd as etcd does.
             defaults.setdefault("data_dir", lambda: f"{ctx.params['name']}.etcd")
         ctx.default_map = {**(ctx.default_map or {}), **defaults}
         return etcd.arguments
@@ -196,8 +211,9 @@ class _NodeCommand(click.Command):
         try:
             return super().parse_args(ctx, self._read_etcd_settings(ctx, args))
         except click.MissingParameter as error:
-            # Report only variables with unknown names. `find_suspects` also looks for variables that were meant to
-            # supply an unset setting, but `given=_SETTINGS` disables that. It then needs no node name.
+            # Report only the variables with unknown names. `find_suspects` also looks for variables that were meant to
+            # supply an unset setting, but `given=_SETTINGS` disables that search. Only that search needs the node's
+            # name.
             suspects = environment.find_suspects(
                 _SETTINGS,
                 given=_SETTINGS,
@@ -226,7 +242,9 @@ def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
         and ctx.get_parameter_source("election_ms") is ParameterSource.DEFAULT
         and values["election_ms"] < 5 * values["heartbeat_ms"]
     ):
-        values["election_ms"] = _ETCD_ELECTION_MS  # the configuration relies on etcd's longer default
+        # The user has set etcd's heartbeat-interval, and raftkv's default election timeout is too short for it. The
+        # configuration presumably relies on etcd's longer default.
+        values["election_ms"] = _ETCD_ELECTION_MS
     try:
         node_config = _node_config(values)
         warnings = _check_environment(ctx, node_config)
@@ -241,7 +259,7 @@ def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
 
 
 def _import_structlog_without_rich() -> None:
-    """structlog imports rich if it is installed, which is slow. A node's log never uses it."""
+    """Import structlog while preventing it from importing rich, which is slow and which a node's log never uses."""
     if "rich" not in sys.modules:
         sys.modules["rich"] = None  # type: ignore[assignment]  # makes `import rich` fail
         try:
@@ -262,7 +280,8 @@ command = _NodeCommand(
             callback=_read_config_file,
             help="A TOML file with any of these settings; flags and environment variables override it.",
         ),
-        click.Option(  # `etcd_settings` reads it
+        # This option is declared here for --help. `etcd_settings.read` reads its value.
+        click.Option(
             ["--config-file"],
             type=click.Path(),
             expose_value=False,

@@ -1,7 +1,7 @@
 """The table of all flags of etcd 3.4 to 3.7, and what `raftkv node` does with each.
 
 The table applies alike to the command line, to ETCD_* variables and to the YAML file of `--config-file`. A flag that
-protects something must never be `NO_EFFECT`. A test keeps docs/operate/etcd-flags.md equal to the table.
+enables a protection must never be `NO_EFFECT`. A test keeps docs/operate/etcd-flags.md equal to the table.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from raftkv.common.durations import parse_seconds
 
 
 class Treatment(enum.Enum):
-    """What a node does with a flag."""
+    """How a raftkv node treats one of etcd's flags."""
 
     SETTING = "supported"
     ALWAYS_ON = "always on"
@@ -25,7 +25,7 @@ class Treatment(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One row of the table.
+    """One row of the table `RULES`, which says how a node treats a set of etcd's flags.
 
     Attributes:
         names: flags without their dashes, or feature gates, separated by spaces.
@@ -40,7 +40,7 @@ class Rule:
 
 
 CORRUPTION_CHECK_S: Final = 20.0
-"""How often the leader compares the nodes' hashes. A request for more frequent checks is refused."""
+"""The interval at which the leader compares the nodes' hashes. An etcd flag that asks for a shorter one is refused."""
 
 RULES: Final = (
     Rule(
@@ -187,15 +187,18 @@ BOOLEANS: Final = FEATURE_GATES | _names(
     "peer-client-cert-auth peer-skip-client-san-verification pre-vote socket-reuse-address socket-reuse-port "
     "stop-grpc-service-on-defrag strict-reconfig-check txn-mode-write-with-shared-buffer unsafe-no-fsync version"
 )
-"""These take their value only after `=`."""
+"""etcd's boolean flags and feature gates. They take a value only after `=`, and never from the next argument."""
 CHECK_INTERVALS: Final = _names("corrupt-check-time compact-hash-check-time")
 DURATIONS: Final = CHECK_INTERVALS | _names("grpc-keepalive-min-time watch-progress-notify-interval")
-"""The durations whose values matter. In the YAML file, a plain number counts nanoseconds."""
+"""The flags with a duration that raftkv reads. In the YAML file, a plain number for them means nanoseconds."""
 NUMBERS: Final = DURATIONS | _names(
     "heartbeat-interval election-timeout snapshot-count snapshot-catchup-entries quota-backend-bytes max-request-bytes "
     "max-txn-ops max-concurrent-streams auth-token-ttl bcrypt-cost"
 )
-"""The numbers whose values matter. In the YAML file, other settings stay text even if they look like numbers."""
+"""The flags with a number or duration that raftkv reads.
+
+In the YAML file, the values of all other flags stay text even if they look like numbers.
+"""
 
 
 def _unless_zero(value: str) -> str | None:
@@ -205,7 +208,7 @@ def _unless_zero(value: str) -> str | None:
 CONVERSIONS: Final[Mapping[str, Callable[[str], str | None]]] = {
     **dict.fromkeys(("snapshot-count", "max-concurrent-streams", "auth-token-ttl", *DURATIONS), _unless_zero),
     **dict.fromkeys(("auto-compaction-mode", "tls-min-version", "tls-max-version"), lambda value: value or None),
-    # A negative quota means none.
+    # In etcd, a negative quota means no quota, so it is converted to a huge one.
     "quota-backend-bytes": lambda value: (
         str(1 << 50) if value[:1] == "-" and value[1:].isdigit() else _unless_zero(value)
     ),
@@ -213,10 +216,13 @@ CONVERSIONS: Final[Mapping[str, Callable[[str], str | None]]] = {
         value.lower(), value.lower() or None
     ),
 }
-"""Translate etcd's values where raftkv's differ. The result None stands for the default."""
+"""For each flag whose values differ in raftkv, a function that converts etcd's value. None means the default."""
 
 
 def flag_named(name: str) -> str | None:
-    """Return the table's name for a flag, or None if etcd has no such flag. `experimental-X` is the same as `X`."""
+    """Return the name under which `RULES` lists a flag, or None if etcd has no such flag.
+
+    `experimental-X` is the same flag as `X`.
+    """
     name = name.removeprefix("experimental-").replace("catch-up", "catchup")
     return name if name in FLAGS else None

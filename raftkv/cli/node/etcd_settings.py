@@ -35,11 +35,12 @@ _SHARED_TLS_KEYS: Final = (
     "client-cert-file",
     "client-key-file",
 )
-# The flag for each key in the sections of the YAML file.
+# For each section of etcd's YAML file, the flag that corresponds to each key in that section.
 _SECTIONS: Final = {
     "client-transport-security": {
         **{key: key for key in _SHARED_TLS_KEYS},
-        "allowed-cn": "client-cert-allowed-cn",  # etcd has no such flag, but raftkv does
+        # etcd has no flag --client-cert-allowed-cn, but raftkv does.
+        "allowed-cn": "client-cert-allowed-cn",
         "allowed-hostname": "client-cert-allowed-hostname",
         "crl-file": "client-crl-file",
         "skip-client-san-verification": "peer-skip-client-san-verification",
@@ -54,7 +55,7 @@ _SECTIONS: Final = {
 
 
 class Given(NamedTuple):
-    """A value, and where the user has written it."""
+    """A flag's value, and its origin: the flag, variable or key of the YAML file in which the user has set it."""
 
     value: str
     origin: str
@@ -62,11 +63,11 @@ class Given(NamedTuple):
 
 @dataclass(slots=True)
 class EtcdSettings:
-    """The result of `read`.
+    """The node's settings that `read` has derived from etcd's flags, ETCD_* variables and YAML file.
 
     Attributes:
-        arguments: the command line, with only such flags as the command has, in click's syntax.
-        defaults: the settings from the variables and the file, by the command's flag.
+        arguments: the command line in click's syntax, without those flags of etcd that `raftkv node` lacks.
+        defaults: the settings from the variables and the file, by the name of the flag of `raftkv node`.
         notes: a line for the log about each flag that changes nothing.
         flags: the flags of etcd that were given in any way.
     """
@@ -78,7 +79,7 @@ class EtcdSettings:
 
 
 def read(arguments: Sequence[str], environment: Mapping[str, str], own_flags: Mapping[str, bool]) -> EtcdSettings:
-    """Apply the table to everything that the user has written in etcd's terms.
+    """Convert etcd's flags, ETCD_* variables and YAML file into a node's settings, following `etcd_flags.RULES`.
 
     Args:
         own_flags: the command's flags and their aliases, without dashes, and whether each is boolean. A boolean flag
@@ -90,7 +91,9 @@ def read(arguments: Sequence[str], environment: Mapping[str, str], own_flags: Ma
     unknown_arguments: list[str] = []
     from_flags: dict[str, Given] = {}
     for flag, each in _read_arguments(arguments, own_flags, unknown_arguments):
-        from_flags.pop(flag, None)  # keep the order of the last uses, which decides between a flag and its alias
+        # Move a repeated flag to the end of the dict. If both a flag and its alias are given, the one that is used last
+        # must win.
+        from_flags.pop(flag, None)
         from_flags[flag] = each
     from_flags = _with_gates(from_flags)
     from_variables = _with_gates(dict(_read_variables(environment)))
@@ -100,7 +103,8 @@ def read(arguments: Sequence[str], environment: Mapping[str, str], own_flags: Ma
         result.defaults["name"] = Given(_DEFAULT_NAME, "etcd's default")
     given = {flag: each for flag, each in (from_variables | from_file).items() if flag not in from_flags} | from_flags
     result.flags = frozenset(given)
-    # As in etcd, this value stands for "this node alone", whatever its name. A flag that lists this node is literal.
+    # As in etcd, an initial cluster of `_DEFAULT_CLUSTER` means "this node alone", whatever the node's name is. The
+    # value is taken literally only if it is on the command line and the node's name is unset or "default".
     is_literal = "initial-cluster" in from_flags and ("name" not in given or given["name"].value == _DEFAULT_NAME)
     if "initial-cluster" in given and given["initial-cluster"].value == _DEFAULT_CLUSTER and not is_literal:
         del given["initial-cluster"]
@@ -125,15 +129,22 @@ def read(arguments: Sequence[str], environment: Mapping[str, str], own_flags: Ma
 
 
 def flag_of_variable(variable: str) -> str | None:
-    """Return the flag that an ETCD_* variable sets, or None. ETCD_VERSION belongs to images and scripts."""
-    name = variable.strip("\ufeff \t")  # a .env file may leave a byte-order mark or whitespace
+    """Return the flag that an ETCD_* variable sets, or None.
+
+    ETCD_VERSION sets no flag, because container images and scripts use that variable for their own purposes.
+    """
+    # A .env file may leave a byte-order mark or whitespace in the name.
+    name = variable.strip("\ufeff \t")
     if not name.startswith("ETCD_") or not name.isupper() or name == "ETCD_VERSION":
         return None
     return etcd_flags.flag_named(name.removeprefix("ETCD_").lower().replace("_", "-"))
 
 
 def _judge(flag: str, given: Given, rule: etcd_flags.Rule) -> list[str]:
-    """Return the note, if any, for a flag that is not a setting. Raise UsageError if it is refused."""
+    """Check an etcd flag that is not a raftkv setting, and return a list with at most one line for the node's log.
+
+    Raise UsageError if raftkv refuses the flag's value.
+    """
     if not given.value or given.value in rule.harmless:
         return []
     is_refused = rule.treatment is Treatment.REFUSED
@@ -159,7 +170,10 @@ def _boolean(given: Given) -> str:
 def _read_arguments(
     arguments: Sequence[str], own_flags: Mapping[str, bool], unknown: list[str]
 ) -> Iterator[tuple[str, Given]]:
-    """Yield the flags in Go's syntax: `-flag`, `--flag value`, `--flag=false`. Append what is left to `unknown`."""
+    """Parse `arguments` in Go's syntax, and yield each known flag with its value. Append the rest to `unknown`.
+
+    Go's syntax allows `-flag`, `--flag value` and `--flag=false`.
+    """
     remaining = iter(arguments)
     for argument in remaining:
         name, has_value, value = re.sub(r"^--?", "", argument).partition("=")
@@ -205,7 +219,9 @@ def _read_file(path: Path) -> Iterator[tuple[str, Given]]:
         flag = etcd_flags.flag_named(keys[0]) if len(keys) == 1 else section.get(".".join(keys[1:]))
         if keys[0] == "discovery-config":
             flag = "discovery-endpoints"
-        if flag is None:  # etcd ignores it, but it may be a misspelling of something that protects
+        if flag is None:
+            # etcd ignores an unknown key. raftkv rejects it, because it may be a misspelling of a setting that enables
+            # a protection.
             matches = difflib.get_close_matches(
                 keys[-1 if section else 0], section or [*etcd_flags.FLAGS, *_SECTIONS], 1
             )
@@ -214,9 +230,11 @@ def _read_file(path: Path) -> Iterator[tuple[str, Given]]:
                 + "".join(f"; did you mean {m!r}?" for m in matches)
                 + f" (line {line})"
             )
-        if re.search("[\0\ud800-\udfff]", value):  # no path can contain these
+        # Reject NUL and surrogates, which an escape in the YAML file can produce, but which no path can contain.
+        if re.search("[\0\ud800-\udfff]", value):
             raise click.UsageError(f"{origin}: {value!r} has an invalid escape; put backslashes in single quotes")
-        if re.fullmatch(r"\d(\.\d+)?e\+\d\d?", value):  # templates write large numbers this way
+        # Templates write large integers in scientific notation, such as 8e+09.
+        if re.fullmatch(r"\d(\.\d+)?e\+\d\d?", value):
             value = str(int(float(value)))
         if flag in etcd_flags.NUMBERS:
             value = _whole_number(value)
@@ -251,7 +269,7 @@ def _load_yaml(path: Path) -> dict[str, Entry]:
 
 
 def _is_template(key: str, entry: Entry) -> bool:
-    """Return whether a top-level key only holds values for aliases, and is neither a setting nor a misspelt one."""
+    """Return whether a top-level YAML key exists only to define anchors, and is not a setting or a misspelt one."""
     if key.startswith(("x-", ".", "_")):
         return True
     if not entry.has_anchor or etcd_flags.flag_named(key):
@@ -260,7 +278,10 @@ def _is_template(key: str, entry: Entry) -> bool:
 
 
 def _leaves(entries: dict[str, Entry], parents: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str, int]]:
-    """Yield each value that is not empty, with its keys and its line. A list becomes comma-separated text."""
+    """Yield (path of keys, value, line number) for each value in the YAML mapping that is not empty.
+
+    A list becomes comma-separated text.
+    """
     for key, (value, line, _) in entries.items():
         keys = (*parents, key)
         if isinstance(value, dict) and not parents:

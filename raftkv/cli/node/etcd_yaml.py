@@ -12,13 +12,13 @@ from typing import Final, NamedTuple
 import yaml
 
 EXPANDED_MAX: Final = 1_000_000
-"""The limit on the characters of a file in which every alias is replaced by its value."""
+"""The most characters that a YAML file may have after every alias has been replaced by its value."""
 DEPTH_MAX: Final = 100
 _NULLS: Final = ("", "~", "null", "Null", "NULL")
 
 
 class Entry(NamedTuple):
-    """The value of a key: text, a list, or a dict of entries. Null is empty text."""
+    """The value of a key in a YAML mapping: text, a list, or a dict of `Entry`s. YAML's null becomes ""."""
 
     value: object
     line: int
@@ -31,7 +31,8 @@ def load(text: str) -> object:
     Raises:
         ValueError: the file is invalid. The message names the line.
     """
-    # etcd's parser is a port of libyaml. Unlike PyYAML's own, both accept a tab after a colon.
+    # Prefer the parser of libyaml (`CBaseLoader`), of which etcd's parser is a port. Both accept a tab after a colon,
+    # which PyYAML's pure-Python parser rejects.
     builder = _Builder(yaml.parse(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader)))
     try:
         return builder.document()
@@ -42,7 +43,8 @@ def load(text: str) -> object:
 class _Builder:
     def __init__(self, events: Iterator[yaml.Event]) -> None:
         self._events = events
-        self._anchors: dict[str, tuple[object, int]] = {}  # the value and its expanded size
+        # The value of each anchor and its size with all aliases expanded, by the anchor's name.
+        self._anchors: dict[str, tuple[object, int]] = {}
         self._anchor_count = 0
         self._size = 0
 
@@ -50,7 +52,9 @@ class _Builder:
         content = None
         for event in self._events:
             if isinstance(event, yaml.NodeEvent) and (value := self._value(event, 0)) != "":
-                if content is not None:  # etcd ignores it, but it may hold something that protects
+                if content is not None:
+                    # etcd ignores a second document. raftkv rejects it, because it may hold a setting that enables a
+                    # protection.
                     raise _invalid(event, "a second document begins; etcd reads only the first")
                 content = value
         return {} if content is None else content
@@ -87,7 +91,11 @@ class _Builder:
             yield event
 
     def _mapping(self, depth: int) -> dict[str, Entry]:
-        """As in etcd, what comes later wins, be it a key or a merge key. In a list of merges, the first wins."""
+        """Read a YAML mapping from the parser's events, and resolve its merge keys (`<<`).
+
+        As in etcd, a later entry overrides an earlier one, whether it is an ordinary key or a merge key. If one merge
+        key lists several mappings, the first of them wins.
+        """
         entries: dict[str, Entry] = {}
         for event in self._children():
             anchors_before = self._anchor_count
