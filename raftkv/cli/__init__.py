@@ -76,8 +76,10 @@ _COMMANDS = {
 # Commands that run or control nodes, read their data, or stop a child with signals. These need POSIX system calls.
 _NOT_ON_WINDOWS = {"cron", "recover", "lost-writes", "demo", "chaos", "dashboard", "sim", "cluster", "node"}
 EXIT_OUTCOME_UNKNOWN = 3
-_ALIASES = {"compaction": "compact", "delete": "del"}  # accepted, but not listed in the help
-# Command -> what users of other stores may try instead. A guess is not run, because its arguments may differ.
+# These command names are accepted, but are not listed in the help.
+_ALIASES = {"compaction": "compact", "delete": "del"}
+# Maps each command to the words that users of other key-value stores may type instead. raftkv only suggests the command
+# and does not run it, because the arguments may differ.
 _GUESSED_AS = {
     "put": "set write add create update insert store",
     "get": "read cat show fetch",
@@ -166,26 +168,30 @@ def cli() -> None:
 
 def main(arguments: list[str] | None = None) -> NoReturn:
     """Run the CLI and exit with its code."""
-    standard_streams.reopen_closed_streams()  # opens /dev/null in place of a closed stdin, stdout or stderr
+    standard_streams.reopen_closed_streams()
     standard_streams.adapt_to_windows()
-    logging.getLogger("raftkv").addHandler(logging.NullHandler())  # a command reports its own errors, in one line
+    # Keep the SDK's log messages off stderr. A command reports its own errors, in one line.
+    logging.getLogger("raftkv").addHandler(logging.NullHandler())
     if arguments is None:
-        process_title.hide_arguments()  # keeps keys and passwords out of `ps`
+        # The arguments may contain keys and passwords, which `ps` must not show.
+        process_title.hide_arguments()
     sys.exit(run(arguments))
 
 
 def run(arguments: list[str] | None = None) -> int:
     """Run the CLI and return its exit code."""
-    environment.unquote_values()  # strips quotes that an env file left in environment variables
-    if "_RAFTKV_COMPLETE" in os.environ:  # the shell asks for completions, or for its completion script
+    # Strip the quotes that an env file may have left in environment variables.
+    environment.unquote_values()
+    # The shell sets this variable to ask for completions, or for its completion script.
+    if "_RAFTKV_COMPLETE" in os.environ:
         from raftkv.cli import completion
 
-        # `VARIABLE` is "_RAFTKV_COMPLETE". A value such as "bash_complete" asks for completions.
+        # A value such as "bash_complete" asks for completions, and not for the completion script.
         if os.environ[completion.VARIABLE].endswith("_complete"):
             completion.print_completions(cli)  # exits the process
     try:
-        # click returns the exit code if the command sets one, and otherwise the command's return value.
-        # On Windows, it would expand $, %, ~ and * in keys and values.
+        # click returns the exit code if the command sets one, and otherwise the command's return value. Without
+        # `windows_expand_args=False`, click would expand $, %, ~ and * in keys and values on Windows.
         with several_clusters.watching():
             outcome: Any = cli.main(arguments, prog_name="raftkv", standalone_mode=False, windows_expand_args=False)
         sys.stdout.flush()
@@ -198,9 +204,12 @@ def run(arguments: list[str] | None = None) -> int:
         print_error(error.format_message())
         return 1
     except (click.Abort, KeyboardInterrupt):
-        exec("")  # if Ctrl-C met the `exec` of a dataclass, Python would end by SIGINT; another `exec` clears that
+        # If Ctrl-C has interrupted an `exec`, such as the one that defines a dataclass, Python remembers the interrupt
+        # and would kill itself with SIGINT instead of exiting with 130. Another `exec` clears that state.
+        exec("")
         return 130
-    except Exception as error:  # any other error is shown to the user as one line, not as a traceback
+    except Exception as error:
+        # Any other error is shown to the user as one line, not as a traceback.
         if standard_streams.is_broken_pipe(error):
             # The reader, such as `head`, has exited. Discard the remaining output, or the flush at exit would fail.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

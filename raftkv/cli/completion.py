@@ -32,7 +32,8 @@ from click.shell_completion import (
 
 from raftkv.cli.common.ranges import argument_bytes, argument_text
 
-VARIABLE = "_RAFTKV_COMPLETE"  # the environment variable that requests completion
+# The environment variable that requests completion.
+VARIABLE = "_RAFTKV_COMPLETE"
 LIMIT_S = 1.0
 """The timeout for the whole completion, including requests to the cluster."""
 
@@ -142,7 +143,8 @@ def words_of(line: str, breaks: str) -> list[Word]:
         elif character == "\\":
             if quote == "$'":
                 match = _ESCAPE.match(line, position)
-                if match is None:  # the line ends with the backslash
+                if match is None:
+                    # The line ends with the backslash.
                     break
                 position = match.end()
                 hex_digits, octal_digits, letter = match.groups()
@@ -190,7 +192,8 @@ def quoted(text: str, quote: str = "") -> str | None:
     """
     if quote == "'":
         return text if text.isprintable() and "'" not in text else None
-    if quote == '"':  # inside double quotes, "!" starts a history expansion and cannot be escaped cleanly
+    if quote == '"':
+        # Inside double quotes, "!" starts a history expansion and cannot be escaped cleanly.
         return re.sub(r'(["\\$`])', r"\\\1", text) if text.isprintable() and "!" not in text else None
     if quote:
         return "".join(_escaped(character) for character in text)

@@ -1,8 +1,8 @@
-"""Calls whose duration grows with the data, such as a defragmentation.
+"""Makes calls whose duration grows with the data, such as a defragmentation.
 
-Unless the user has given a timeout, such a call may take as long as the node's status shows that its work advances.
-A node that reports no progress, such as etcd, only has to answer, and for a write to know a leader. A terminal shows
-how far the work has come.
+Unless the user has given a timeout, such a call may continue for as long as the node's status shows progress. A node
+that reports no progress, such as etcd, only has to respond to status requests, and during a write it must also know a
+leader. On a terminal, the command displays the progress.
 """
 
 from __future__ import annotations
@@ -27,21 +27,24 @@ from raftkv.common import time_limits
 T = TypeVar("T")
 
 STALL_S = 60.0
-"""How long work may go without any advance."""
+"""A long call without a timeout from the user fails if the nodes show no progress for this long."""
 POLL_S = 0.5
-_UNLIMITED_S = 7 * 86400.0  # without any deadline, older nodes apply their own, which is short
+# The timeout of a long call if the user has given none. It is finite because older nodes apply their own short deadline
+# to a call that has no deadline.
+_UNLIMITED_S = 7 * 86400.0
 
 
 def call_each_endpoint(
     settings: Settings, addresses: Sequence[str], method: Method[RequestT, ResponseT], request: RequestT, task: str
 ) -> list[tuple[str, ResponseT | RaftkvError]]:
-    """Make a long call at all addresses at once. Return (address, response or error) pairs.
+    """Make a slow call, such as a defragmentation, at all addresses at once.
 
-    `task` is a label for the work, such as "hashing".
+    Return (address, response or error) pairs. `task` is the label of the progress line, such as "hashing".
     """
 
     async def call(node: calls.NodeClient) -> ResponseT:
-        await node.log_in()  # within the usual timeout
+        # Log in first, so that the login has the usual timeout and not that of the long call.
+        await node.log_in()
         return await work.wait(node.call(method, request, _limit_s(settings)), [node.endpoint.address])
 
     with _watching(settings, task) as work:
@@ -51,8 +54,13 @@ def call_each_endpoint(
 def write_to_cluster(
     settings: Settings, method: Method[RequestT, ResponseT], request: RequestT, task: str
 ) -> ResponseT:
-    """Like `call_cluster`, for a write that the node answers only after long work."""
-    if settings.is_timeout_default:  # a cluster that is down or has no quorum must fail as soon as usual
+    """Send a write that takes the node a long time, such as setting a quota, and return the response.
+
+    Unlike `call_cluster`, this function waits while the nodes show progress, unless the user has given a timeout.
+    """
+    if settings.is_timeout_default:
+        # First make a linearizable read with the usual timeout, so that the command fails promptly if the cluster is
+        # down or has no quorum.
         calls.call_cluster(settings, MEMBER_LIST, MemberListRequest(linearizable=True))
     patient = dataclasses.replace(settings, timeout_s=_limit_s(settings))
     with _watching(settings, task, needs_leader=True) as work:
@@ -61,7 +69,7 @@ def write_to_cluster(
 
 
 def wait_for_sweep(settings: Settings, task: str) -> None:
-    """Wait until the endpoints that answer have removed the history that was compacted earlier."""
+    """Wait until the endpoints that respond have removed the compacted versions of keys from their databases."""
 
     async def swept() -> None:
         try:
@@ -87,14 +95,14 @@ def _watching(settings: Settings, task: str, *, needs_leader: bool = False) -> I
 
 
 class _Work:
-    """Follows the status of the nodes that work for one command."""
+    """Polls the status of the nodes during a long call, to display their progress and to detect a stall."""
 
     def __init__(self, settings: Settings, on_status: Callable[[], None], needs_leader: bool) -> None:
         self._settings = settings
         self._needs_leader = needs_leader
         self._on_status = on_status
         self.latest: dict[str, MaintenanceProgress] = {}
-        """By address, for the nodes that are being followed and answer."""
+        """The latest progress report of each node that is being polled and responds, by address."""
 
     async def wait(
         self,
@@ -103,7 +111,10 @@ class _Work:
         stalled: type[RaftkvError] = DeadlineExceeded,
         first_poll_s: float = POLL_S,
     ) -> T:
-        """Return the result of `call`. Without a timeout of the user's, raise `stalled` if no address advances."""
+        """Return the result of `call`, and poll the progress of the nodes at `addresses` meanwhile.
+
+        Unless the user has given a timeout, raise the error class `stalled` if no node makes progress for `STALL_S`.
+        """
         loop = asyncio.get_running_loop()
         limit = time_limits.timeout(None)
 
@@ -118,7 +129,8 @@ class _Work:
                 followers = [asyncio.create_task(self._follow(each, extend, first_poll_s)) for each in addresses]
                 return await call
         except TimeoutError:
-            if not limit.expired():  # the SDK's own timeouts are of this type too
+            # The SDK's own timeout errors are `TimeoutError`s too, and must propagate unchanged.
+            if not limit.expired():
                 raise
             raise stalled(f"no progress for {STALL_S:g} s; check the node with `raftkv doctor`") from None
         finally:
@@ -128,14 +140,16 @@ class _Work:
 
     async def _follow(self, address: str, on_advance: Callable[[], None], first_poll_s: float) -> None:
         seen: Any = None
-        await asyncio.sleep(first_poll_s)  # most calls are over by then
+        # Delay the first status request, because most calls finish within this time and need no polling.
+        await asyncio.sleep(first_poll_s)
         while True:
             try:
                 async with calls.NodeClient(self._settings, address) as node:
                     while True:
                         status = await node.status()
                         self.latest[address] = status.progress
-                        # Within one part of a defragmentation, only the size of the files shows that it goes on.
+                        # `defragment_bytes_left` changes only between the parts of a defragmentation. Within one part,
+                        # only a change of `dbSize` shows progress.
                         state = (status.progress, status.progress.defragment_bytes_left and status.dbSize)
                         may_be_working = status.leader or not self._needs_leader
                         if state != seen or (may_be_working and not status.HasField("progress")):
@@ -144,13 +158,14 @@ class _Work:
                         self._on_status()
                         await asyncio.sleep(POLL_S)
             except RaftkvError:
-                pass  # the call itself fails if the node is gone
+                # A failed status request can be ignored. If the node is gone, the long call itself fails.
+                pass
             finally:
                 self.latest.pop(address, None)
             await asyncio.sleep(POLL_S)
 
     def describe(self) -> str:
-        """Say how far the slowest node has come."""
+        """Return a text for the progress line that describes the slowest node, or "" if no node reports any work."""
         nodes = self.latest.values()
         if steps := max((each.apply_steps for each in nodes), default=0):
             return f"applying, step {steps:,}"

@@ -77,7 +77,8 @@ def run_until_signal(main: Coroutine[Any, Any, R]) -> R:
 @contextlib.contextmanager
 def signals_delayed() -> Iterator[None]:
     """Block `SIGNALS` in the calling thread during the `with` body. Other threads can still receive them."""
-    if sys.platform == "win32":  # it has no signal masks
+    if sys.platform == "win32":
+        # Windows has no signal masks, so record the signals and raise them again afterwards.
         received: list[int] = []
         try:
             with _handled(SIGNALS, lambda signum, _: received.append(signum)):
@@ -115,13 +116,18 @@ class Signals:
         self.on_signal: Callable[[int], None] | None = None
         """If set, this callback receives each signal's number, for example to forward the signal to a child process."""
         self.on_outer_stop: Callable[[], None] | None = None
-        """If set, this callback runs on SIGURG, by which an outer raftkv reports that it is stopping all processes."""
+        """If set, this callback runs on SIGURG.
+
+        When this process runs under another `raftkv lock` or `raftkv cron`, that outer process sends SIGURG to report
+        that it is stopping all processes of its command.
+        """
 
     @contextlib.contextmanager
     def handlers_installed(self) -> Iterator[None]:
         """Install this object's signal handlers for the duration of the `with` body."""
         loop = asyncio.get_running_loop()
-        if sys.platform == "win32":  # its event loop has no `add_signal_handler`
+        if sys.platform == "win32":
+            # On Windows, the event loop does not support `add_signal_handler`.
             with _handled(SIGNALS, lambda signum, _: loop.call_soon_threadsafe(self._handle, signum)):
                 yield
             return

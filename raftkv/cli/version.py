@@ -19,4 +19,5 @@ def version() -> None:
         try:
             click.echo(f"{name} {metadata.version(name)}")
         except metadata.PackageNotFoundError:
-            continue  # each binding of LevelDB is for some versions of Python only
+            # A package may be missing. Each of the LevelDB bindings is installed only for some versions of Python.
+            continue
