@@ -1,1 +1,1 @@
-"""Caches."""
+"""In-process caches that a watch on the cluster keeps up to date."""

@@ -63,12 +63,16 @@ from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.user_code import UserCodeCaller, call_in_loop
 
 LOG: Final = logging.getLogger("raftkv")
-WATCH_WAIT_S: Final = 5.0  # how long loads wait for the watch to start before they proceed without it
-RELOAD_INTERVAL_S: Final = 1.0  # interval between attempts to reload a stale entry
-CONCURRENT_WRITES_MAX: Final = 16  # maximum number of concurrent writes, each to a different key
+# Loads wait this long for the watch to start, and then proceed without it.
+WATCH_WAIT_S: Final = 5.0
+# The interval between attempts to reload a stale entry.
+RELOAD_INTERVAL_S: Final = 1.0
+# The maximum number of concurrent writes, each to a different key.
+CONCURRENT_WRITES_MAX: Final = 16
 RETRY_DELAY_S: Final = 1.0
-CLOSE_TIMEOUT_S: Final = 30.0  # for the writes that are pending when the client is closed
-# InvalidRequest normally means that a write can never succeed. After these subclasses of it, a retry may succeed.
+# When the client is closed, the buffered writes get this much time to reach the source.
+CLOSE_TIMEOUT_S: Final = 30.0
+# InvalidRequest normally means that a write can never succeed. These subclasses are exceptions: a retry may succeed.
 TRANSIENT_REJECTIONS: Final = (QuotaExceeded, Unauthenticated)
 
 
@@ -86,15 +90,20 @@ class WriteBehind(Generic[V]):
         tasks: BackgroundTasks,
         client: AsyncClient,
     ) -> None:
-        self.pending = pending  # a table of entries by key, bounded by count and size
-        self._write = write  # writes one key and its value to the source
+        # The buffered writes by key, bounded by count and size.
+        self.pending = pending
+        # The function that writes one key and its value to the source.
+        self._write = write
         self._delay_s = delay_s
         self._tasks = tasks
         self._client = client
-        self._flush_mutex = asyncio.Lock()  # prevents two writes of the same key from being reordered
+        # This mutex prevents two writes of the same key from being reordered.
+        self._flush_mutex = asyncio.Lock()
         self._delayed_flush_task: asyncio.Task[None] | None = None
         self._failures = FailureLog()
-        self.is_reported = False  # whether the program learns by other means that writes are still pending
+        # True once lost writes need no further warning: either a warning was issued, or `close` reports the loss
+        # itself.
+        self.is_reported = False
         # A permanently rejected write is dropped. `flush` raises its error later.
         self._dropped_write_error: InvalidRequest | None = None
 
@@ -106,8 +115,10 @@ class WriteBehind(Generic[V]):
         while not self.pending.has_capacity(entry.size):
             previous_entry = self.pending.by_key.get(key)
             if previous_entry is not None and previous_entry.size >= entry.size:
-                break  # replacing the previous entry needs no extra room
-            if not self.pending.by_key:  # the entry is larger than the whole buffer, so write it directly
+                # Replacing the previous entry needs no extra capacity.
+                break
+            if not self.pending.by_key:
+                # The entry is larger than the whole buffer, so write it directly.
                 async with self._flush_mutex:
                     return await self._write(key, entry.value)
             error = await self._write_all()
@@ -124,7 +135,9 @@ class WriteBehind(Generic[V]):
     def _on_flusher_done(self, remove_callback: Callable[[], object]) -> None:
         remove_callback()
         task = self._delayed_flush_task
-        if task is not None and task.cancelled() and not self.is_reported:  # the event loop is ending
+        # `close` sets `is_reported` before it cancels the task. Any other cancellation means that the event loop is
+        # ending.
+        if task is not None and task.cancelled() and not self.is_reported:
             self._warn_of_loss("neither the cache nor its client was closed")
 
     async def _flush_before_close(self) -> None:
@@ -138,7 +151,8 @@ class WriteBehind(Generic[V]):
         self._warn_of_loss(repr(error))
 
     def _warn_of_loss(self, reason: str) -> None:
-        # Not a log record, because the program may have no handler, or may have shut logging down already.
+        # Issue a warning instead of a log record, because the program may have no log handler, or may already have shut
+        # logging down.
         if count := len(self.pending.by_key):
             self.is_reported = True
             warnings.warn(f"raftkv cache: {count} buffered writes are lost: {reason}", RuntimeWarning, stacklevel=1)
@@ -153,13 +167,14 @@ class WriteBehind(Generic[V]):
 
     async def _write_later(self) -> None:
         error = None
-        while self.pending.by_key and not isinstance(error, Closed):  # stop once the cache's client is closed
+        # Stop retrying once the cache's client is closed.
+        while self.pending.by_key and not isinstance(error, Closed):
             await asyncio.sleep(self._delay_s if error is None else max(self._delay_s, RETRY_DELAY_S))
             error = await self._write_all()
             if error is not None:
                 self._failures.add(error, "raftkv cache: %d writes are still pending", len(self.pending.by_key))
 
-    @cancel_on_caller_deadline  # raises a TimeoutError when the caller's deadline passes
+    @cancel_on_caller_deadline
     async def _write_all(self) -> Exception | None:
         """Try to apply the buffered writes once, and return an error if any failed.
 
@@ -169,7 +184,8 @@ class WriteBehind(Generic[V]):
 
     async def _run_writers(self) -> Exception | None:
         async with self._flush_mutex:
-            keys = list(reversed(self.pending.by_key))  # reversed, because the writers pop keys from the end
+            # The list is reversed because the writers pop keys from its end.
+            keys = list(reversed(self.pending.by_key))
             errors = await asyncio.gather(
                 *(self._write_keys(keys) for _ in range(min(CONCURRENT_WRITES_MAX, len(keys))))
             )
@@ -187,11 +203,13 @@ class WriteBehind(Generic[V]):
                 await self._write(key, entry.value)
             except Exception as error:  # noqa: BLE001 - `write` runs the user's code; the caller reports the error
                 if not isinstance(error, InvalidRequest) or isinstance(error, TRANSIENT_REJECTIONS):
-                    self.pending.by_key.move_to_end(key)  # a key that always fails must not block other keys
+                    # A key that always fails must not block the other keys.
+                    self.pending.by_key.move_to_end(key)
                     return error
                 LOG.error("raftkv cache: dropping the write of %r: %s", key, error)
                 self._dropped_write_error = error
-            if self.pending.by_key[key] is entry:  # otherwise, a newer write was buffered meanwhile
+            # Keep the key in the buffer if a newer write has replaced the entry meanwhile.
+            if self.pending.by_key[key] is entry:
                 self.pending.remove(key)
         return None
 
@@ -207,22 +225,24 @@ class CacheOptions(TypedDict, total=False):
     Attributes:
         ttl: seconds to serve a value, counted from the start of its load; 60 by default. While the watch is
             disconnected, the cache learns of no changes, and only this TTL limits how outdated a value can be.
-        miss_ttl: seconds to remember that a key does not exist, capped at `ttl`; 5 by default. 0 disables that.
-        stale_ttl: seconds to keep serving an expired entry if the source fails; 0 by default. Meanwhile, the key is
-            loaded again once a second in the background.
-        jitter: shortens each TTL randomly. The default, 0.1, shortens it by 0 to 10%.
+        miss_ttl: seconds to remember that a key does not exist, capped at `ttl`; 5 by default. With 0, missing keys are
+            not cached.
+        stale_ttl: seconds to keep serving an expired entry if the source fails; 0 by default. Meanwhile, reads of the
+            key reload it in the background, at most once a second.
+        jitter: the largest fraction by which each TTL is randomly shortened. The default, 0.1, shortens it by 0 to 10%.
         max_items: the capacity, 100,000 by default. Beyond it, entries that were not read recently are evicted.
-        max_bytes: the capacity in bytes, 64 MiB by default. Both limits apply separately to the write-behind buffer,
-            and `put` blocks while that is full.
-        size_of: returns the size of a value in bytes. The default estimate follows only containers and dataclasses.
-            A blocking cache calls your function in the thread that calls `put`, or else in a worker thread. A
-            `KeyCache` shows a changed value before it is measured, and can exceed `max_bytes` until then.
-        load_timeout: seconds allowed for each load, 30 by default. Its callers then get `TimeIsUp`, and the next one
-            starts a new load.
-        write_behind: if set, writes are buffered and reach the source after this many seconds. They are retried unless
-            the cluster rejects them permanently; a full quota or a failed login only delays them. Closing the cache or
-            its client flushes them, as does a normal exit with a blocking client. Lost writes give a `RuntimeWarning`.
-            By default, each write waits for the source.
+        max_bytes: the capacity in bytes, 64 MiB by default. The write-behind buffer has its own capacity of `max_items`
+            and `max_bytes`, and `put` waits while the buffer is full.
+        size_of: returns the size of a value in bytes. The default estimate includes the contents of containers and
+            dataclasses, but not those of other nested objects. A blocking cache calls your function in a worker thread
+            or, for a buffered write, in the thread that calls `put`. When a cached key changes, a `KeyCache` serves the
+            new value before measuring it, and can exceed `max_bytes` until then.
+        load_timeout: seconds allowed for each load, 30 by default. After that, the reads that wait for the load raise
+            `TimeIsUp`, and the next read starts a new load.
+        write_behind: if set, writes are buffered and reach the source after this many seconds. Failed writes are
+            retried unless the cluster rejects them permanently; a full quota or a failed login only delays them.
+            Closing the cache or its client flushes the buffer, as does a normal exit with a blocking client. Lost
+            writes cause a `RuntimeWarning`. By default, each write waits for the source.
     """
 
     ttl: Duration
@@ -242,7 +262,8 @@ class CacheStats:
 
     hits: int
     loads: int
-    stale_answers: int  # reads that returned an expired value because the source failed
+    stale_answers: int
+    """The number of reads that returned an expired value because the source failed."""
     evictions: int
     items: int
     bytes: int
@@ -252,7 +273,8 @@ class CacheStats:
 @dataclass(slots=True)
 class _Flight(Generic[V]):
     task: asyncio.Task[V | None]
-    revision: int  # the load began after all changes up to this revision
+    # The load began after all changes up to this revision.
+    revision: int
     waiters: int = 0
 
 
@@ -273,7 +295,8 @@ class BaseCache(abc.ABC, Generic[V]):
     arguments.
     """
 
-    _call_user_code: UserCodeCaller = staticmethod(call_in_loop)  # for `size_of`
+    # The function through which the cache calls the user's `size_of`. A blocking cache may replace it to use a thread.
+    _call_user_code: UserCodeCaller = staticmethod(call_in_loop)
 
     def __init__(
         self,
@@ -307,9 +330,10 @@ class BaseCache(abc.ABC, Generic[V]):
         self._size_of = size_of
         self._load_timeout_s = load_timeout
         self._entries: EntryTable[V] = EntryTable(*limits)
-        # The write-behind buffer. While a key is buffered here, it has no entry in `_entries` and no flight.
+        # The write-behind buffer. While a key is buffered here, it has no entry in `_entries` and no load in
+        # `_flights`.
         self._pending_writes: EntryTable[V] = EntryTable(*limits)
-        # Returns a key's entry, or None. It is an attribute so that `_after_fork` can replace it.
+        # This function returns a key's entry, or None. It is an attribute so that `_after_fork` can replace it.
         self._lookup: Callable[[Any], CacheEntry[V] | None] = self._entries.by_key.get
         self._flights: dict[str, _Flight[V]] = {}
         self._tasks = BackgroundTasks(f"raftkv cache {prefix!r}")
@@ -317,9 +341,11 @@ class BaseCache(abc.ABC, Generic[V]):
         if write_behind is not None:
             write_behind = check_seconds("write_behind", write_behind)
             self._write_behind = WriteBehind(self._write, write_behind, self._pending_writes, self._tasks, client)
-        self._watcher: asyncio.Task[RaftkvError] | None = None  # its result is the error that ended the watch
+        # The task that runs the watch. Its result is the error that ended the watch.
+        self._watcher: asyncio.Task[RaftkvError] | None = None
         self._watch_started_or_failed = asyncio.Event()
-        self._watch_wait_deadline = 0.0  # after this `monotonic()` time, loads proceed without the watch
+        # After this `monotonic()` time, loads no longer wait for the watch to start.
+        self._watch_wait_deadline = 0.0
         self._closed = False
         self._failures = FailureLog()
         self._hits = self._loads = self._stale_answers = 0
@@ -357,15 +383,17 @@ class BaseCache(abc.ABC, Generic[V]):
         entry = self._lookup(key if type(key) is str else key_text(key))
         if entry is None or monotonic() >= entry.fresh_until:
             return None
-        entry.recently_used = True  # eviction prefers entries without this flag
+        # Eviction prefers entries without this flag.
+        entry.recently_used = True
         self._hits += 1
         return entry
 
-    @cancel_on_caller_deadline  # honours a `with deadline(...)` block around the call
+    @cancel_on_caller_deadline
     async def _get_after_miss(self, raw_key: Text) -> V | None:
         self._validate_key(raw_key)
         await self._ensure_watch()
-        key = self._validate_key(raw_key)  # the cache may have been closed meanwhile
+        # Validate again, because the cache may have been closed meanwhile.
+        key = self._validate_key(raw_key)
         cached_entry = self._pending_writes.by_key.get(key) or self._fresh_entry(raw_key)
         if cached_entry is not None:
             return cached_entry.value
@@ -374,13 +402,15 @@ class BaseCache(abc.ABC, Generic[V]):
             # The last reload failed, so serve the stale entry and retry in the background.
             if monotonic() - stale_entry.failed_at >= RELOAD_INTERVAL_S:
                 self._ensure_flight(key)
-            await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the load
+            # Yield, so that a caller's tight loop cannot starve the load.
+            await asyncio.sleep(0)
         else:
             flight = self._ensure_flight(key)
             task = flight.task
             flight.waiters += 1
             try:
-                await asyncio.wait((task,))  # with `await task`, a cancelled caller would cancel the shared load
+                # With `await task`, a cancelled caller would cancel the shared load.
+                await asyncio.wait((task,))
             finally:
                 flight.waiters -= 1
             if task.cancelled():
@@ -405,7 +435,8 @@ class BaseCache(abc.ABC, Generic[V]):
 
     def _log_unreceived_error(self, key: str, flight: _Flight[V]) -> None:
         error = None if flight.task.cancelled() else flight.task.exception()
-        if error is not None and not flight.waiters and self._stale_entry(key) is None:  # `_load` logs stale entries
+        # If the key has a stale entry, `_load` logs the error instead.
+        if error is not None and not flight.waiters and self._stale_entry(key) is None:
             self._failures.add(error, "raftkv cache: loading %r failed, and no caller waits for it", key)
 
     async def _load(self, key: str) -> V | None:
@@ -417,7 +448,8 @@ class BaseCache(abc.ABC, Generic[V]):
             async with deadline(self._load_timeout_s):
                 value, revision = await self._read(key)
             size = await self._entry_size(key, value)
-        except InvalidRequest:  # our permission may have been revoked, in which case no stale entry may be served
+        except InvalidRequest:
+            # The user's permission may have been revoked, in which case no stale entry may be served.
             self._entries.remove(key)
             raise
         except Exception as error:
@@ -427,8 +459,8 @@ class BaseCache(abc.ABC, Generic[V]):
                 stale_entry.failed_at = monotonic()
             raise
         finally:
-            # An invalidation during the load removes the flight from `_flights`. Only a current flight's result is
-            # cached.
+            # An invalidation during this load removes the load from `_flights`. The result is cached only if that has
+            # not happened.
             is_current = key in self._flights and self._flights[key].task is asyncio.current_task()
             if is_current:
                 del self._flights[key]
@@ -444,7 +476,7 @@ class BaseCache(abc.ABC, Generic[V]):
             self._entries.add(key, CacheEntry(value, size, revision, fresh_until, fresh_until + self._stale_ttl_s))
 
     async def _entry_size(self, key: str, value: V | None, value_size: int | None = None) -> int:
-        """Return the bytes that an entry would take. In a blocking cache, other tasks may run meanwhile.
+        """Return the size of an entry in bytes. In a blocking cache, other tasks may run while `size_of` is called.
 
         Args:
             value_size: the result of `size_of`, if the caller has it already.
@@ -522,7 +554,7 @@ class BaseCache(abc.ABC, Generic[V]):
             self._watch_started_or_failed.set()
 
     def _invalidate_locally(self, key: str, older_than_revision: float = math.inf) -> CacheEntry[V] | None:
-        """Discard the key's entry and flight if they predate the revision. Return the discarded entry, if any."""
+        """Discard the key's entry and running load if they predate the revision. Return the discarded entry, if any."""
         if key in self._flights and self._flights[key].revision < older_than_revision:
             del self._flights[key]
         entry = self._lookup(key)
@@ -568,7 +600,8 @@ class BaseCache(abc.ABC, Generic[V]):
         if self._write_behind is not None:
             self._write_behind.is_reported = True
         try:
-            with no_deadline():  # flush even if the caller's `deadline` block has run out of time
+            # Flush even if the caller's `deadline` block has run out of time.
+            with no_deadline():
                 await self.flush()
         except asyncio.CancelledError:
             if count := len(self._pending_writes.by_key):

@@ -34,7 +34,7 @@ from raftkv.client import (
 )
 from raftkv.client.for_recipes import check_ttl, keep_while_blocked, no_deadline
 from raftkv.recipes.caches.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
-from raftkv.recipes.caches.cache_entries import V  # the type of the cached values
+from raftkv.recipes.caches.cache_entries import V
 from raftkv.recipes.support.names import recipe_key_prefix
 
 
@@ -93,7 +93,8 @@ class Cache(BaseCache[V]):
         """Notify all caches that a key has changed at the source. It is safe to retry after any error."""
         cache_key = self._validate_key(key)
         self._invalidate_locally(cache_key)
-        with no_deadline():  # the source has already changed, so notify other caches even after the caller's deadline
+        # The source has already changed, so notify the other caches even after the caller's deadline.
+        with no_deadline():
             await self._client.put(self._changed_key, key_bytes(cache_key))
 
     async def invalidate_all(self) -> None:
@@ -124,28 +125,33 @@ class Cache(BaseCache[V]):
                 with no_deadline():
                     await self._announce(key, marker)
         finally:
-            lease.abandon()  # the lease is revoked in the background, so any leftover marker is deleted
+            # This revokes the lease in the background, which deletes any leftover marker.
+            lease.abandon()
 
     async def _put_marker(self, lease: Lease, key: str) -> bytes:
         try:
             keep_while_blocked(self._client, await lease.grant())
             marker = self._marker_prefix + b"%x/" % lease.id + key_bytes(key)
             await self._client.put(marker, "", lease=lease.id)
-        except (OutcomeUnknown, LeaseNotFound) as error:  # only the marker is in doubt; the source is unchanged
+        except (OutcomeUnknown, LeaseNotFound) as error:
+            # Only the write of the marker is in doubt. The source is unchanged.
             raise Unavailable(f"{key!r} was not changed: {error}", code=error.code) from error
         return marker
 
     async def _announce(self, key: str, marker: bytes) -> None:
-        # The Put is needed because the marker may have expired while this process was paused. Deleting a missing marker
-        # causes no watch event.
+        # Put `_changed_key` as well as deleting the marker, because the marker's lease may have expired while this
+        # process was paused. Deleting a missing marker causes no watch event, so the other caches would not invalidate
+        # the key.
         try:
             await self._client.txn().then(Put(self._changed_key, key_bytes(key)), Delete(marker)).commit()
-        except RaftkvError as error:  # raising would wrongly suggest that the source was not changed
+        except RaftkvError as error:
+            # Raising would wrongly suggest that the source was not changed.
             LOG.warning("raftkv cache: other caches will not drop %r until the writer's lease ends: %s", key, error)
 
     async def _read(self, key: str) -> tuple[V | None, int]:
         """Return the source's value and a cluster revision. The value includes all changes up to that revision."""
-        revision = self._client.revision  # the highest revision that the client has seen
+        # This is the highest revision that the client has seen.
+        revision = self._client.revision
         return await _await_if_needed(self._load_value(key)), revision
 
     async def _set(self, raw_key: Text, value: V | None, value_size: int | None = None) -> None:
@@ -159,7 +165,10 @@ class Cache(BaseCache[V]):
             await _await_if_needed(self._store(key, value))
 
     def _on_event(self, event: Event) -> None:
-        """Handle a watch event. An announcement invalidates a value only if it was loaded at an earlier revision."""
+        """Invalidate the key that a watch event reports as changed, if its value was loaded at an earlier revision.
+
+        A put of the `cleared` key invalidates all keys.
+        """
         if event.kind == "delete":
             if event.key.startswith(self._marker_prefix):
                 _lease_id, _, changed_key = event.key.removeprefix(self._marker_prefix).partition(b"/")

@@ -15,20 +15,27 @@ from collections import OrderedDict
 from typing import Final, Generic, TypeVar
 
 V = TypeVar("V")
-ENTRY_OVERHEAD_BYTES: Final = 300  # approximate overhead per entry, excluding key and value
+# The approximate overhead per entry, excluding the key and the value.
+ENTRY_OVERHEAD_BYTES: Final = 300
 
 
 @dataclasses.dataclass(slots=True)
 class CacheEntry(Generic[V]):
     """One cached value. All times are `time.monotonic` values."""
 
-    value: V | None  # None if the source (the system being cached) has no such key
+    # The value is None if the source (the system being cached) has no such key.
+    value: V | None
     size: int  # in bytes
-    revision: int  # the value includes all changes that the cache's watch reports up to this cluster revision
-    fresh_until: float  # when the value expires
-    stale_until: float  # until this time, the expired value may be served if its source is down
-    recently_used: bool = False  # set by a hit, and cleared when the entry gets its second chance
-    failed_at: float | None = None  # when reloading the expired value from the source last failed
+    # The value includes all changes that the cache's watch reports up to this cluster revision.
+    revision: int
+    # The time at which the value expires.
+    fresh_until: float
+    # Until this time, the expired value may be served if its source is down.
+    stale_until: float
+    # A cache hit sets this flag. Eviction skips a flagged entry once, and clears the flag.
+    recently_used: bool = False
+    # The time at which reloading the expired value from the source last failed.
+    failed_at: float | None = None
 
 
 class EntryTable(Generic[V]):
@@ -50,7 +57,8 @@ class EntryTable(Generic[V]):
         self.remove(key)
         if entry.size > self._max_bytes:
             return
-        # Limit the number of second chances, because other threads may set the flags as fast as this loop clears them.
+        # Skip only a limited number of recently used entries, because other threads may set the `recently_used` flags
+        # as fast as this loop clears them.
         chances = len(self.by_key)
         while not self.has_capacity(entry.size):
             oldest_key, oldest = next(iter(self.by_key.items()))

@@ -39,7 +39,8 @@ class KeyCache(BaseCache[bytes]):
     """
 
     _measuring: asyncio.Task[None] | None = None
-    _unmeasured_keys: dict[str, None]  # the queue of `_measuring`
+    # The keys whose entry sizes the `_measuring` task still has to compute, in order.
+    _unmeasured_keys: dict[str, None]
 
     def __init__(self, client: AsyncClient, prefix: Text, **options: Unpack[CacheOptions]) -> None:
         super().__init__(client, to_bytes(prefix, "prefix"), **options)
@@ -49,11 +50,12 @@ class KeyCache(BaseCache[bytes]):
 
         Args:
             key: the full key, including the prefix.
-            min_revision: the revision of a completed write that the value must reflect. An older entry is discarded
-                and loaded again.
+            min_revision: the revision of a completed write that the value must reflect. A cached value from an earlier
+                revision is discarded, and the key is read again.
 
         Raises:
-            Unavailable: the cluster did not answer, and `stale_ttl` allows no expired entry. Errors are not cached.
+            Unavailable: the cluster did not respond, and there is no expired entry that `stale_ttl` allows serving.
+                Errors are not cached.
             TimeIsUp: the load took longer than `load_timeout`.
         """
         if min_revision:
@@ -75,7 +77,6 @@ class KeyCache(BaseCache[bytes]):
 
     async def _read(self, key: str) -> tuple[bytes | None, int]:
         """Return the key's value (None if the key does not exist), and the revision of the read."""
-        # The cache indexes its entries by str. `key_bytes` and `key_text` convert between str and bytes keys.
         read_result = await self._client.range(key_bytes(key), serializable=False)
         return read_result.items[0].value if read_result else None, read_result.revision
 
@@ -88,11 +89,16 @@ class KeyCache(BaseCache[bytes]):
                 await self._client.delete(key_bytes(key))
             else:
                 await self._client.put(key_bytes(key), value)
-        finally:  # even a failed call may have changed the key
+        finally:
+            # Even a failed call may have changed the key.
             self._invalidate_locally(key)
 
     async def _compare_and_swap(self, key: bytes, value: bytes | None) -> None:
-        """A buffered write is repeated after a lost response, so its late copy must not undo a later write."""
+        """Put or delete the key, on the condition that it has not changed since it was read. Retry on a conflict.
+
+        A buffered write is repeated after a lost response, and etcd may still execute the first attempt much later. The
+        condition keeps that attempt from undoing a newer write.
+        """
         for conflicts in itertools.count():
             found = await self._client.range(key, keys_only=True, serializable=False)
             unchanged = Key(key).mod_revision == (found.items[0].mod_revision if found.items else 0)
@@ -104,15 +110,19 @@ class KeyCache(BaseCache[bytes]):
     def _on_event(self, event: Event) -> None:
         key = key_text(event.key)
         old_entry = self._invalidate_locally(key, older_than_revision=event.revision)
-        if old_entry is not None:  # the key was cached, and its entry was older than the event
-            # If the watch lags, the cluster may already have an even newer value. So the event does not prove that the
-            # value is fresh, and the new entry keeps the old entry's expiry time.
+        if old_entry is not None:
+            # The key was cached, and its entry was older than the event.
+            # If the watch lags, the cluster may already have an even newer value. The event therefore does not prove
+            # that its value is current, so the new entry keeps the old entry's expiry time.
             value = event.value if event.kind == "put" else None
             self._cache_value(key, value, old_entry.size, event.revision, old_entry.fresh_until)
             self._measure_soon(key)
 
     def _measure_soon(self, key: str) -> None:
-        """Correct an entry's size in the background, so that the watch never waits for a `size_of` in a thread."""
+        """Queue the key so that a background task computes the size of its entry.
+
+        The watch then never has to wait for `size_of`, which a blocking cache may run in another thread.
+        """
         if self._measuring is None or self._measuring.done():
             self._unmeasured_keys = {key: None}
             self._measuring = self._tasks.start(self._measure_entries())
@@ -130,7 +140,8 @@ class KeyCache(BaseCache[bytes]):
                 except Exception:  # noqa: BLE001 - the next load raises it
                     self._entries.remove(key)
                 else:
-                    # For a key that has changed again, this size is the best estimate until it is measured.
+                    # If the key has changed again and is queued for another measurement, this size is the best estimate
+                    # until then.
                     latest = self._lookup(key)
                     if latest is not None and (latest is entry or key in self._unmeasured_keys):
                         self._entries.add(key, replace(latest, size=size))
