@@ -76,7 +76,8 @@ class CircuitBreaker:
     def __init__(self, name: str, config: BreakerConfig = DEFAULT_BREAKER, *, on: ExceptionFilter = Exception) -> None:
         self.name = name
         self._is_failure = exception_predicate(on)
-        self._lock = threading.RLock()  # held while listeners run, so they see state changes in order
+        # The lock is held while listeners run, so that they see state changes in order.
+        self._lock = threading.RLock()
         self._listeners: Listeners[BreakerState] = Listeners()
         self._breaker = _Breaker(config, time.monotonic, self._on_change)
 
@@ -99,7 +100,8 @@ class CircuitBreaker:
     def on_change(self, listener: Callable[[BreakerState], object]) -> Callable[[], object]:
         """Call `listener` with each new state. Return a function that removes the listener.
 
-        The listener must be quick, because `share_breaker` also calls it in the client's event loop.
+        The listener must be quick. If the breaker is shared with `share_breaker`, the listener may run in the client's
+        event loop.
         """
         return self._listeners.add(listener)
 
@@ -112,11 +114,13 @@ class CircuitBreaker:
         """If the breaker is open, make it half-open now."""
         with self._lock:
             if self.state is BreakerState.OPEN:
-                # The SDK calls this method when an endpoint reconnects. It makes an open breaker half-open.
+                # `connection_ready` makes an open breaker half-open. It has this name because the SDK calls it when an
+                # endpoint reconnects.
                 self._breaker.connection_ready()
 
     def _on_change(self, state: BreakerState) -> None:
-        # The SDK's breaker ignores outcomes from an earlier `connection_epoch`, so that counter serves as our epoch.
+        # The SDK's breaker ignores the outcomes of calls from an earlier `connection_epoch`. Incrementing it therefore
+        # discards the outcomes of all calls that began before this state change.
         self._breaker.connection_epoch += 1
         LOG.info("raftkv breaker %r is %s", self.name, state.value)
         self._listeners.notify(state)
@@ -131,8 +135,8 @@ class CircuitBreaker:
         raise error
 
     def _record_outcome(self, epoch: int, error: BaseException | None) -> None:
-        # The default is for a cancelled call, which is neither a success nor a failure. If the call was a trial,
-        # `release_trial` lets another trial take its slot.
+        # `release_trial` is for a cancelled call, which is neither a success nor a failure. If the call was a trial
+        # call of a half-open breaker, another trial call can then take its slot.
         record_outcome = self._breaker.release_trial
         try:
             if error is None:
@@ -140,7 +144,8 @@ class CircuitBreaker:
             # `as_failure` returns None for a cancellation, but treats a cancellation at the deadline as a failure.
             elif (failure := as_failure(error)) is not None:
                 record_outcome = self._breaker.failed if self._is_failure(failure) else self._breaker.succeeded
-        finally:  # free the trial slot even if the user's `on` predicate raises
+        finally:
+            # Free the trial slot even if the user's `on` predicate raises.
             with self._lock:
                 record_outcome(epoch)
 

@@ -26,11 +26,12 @@ from raftkv.recipes.resilience.wrapping import DualContextManager, FunctionT, wr
 
 __all__ = ["DeadlineBlock", "TimeIsUp", "as_failure", "deadline", "raise_if_expired", "remaining_s", "time_left"]
 
-TIMER_TOLERANCE_S: Final = 0.02  # an event loop's timer may fire early by its clock's resolution
+# An event loop's timer may fire early by its clock's resolution.
+TIMER_TOLERANCE_S: Final = 0.02
 
 
 def deadline(seconds: Duration, *, interrupt: bool = False) -> DeadlineBlock:
-    """Limit a block (`with`, `async with`), or each call of a function (as a decorator).
+    """Set a time limit for a `with` or `async with` block or, as a decorator, for each call of a function.
 
     At the deadline, an `async with` block or async function is cancelled and raises TimeIsUp. A plain `with` block or
     function cannot be cancelled, so pass `time_left()` as the timeout of each blocking call in it.
@@ -121,7 +122,8 @@ class DeadlineBlock(DualContextManager, DeadlineScope):
         current_scope.set(self)
 
     def _end(self, error: BaseException | None) -> None:
-        self.end = math.inf  # lift the deadline for tasks that were started in the block and outlive it
+        # Lift the deadline for tasks that were started in the block and outlive it.
+        self.end = math.inf
         self.cancelling_loop = None
         current_scope.set(self.outer)
 

@@ -14,8 +14,9 @@ The bucket stores the time of its last refill. A process reads its wall clock on
 monotonic clock. If the bucket's time is ahead of the process's time, the process adopts the bucket's time. Clock skew
 and clock steps can therefore neither refill the bucket repeatedly nor stall the refill.
 
-The key has a lease, so an idle bucket goes away once it is full anyway. The lease is also the clock that tells a new
-process how much time has passed since a bucket was written by a process whose clock is ahead.
+The key has a lease, so the cluster deletes an idle bucket after it would be full anyway. If the bucket was written by a
+process whose clock is ahead, a new process uses the lease's remaining TTL to find out how much time has passed since
+that write.
 """
 
 from __future__ import annotations
@@ -55,16 +56,25 @@ from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import raise_on_timeout
 
 LOG: Final = logging.getLogger("raftkv")
-TOKENS_MAX: Final = 10**15  # floats represent integers of this size exactly
-# A batch holds at most as many tokens as the bucket gains in this many seconds. An empty bucket is polled at about the
-# same interval.
+# Floats represent integers of this size exactly.
+TOKENS_MAX: Final = 10**15
+# A process borrows at most as many tokens at once as the bucket gains in this many seconds. It polls an empty bucket at
+# about the same interval.
 BATCH_INTERVAL_S: Final = 0.1
-RETURN_UNUSED_AFTER_S: Final = 0.25  # unused tokens are returned after this time
-BATCH_TTL_S: Final = 1.0  # a batch expires after this long, and so does the cached token count of the bucket
-BATCH_GROWTH_MAX: Final = 16  # a batch is at most this many times the demand since the last exchange
-KEEP_MIN_S: Final = 600  # an idle bucket stays at least this long, so a busy one needs a new lease once a minute
-KEEP_MAX_S: Final = 10**9  # a bucket that takes longer to fill has no lease
-CLOCK_AHEAD_S: Final = 0.25  # a bucket's time that is further ahead than this is checked against its lease
+# Unused tokens are returned to the bucket after this time.
+RETURN_UNUSED_AFTER_S: Final = 0.25
+# A batch expires after this long, and so does the cached token count of the bucket.
+BATCH_TTL_S: Final = 1.0
+# A batch is at most this many times the demand since the last exchange.
+BATCH_GROWTH_MAX: Final = 16
+# The key of an idle bucket is kept at least this long. A lease is reused for a tenth of this time, so a busy bucket
+# needs a new lease once a minute.
+KEEP_MIN_S: Final = 600
+# If a bucket takes this long or longer to fill, its key has no lease and never expires.
+KEEP_MAX_S: Final = 10**9
+# If the bucket's time is further than this ahead of the process's time, the process uses the remaining TTL of the
+# bucket's lease to advance its own time.
+CLOCK_AHEAD_S: Final = 0.25
 CONFLICT_BACKOFF: Final = Backoff(0.002, 0.02, jitter=1)
 
 
@@ -81,11 +91,17 @@ class TokenBucket:
 
     rate: float  # tokens per second
     burst: int  # the capacity, in tokens
-    tokens: float  # the tokens available now, excluding batches
-    time: float  # the Unix time of the last refill
-    batches: dict[str, tuple[int, float]] = field(default_factory=dict)  # holder id -> (batch size, expiry time)
-    expires: float = 0.0  # the lease of the bucket's key lasts at least until this time; 0 if unknown
-    keep: float = 0.0  # how long the key must outlast a write, for the process whose bucket takes longest to fill
+    # The tokens that are available now, excluding batches.
+    tokens: float
+    # The Unix time of the last refill.
+    time: float
+    # The size and the expiry time of each batch, by holder ID.
+    batches: dict[str, tuple[int, float]] = field(default_factory=dict)
+    # The lease of the bucket's key lasts at least until this time. The value is 0 if the time is unknown.
+    expires: float = 0.0
+    # The seconds for which the key must be kept after a write. If processes use different limits, this covers the
+    # longest time that any of them needs to fill the bucket.
+    keep: float = 0.0
 
     @classmethod
     def decode(cls, value: bytes) -> TokenBucket:
@@ -111,7 +127,8 @@ class TokenBucket:
     def advance(self, now: float) -> None:
         """Refill the bucket up to the time `now`, and drop the expired batches.
 
-        A batch takes up capacity until its expiry time. So the refill proceeds in steps, from one expiry to the next.
+        A batch of lent tokens takes up capacity until it expires, so the refill proceeds in steps, from one expiry to
+        the next.
         """
         for expires_at, holder in sorted(
             (expires_at, holder) for holder, (_, expires_at) in self.batches.items() if expires_at <= now
@@ -121,7 +138,8 @@ class TokenBucket:
         self._refill(now)
 
     def _refill(self, until: float) -> None:
-        # A process with a larger burst may have left or borrowed more than fits. Older versions then store debts.
+        # A process with a larger `burst` may have stored or borrowed more tokens than fit into this process's `burst`.
+        # Older versions of raftkv then store negative token counts, which count as 0 here.
         capacity = max(0, self.burst - sum(max(0, size) for size, _ in self.batches.values()))
         self.tokens = min(capacity, max(0, self.tokens) + max(0, until - self.time) * self.rate)
         self.time = max(self.time, until)
@@ -155,7 +173,8 @@ class _StoredBucket(NamedTuple):
     lease: int = 0
 
 
-_NO_BUCKET: Final = _StoredBucket(value=b"", revision=0)  # stands for a key that does not exist
+# This value stands for a bucket whose key does not exist.
+_NO_BUCKET: Final = _StoredBucket(value=b"", revision=0)
 
 
 class RateLimit(Named):
@@ -189,12 +208,13 @@ class RateLimit(Named):
     If the clocks of two processes differ by `d` seconds, the bucket can gain `d` seconds' worth of extra tokens, up to
     one `burst`.
 
-    A busy process prefetches up to 0.1 seconds' worth of tokens. They keep their space in the bucket, so they never add
-    to a burst, and unused ones are returned after 0.25 seconds. There is no prefetching below ten tokens per second or
-    a `burst` of 4. A `burst` smaller than a few round trips' worth of tokens keeps the full rate out of reach.
+    A busy process prefetches up to 0.1 seconds' worth of tokens. These still count against the bucket's capacity, so
+    they never add to a burst. Unused tokens are returned after 0.25 seconds. Nothing is prefetched if the rate is below
+    ten tokens per second, or if `burst` is below 4. Processes cannot reach the full rate if `burst` is smaller than the
+    number of tokens that the bucket gains during a few round trips to the cluster.
 
-    Processes are not served in any order. If other processes keep updating the bucket first, `allow` returns False
-    after `timeout` seconds.
+    Processes are not served in any particular order. If other processes keep updating the bucket first, `allow` returns
+    False after `timeout` seconds.
 
     With `allow_change`, processes with different limits share one bucket, and together stay within the largest rate and
     burst in use. A change does not refill the bucket. While the bucket is empty, the processes with the higher rate get
@@ -232,25 +252,37 @@ class RateLimit(Named):
         self._keep_at_least(max(KEEP_MIN_S, self._burst / self._rate + BATCH_TTL_S))
         self._timeout_s = timeout
         self._fail_open = fail_open
-        self._clock_offset_s = time.time() - clock.now()  # the process's time is `clock.now() + _clock_offset_s`
-        self._cached_bucket = _NO_BUCKET  # as last seen
-        self._waiters: list[tuple[int, asyncio.Future[bool]]] = []  # (cost, decision) of each waiting caller
-        self._waiter_arrived = asyncio.Event()  # wakes `_exchange_loop` when a caller starts waiting
-        self._acquire_mutex = asyncio.Lock()  # callers of `acquire` wait in order
+        # This process refills the bucket according to its own time, which is `clock.now() + _clock_offset_s`.
+        self._clock_offset_s = time.time() - clock.now()
+        # The content of the bucket's key when this process last saw it.
+        self._cached_bucket = _NO_BUCKET
+        # The cost of each waiting call, and the future that receives its decision.
+        self._waiters: list[tuple[int, asyncio.Future[bool]]] = []
+        # This event wakes `_exchange_loop` when a caller starts waiting.
+        self._waiter_arrived = asyncio.Event()
+        # This mutex makes the callers of `acquire` wait in order.
+        self._acquire_mutex = asyncio.Lock()
         self._tasks = BackgroundTasks(f"raftkv rate limit {name!r}")
-        self._is_exchanging = False  # whether the `_exchange_loop` task is running
+        # True while the `_exchange_loop` task is running.
+        self._is_exchanging = False
         self._is_unreachable = False
-        # Protects the fields below. The synchronous wrapper in `raftkv.recipes.blocking` uses them from other threads.
+        # This lock protects the fields below, which the wrapper in `raftkv.recipes.blocking` uses from other threads.
         self._lock = threading.Lock()
-        self._batch_tokens = 0  # unspent tokens in the current batch
-        self._demand = 0  # tokens asked for since the last exchange
-        self._bucket_tokens = 0.0  # the tokens in the bucket after the last exchange
-        # The ages of the batch and of `_bucket_tokens` count from this time. -inf marks both as expired.
+        # The unspent tokens in the current batch.
+        self._batch_tokens = 0
+        # The tokens that were asked for since the last exchange.
+        self._demand = 0
+        # The tokens in the bucket after the last exchange.
+        self._bucket_tokens = 0.0
+        # The time at which the last update of the bucket was sent. `_batch_tokens` and `_bucket_tokens` expire
+        # `BATCH_TTL_S` later. -inf marks both as expired.
         self._last_exchange_sent_at = -math.inf
-        # When the last exchange completed. The demand per second is measured from this time. Measuring from the send
-        # time would underestimate the demand after a slow exchange. Batches would then shrink, causing more exchanges.
+        # The time at which the last update of the bucket completed. The demand per second is measured from this time.
+        # Measuring from the send time would underestimate the demand after a slow update. The process would then borrow
+        # fewer tokens at once, and need more updates.
         self._last_response_at = -math.inf
-        self._next_poll_at = -math.inf  # before this time, do not poll a bucket that had too few tokens
+        # A bucket that had too few tokens is not polled again before this time.
+        self._next_poll_at = -math.inf
         register_for_fork(self)
 
     async def allow(self, cost: int = 1) -> bool:
@@ -262,7 +294,7 @@ class RateLimit(Named):
         local_decision = self._decide_locally(cost)
         return await self._decide_by_exchange(cost) if local_decision is None else local_decision
 
-    @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
+    @cancel_on_caller_deadline
     async def acquire(self, cost: int = 1, *, timeout: Duration | None = None) -> None:
         """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
 
@@ -295,7 +327,7 @@ class RateLimit(Named):
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
-        # Drop the batch. Otherwise, parent and child would both spend it.
+        # Drop the borrowed tokens. Otherwise, both the parent and the child would spend them.
         self._batch_tokens, self._last_exchange_sent_at = 0, -math.inf
 
     def _available_at(self, cost: int) -> float:
@@ -310,11 +342,13 @@ class RateLimit(Named):
     def _decide_locally(self, cost: int) -> bool | None:
         """Return whether to allow a call, or None if the decision needs an exchange. Thread-safe."""
         if type(cost) is not int or not 1 <= cost <= self._burst:
-            check_count("cost", cost, self._burst)  # raises ConfigError
+            # This call raises ConfigError.
+            check_count("cost", cost, self._burst)
         with self._lock:
             self._demand += cost
             now = clock.now()
-            # Expire the batch slightly early, because this machine's clock may run slow by the fraction `RATE_ERROR`.
+            # Expire the borrowed tokens slightly early, because this machine's clock may run slow by the fraction
+            # `RATE_ERROR`.
             if now - self._last_exchange_sent_at >= BATCH_TTL_S * (1 - clock.RATE_ERROR):
                 return None
             if cost <= self._batch_tokens:
@@ -328,7 +362,8 @@ class RateLimit(Named):
             self._is_exchanging = True
             self._tasks.start(self._exchange_loop())
         if self._is_unreachable:
-            await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the exchange task
+            # Yield, so that a caller's tight loop cannot starve the exchange task.
+            await asyncio.sleep(0)
             return self._fail_open
         waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waiters.append((cost, waiter))
@@ -336,7 +371,9 @@ class RateLimit(Named):
         return await waiter
 
     async def _exchange_loop(self) -> None:
-        """Run exchanges while callers are waiting, this process holds a batch, or the cluster is unreachable."""
+        """Keep updating the bucket while callers wait, this process has borrowed tokens, or the
+        cluster is unreachable.
+        """
         # Identifies our batch in the bucket. It is generated here so that forked processes get distinct ids.
         holder_id = secrets.token_hex(6)
         try:
@@ -383,7 +420,8 @@ class RateLimit(Named):
         retry_deadline = clock.now() + self._timeout_s
         conflicts = 0
         while True:
-            # A new bucket is full, so the key must stay until it would be full for every process.
+            # A recreated bucket starts full. So its key must not expire before the bucket would have refilled under the
+            # limit of every process that uses it.
             stored = self._decode_bucket(clock.now())
             self._keep_at_least(max(stored.keep, stored.burst / max(stored.rate, self._rate) + BATCH_TTL_S))
             try:
@@ -425,14 +463,16 @@ class RateLimit(Named):
         now = clock.now()
         self._clock_offset_s = max(self._clock_offset_s, bucket.time - now)
         bucket.advance(now + self._clock_offset_s)  # refills the bucket
-        bucket.close_batch(holder_id, unused_tokens)  # returns the rest of our previous batch
+        # Return the unused tokens of this process's previous batch.
+        bucket.close_batch(holder_id, unused_tokens)
         decisions = [(waiter, bucket.take(cost)) for cost, waiter in self._waiters if not waiter.done()]
         # Borrow nothing if a caller was denied, so that the bucket can fill up enough for that caller's cost.
         size = bucket.lend(holder_id, requested_tokens, BATCH_TTL_S) if all(allowed for _, allowed in decisions) else 0
         lease_ttl_s = (self._leases.keep_s or 0) * (1 + RETENTION_SLACK_FRACTION)
         expires = lease.requested_at + self._clock_offset_s + lease_ttl_s if lease.id else 0.0
         bucket.expires = max(expires, bucket.expires) if lease.id == self._cached_bucket.lease else expires
-        value = replace(bucket, rate=stored.rate, burst=stored.burst).encode().encode()  # to text, then to bytes
+        # The first `encode` produces text, and the second produces bytes.
+        value = replace(bucket, rate=stored.rate, burst=stored.burst).encode().encode()
         put_result = await self._client.put(
             self._key, value, lease=lease.id, if_revision=self._cached_bucket.revision, timeout=self._timeout_s
         )
@@ -446,12 +486,17 @@ class RateLimit(Named):
         return size
 
     async def _set_clock_by_lease(self, expires: float) -> None:
-        """Advance our clock to what the last writer's clock shows at least. A lease never counts down too fast."""
+        """Advance this process's time to a lower bound of the time on the last writer's clock.
+
+        The bound is `expires` minus the remaining TTL of the bucket's lease. It is safe because a lease never counts
+        down too fast.
+        """
         with contextlib.suppress(LeaseNotFound, InvalidRequest):
             remaining_s = (
                 await self._client.lease_info(self._cached_bucket.lease, timeout=self._timeout_s)
             ).remaining_s
-            remaining_s += 1.0 if remaining_s.is_integer() else 0.001  # etcd rounds down to seconds
+            # Round the remaining time up, because etcd rounds it down to whole seconds.
+            remaining_s += 1.0 if remaining_s.is_integer() else 0.001
             self._clock_offset_s = max(self._clock_offset_s, expires - remaining_s - clock.now())
 
     @staticmethod
@@ -473,6 +518,7 @@ class RateLimit(Named):
         except ValueError:
             problem = "the stored value is not a token bucket"
             hint = ""
-        # Forget the value. If the key still exists, the next compare-and-swap fails and returns the current value.
+        # Forget the cached bucket. If the key still exists, the next compare-and-swap fails and returns the current
+        # value.
         self._cached_bucket = _NO_BUCKET
         raise ConfigError("rate", f"{problem}; use another name, or delete {quoted(self._key)}{hint}")

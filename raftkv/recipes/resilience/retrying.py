@@ -59,7 +59,8 @@ def retry(
     `Unavailable` and `ConnectionRefusedError` are always retryable. If an error has a `retry_after_s` attribute, the
     backoff lasts at least that long. `BreakerOpen` and cancellations are never retried.
 
-    No backoff starts that would outlast a deadline. An attempt that would start after the deadline raises TimeIsUp.
+    If a backoff would last beyond the deadline, the error is raised instead. An attempt that would start after the
+    deadline raises TimeIsUp.
 
     Args:
         policy: how many attempts, and how long to wait between them.
@@ -105,7 +106,8 @@ class Retrying:
     """
 
     policy: Retry
-    matches_on: Callable[[Exception], bool]  # whether an error matches the `on` argument of `retry`
+    matches_on: Callable[[Exception], bool]
+    """Returns whether an error matches the `on` argument of `retry`."""
     idempotent: bool
     timeout_s: float
     attempt_timeout_s: float
@@ -194,7 +196,8 @@ class RetryAttempt:
             min(self._config.attempt_timeout_s, self._deadline - time.monotonic()), interrupt=self._config.interrupt
         )
         if self._config.breaker is not None:
-            yield self._config.breaker.call()  # a context manager that reports the outcome to the breaker
+            # This context manager reports the attempt's outcome to the breaker.
+            yield self._config.breaker.call()
 
     def _plan_retry(self, error: BaseException | None) -> bool:
         """Return whether to retry after `error`. If so, record the backoff for `advance`."""
@@ -205,7 +208,8 @@ class RetryAttempt:
             self._config.policy,
             self.number,
             RANDOM.random(),
-            is_mutation=not self._config.idempotent,  # treat the call like a write, which must not run twice
+            # Treat a call that is not idempotent like a write, which must not run twice.
+            is_mutation=not self._config.idempotent,
             remaining_s=self._deadline - time.monotonic(),
         )
         if wait_s is None:
@@ -239,7 +243,8 @@ class RetryAttempt:
     ) -> bool:
         try:
             await self._exit_async(kind, error, traceback)
-        except TimeIsUp as timeout_error:  # the `DeadlineBlock` has cancelled the attempt, and raises this on exit
+        except TimeIsUp as timeout_error:
+            # The `DeadlineBlock` has cancelled the attempt, and raises TimeIsUp on exit.
             if self._plan_retry(timeout_error):
                 return True
             raise

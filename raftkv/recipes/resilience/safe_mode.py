@@ -90,12 +90,14 @@ class SafeMode:
         self._healthy_s = healthy
         self._probe_every_s = probe_every
         self._is_failure = exception_predicate(on)
-        self._lock = threading.RLock()  # held while listeners run, so they see changes in order
+        # The lock is held while listeners run, so that they see changes in order.
+        self._lock = threading.RLock()
         self._listeners: Listeners[bool] = Listeners()
         # Call in flight -> the time at which it becomes slow.
         self._calls_in_flight: OrderedDict[DualContextManager, float] = OrderedDict()
         self._bad_call_times: deque[float] = deque(maxlen=check_count("bad_calls", bad_calls, BAD_CALLS_MAX))
-        self._good_since = math.inf  # when the current run of good calls began; infinite if there is none
+        # The time at which the current run of good calls began, or infinity if there is no such run.
+        self._good_since = math.inf
         self._next_probe_at = 0.0
         self._failures = FailureLog()
         self._active = False
@@ -159,7 +161,8 @@ class SafeMode:
         def decorator(function: FunctionT) -> FunctionT:
             if is_async(instead) and not is_async(function):
                 raise TypeError(f"the fallback {instead!r} is asynchronous, but {function!r} is not")
-            return decorate(function, run, run_async)  # uses `run_async` if `function` is asynchronous
+            # `decorate` uses `run_async` if `function` is asynchronous.
+            return decorate(function, run, run_async)
 
         return decorator
 
@@ -177,12 +180,14 @@ class SafeMode:
         with self._lock:
             self._count_slow()
             if self._calls_in_flight.pop(call, None) is None:
-                return  # the call was already counted as slow
+                # The call was already counted as slow.
+                return
             # `as_failure` returns None for an interruption, such as a cancellation that no deadline caused.
             failure = None if error is None else as_failure(error)
             if failure is not None and self._is_failure(failure):
                 self._count_bad(time.monotonic())
-            elif error is None or failure is not None:  # an interrupted call counts as neither good nor bad
+            elif error is None or failure is not None:
+                # An interrupted call does not get here, and counts as neither good nor bad.
                 self._count_good(time.monotonic())
 
     def _count_slow(self) -> None:

@@ -28,7 +28,7 @@ from raftkv.recipes.support.sync_async_checks import check_client
 # The longest wait for the cluster when entering or leaving `share_breaker`. Failed requests to the cluster are also
 # retried after this delay.
 WAIT_S: Final = 2.0
-# The bounds of the TTL of the key's lease.
+# The minimum and the maximum TTL of the lease on the key that marks the breaker as open.
 LEASE_MIN_S: Final = 1.0
 LEASE_MAX_S: Final = 86_400.0
 
@@ -44,7 +44,8 @@ async def share_breaker(client: AsyncClient, breaker: CircuitBreaker) -> AsyncIt
     tasks = BackgroundTasks(f"raftkv breaker {breaker.name}")
     stop_listening = breaker.on_change(link.on_change)
     try:
-        link.on_change(breaker.state)  # the breaker may be open already
+        # The breaker may be open already.
+        link.on_change(breaker.state)
         tasks.start(link.publish())
         tasks.start(link.subscribe())
         await wait_until_set(link.first_read_done, timeout_s=WAIT_S)
@@ -52,7 +53,8 @@ async def share_breaker(client: AsyncClient, breaker: CircuitBreaker) -> AsyncIt
     finally:
         stop_listening()
         try:
-            await asyncio.sleep(0)  # run any `_publish_soon` callback that `on_change` has scheduled
+            # Yield, to run any `_publish_soon` callback that `on_change` has scheduled.
+            await asyncio.sleep(0)
             await wait_until_set(link.published, timeout_s=WAIT_S)
         finally:
             await tasks.stop()
@@ -62,18 +64,22 @@ class _BreakerLink:
     """Publishes the local breaker's trips, and applies those of other processes. A *trip* is a change to OPEN."""
 
     def __init__(self, client: AsyncClient, breaker: CircuitBreaker) -> None:
-        check_client(client, AsyncClient)  # rejects a blocking client
+        check_client(client, AsyncClient)
         self._client = client
         self._breaker = breaker
         self._key = recipe_key_prefix(breaker.name, kind="breaker") + b"open"
-        self._id = secrets.token_hex(8).encode()  # stored as the key's value, so that we can recognize our own put
+        # This ID is stored as the key's value, so that this link can recognize its own put.
+        self._id = secrets.token_hex(8).encode()
         self._loop = asyncio.get_running_loop()
         # The id of the thread that is currently applying another process's trip, or 0. `on_change` checks this id to
         # avoid publishing that trip again.
         self._remote_trip_thread_id = 0
-        self._opened = asyncio.Event()  # wakes `publish` after a local trip
-        self.first_read_done = asyncio.Event()  # set after the first read of the key
-        self.published = asyncio.Event()  # set while no local trip is waiting to be published
+        # This event wakes `publish` when the breaker opens in this process.
+        self._opened = asyncio.Event()
+        # This event is set after the first read of the key.
+        self.first_read_done = asyncio.Event()
+        # This event is set while no local trip is waiting to be published.
+        self.published = asyncio.Event()
         self.published.set()
 
     def on_change(self, state: BreakerState) -> None:
@@ -86,15 +92,17 @@ class _BreakerLink:
         self.published.clear()
 
     async def publish(self) -> None:
-        """Put the key after each local trip. Retry a failed put for as long as the breaker stays open."""
+        """Put the shared key whenever this process opens the breaker. Retry a failed put while the breaker is open."""
         while await self._opened.wait():
             self._opened.clear()
-            while open_s := self._breaker.retry_after():  # seconds for which the breaker stays open
+            # `retry_after` returns the seconds for which the breaker stays open.
+            while open_s := self._breaker.retry_after():
                 try:
                     ttl_s = min(max(open_s, LEASE_MIN_S), LEASE_MAX_S)
                     lease = await self._client.grant_lease(ttl_s, never_renewed=True)
                     await self._client.put(self._key, self._id, lease=lease.id)
-                except Closed:  # the client is closed, so give up on this trip
+                except Closed:
+                    # The client is closed, so give up publishing that the breaker has opened.
                     pass
                 except RaftkvError as error:
                     await self._log_and_back_off(error)
@@ -104,7 +112,7 @@ class _BreakerLink:
                 self.published.set()
 
     async def subscribe(self) -> None:
-        """Apply the key's changes to the local breaker, until the client is closed."""
+        """Open the local breaker or make it half-open as the shared key changes, until the client is closed."""
         try:
             while True:
                 try:
@@ -118,11 +126,13 @@ class _BreakerLink:
 
     async def _follow(self) -> None:
         async with aclosing(follow(self._client, self._key, prefix=False)) as updates:
-            async for update in updates:  # the key's current value first, and then each change
-                # A local trip that is not published yet takes precedence over the deletion of the key.
+            # `follow` yields the key's current value first, and then each change.
+            async for update in updates:
+                # Ignore the deletion of the key if the local breaker has opened and that has not been published yet.
                 if update.deleted and self.published.is_set():
                     self._breaker.allow_trials()
-                elif update.changed and update.changed[0].value != self._id:  # another process has put the key
+                elif update.changed and update.changed[0].value != self._id:
+                    # Another process has put the key.
                     self._remote_trip_thread_id = threading.get_ident()
                     self._breaker.trip()
                     self._remote_trip_thread_id = 0

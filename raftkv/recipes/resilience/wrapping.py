@@ -29,7 +29,8 @@ ExceptionFilter: TypeAlias = type[Exception] | tuple[type[Exception], ...] | Cal
 def exception_predicate(on: ExceptionFilter) -> Callable[[Exception], bool]:
     """Return a predicate that tests whether an exception matches `on`."""
     if callable(on) and not isinstance(on, type):
-        check_synchronous("on", on)  # raises ConfigError for an `async def`; the string names the parameter
+        # This raises ConfigError if the predicate is an `async def`.
+        check_synchronous("on", on)
         return on
     classes: tuple[Any, ...] = on if isinstance(on, tuple) else (on,)
     if not all(isinstance(candidate, type) and issubclass(candidate, Exception) for candidate in classes):
