@@ -1,4 +1,4 @@
-"""Finds the type in which `once` stores an answer that the module `json` cannot encode, such as a dataclass."""
+"""Finds the codec with which `once` stores a return value that the module `json` cannot encode, such as a dataclass."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ _PLAIN: Final = (str, int, float, list, tuple, dict, type(None))
 
 
 def annotated_codec(function: Callable[..., object]) -> Json[Any] | None:
-    """Return a codec for the function's return annotation, or None if there is none that can be used.
+    """Return a codec for the function's return annotation, or None if the annotation is missing or unusable.
 
-    Warns if the annotation names a class that cannot be stored, because a call would fail after doing its work.
+    Warn if the annotation names a class that cannot be stored, because a call would then fail after doing its work.
 
     Raises:
-        ConfigError: the answer has a secret, which would be stored as asterisks.
+        ConfigError: the return type includes a pydantic model with a secret, which would be stored as asterisks.
     """
     annotation = _return_annotation(function)
     if annotation is Any:
@@ -42,7 +42,10 @@ def annotated_codec(function: Callable[..., object]) -> Json[Any] | None:
 
 
 def warn_of_unfit_codec(reason: str) -> None:
-    """Warn instead of refusing, because the function may never return a value of that class."""
+    """Issue a RuntimeWarning that the codec cannot store a type that the function may return.
+
+    This is not an error, because the function may never actually return a value of that type.
+    """
     text = f"raftkv once: {reason}. Such an answer is lost; pass another codec, such as `pickle`"
     warnings.warn(text, RuntimeWarning, stacklevel=2)
 
@@ -50,18 +53,24 @@ def warn_of_unfit_codec(reason: str) -> None:
 def _has_secret(model: Any) -> bool:
     try:
         return '"writeOnly": true' in json.dumps(model.model_json_schema(mode="serialization"), default=str)
-    except RuntimeError:  # pydantic has no schema for it
+    except RuntimeError:
+        # pydantic cannot generate a JSON schema for this model.
         return False
 
 
 def _return_annotation(function: Callable[..., object]) -> Any:
-    """Return the annotation, or Any. Those of the parameters may be for type checkers only, and are skipped."""
+    """Return the function's evaluated return annotation, or Any if it is missing or cannot be evaluated.
+
+    The annotations of the parameters are not evaluated, because they may use names that only type checkers know.
+    """
     inner = inspect.unwrap(function)
-    inner = inspect.unwrap(getattr(inner, "func", inner))  # of a `functools.partial`
+    # If the function is a `functools.partial`, use the function that it wraps.
+    inner = inspect.unwrap(getattr(inner, "func", inner))
     local_names = {}
     if code := getattr(inner, "__code__", None):
         for name, cell in zip(code.co_freevars, getattr(inner, "__closure__", None) or (), strict=False):
-            with contextlib.suppress(ValueError):  # the variable has no value yet
+            # A captured variable that has no value yet raises ValueError.
+            with contextlib.suppress(ValueError):
                 local_names[name] = cell.cell_contents
     try:
         holder = types.SimpleNamespace(__annotations__={"return": inspect.signature(function).return_annotation})
@@ -72,14 +81,16 @@ def _return_annotation(function: Callable[..., object]) -> Any:
 
 
 def _is_beyond_json(annotation: Any) -> bool:
-    """Return whether the annotation names a concrete class that the module `json` never encodes."""
+    """Return whether the annotation names a concrete class whose instances the module `json` cannot encode."""
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
     if origin is Literal:
         return False
     if origin is Annotated:
         return _is_beyond_json(arguments[0])
-    if origin in (typing.Union, types.UnionType):  # the function may only ever return the part that `json` encodes
+    # A union counts only if `json` can encode none of its members other than None. Otherwise, the function may only
+    # ever return a member that `json` encodes.
+    if origin in (typing.Union, types.UnionType):
         return all(_is_beyond_json(part) for part in arguments if part is not type(None))
     kind = origin or annotation
     if isinstance(kind, type) and kind not in (object, Any, types.UnionType) and not issubclass(kind, _PLAIN):

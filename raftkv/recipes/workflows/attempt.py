@@ -40,8 +40,10 @@ class Attempt:
 
     def __init__(self, id: str, guard: Guard, scope: bytes | None = None) -> None:
         self.id = id
-        self._scope = scope  # None if `id` is unique already
-        self._guard = guard  # holds while this worker owns the saga or request
+        # `scoped_id` combines this value with `id`. It is None if `id` is already unique.
+        self._scope = scope
+        # This guard holds while this worker owns the saga or the request.
+        self._guard = guard
         self._queued_ops: list[Op] = []
         self._conditions: list[Comparison | Guard] = []
         self._locks: list[BaseLock[Any] | BlockingBaseLock] = []
@@ -49,7 +51,9 @@ class Attempt:
 
     @functools.cached_property
     def scoped_id(self) -> str:
-        """Like `id`, but a UUID that also differs between functions that get the same request id."""
+        """A UUID that stays the same across retries, like `id`, but differs between functions with the
+        same request id.
+        """
         return self.id if self._scope is None else str(uuid.uuid5(uuid.NAMESPACE_OID, f"{self._scope.hex()}/{self.id}"))
 
     def write(self, *ops: Op) -> None:
@@ -61,7 +65,7 @@ class Attempt:
         self._queued_ops += ops
 
     def require(self, *conditions: Comparison | GuardArg) -> None:
-        """Commit only if all conditions are true. A lock stands for its `guard()`."""
+        """Make the commit depend on these conditions. Passing a lock is the same as passing its `guard()`."""
         self._check_open()
         for condition in conditions:
             if not isinstance(condition, (Comparison, Guard)) and not hasattr(condition, "guard"):
@@ -95,4 +99,5 @@ class Attempt:
         """
         self._has_ended = True
         while self._locks:
-            self._locks.pop().abandon()  # starts the release, without waiting for it
+            # `abandon` starts the release, and does not wait for it.
+            self._locks.pop().abandon()

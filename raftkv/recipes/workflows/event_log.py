@@ -53,9 +53,11 @@ from raftkv.recipes.workflows.attempt import Attempt
 from raftkv.recipes.workflows.event_snapshots import LogState, SnapshotStore
 
 StateT = TypeVar("StateT")
-# The maximum number of events per batch. So the batch that holds event n has a key with a version below n + BATCH_MAX.
+# The maximum number of events per batch. A batch's key contains the version of its last event, so the key of the batch
+# that holds event n has a version below n + BATCH_MAX.
 BATCH_MAX: Final = 1000
-PAGE_BYTES: Final = 1 << 20  # target size of one read
+# The target size of one read.
+PAGE_BYTES: Final = 1 << 20
 VERSION_MAX: Final = 2**63 - 1
 
 
@@ -90,12 +92,16 @@ class _Head(NamedTuple):
         return cls(0, 0) if item is None else cls(*map(int, item.value.split()))
 
     def value(self) -> bytes:
-        return b"%019d %019d" % self  # fixed widths, so that the cluster can compare the numbers as bytes
+        # The widths are fixed, so that the cluster can compare the numbers as bytes.
+        return b"%019d %019d" % self
 
 
 @dataclass(slots=True)
 class _Anchor:
-    """The latest batch that a reader has seen. Its value is unique, so while it exists, the log is the same log."""
+    """The latest batch of events that a reader has seen, with which the reader detects a replaced log.
+
+    The value of a batch is unique, so while the cluster still stores that value, the log has not been replaced.
+    """
 
     batch: KeyValue | None = None
 
@@ -103,7 +109,7 @@ class _Anchor:
 class Page(NamedTuple):
     """The encoded events after version `after`, up to and including `until`.
 
-    The reader decodes them, so that the blocking class can call the user's codec in its caller's thread.
+    They are decoded later, so that the blocking `EventLog` can call the user's codec in the caller's thread.
     """
 
     batches: Sequence[KeyValue]
@@ -128,10 +134,11 @@ class EventLog(Named):
     ```
 
     Args:
-        codec: serializes each batch of events as a list, and each state passed to `save_snapshot`. `Json(Deposit)`
-            gives the type of one event instead, and states are then plain JSON.
+        codec: serializes each batch of events as a list, and each state passed to `save_snapshot`. With a typed codec
+            such as `Json(Deposit)`, `Deposit` is the type of a single event, and states are stored as plain JSON.
 
-    The cost of a read does not depend on the log's length. Finding a time takes up to 20 reads in a million events.
+    The cost of a read does not depend on the log's length. Finding the version at a given time takes up to 20 reads in
+    a log of a million events.
     """
 
     def __init__(self, client: AsyncClient, name: Text, *, codec: Codec = json) -> None:
@@ -145,7 +152,8 @@ class EventLog(Named):
         self._snapshots = SnapshotStore(client, prefix, codec if self._codec is codec else json)
         # `append` guesses that the log still has this version. A correct guess saves reading the head.
         self._last_seen_version = 0
-        self._append_mutex = asyncio.Lock()  # serializes this instance's appends, to avoid conflicts
+        # This mutex serializes this instance's appends, to avoid conflicts.
+        self._append_mutex = asyncio.Lock()
 
     # --- writing ----------------------------------------------------------------------------------------------------
 
@@ -158,7 +166,7 @@ class EventLog(Named):
 
         Raises:
             VersionConflict: the log has a different version.
-            ValueError: the codec refuses an event, or could not read it.
+            ValueError: the codec rejects an event, or cannot decode the event that it has encoded.
             RequestTooLarge: the encoded events exceed 1 MiB.
             OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
         """
@@ -173,7 +181,8 @@ class EventLog(Named):
             while (actual_head := await self._try_append(head, count, body, guards)) is not None:
                 self._check_expected(actual_head, expected_version)
                 head = actual_head
-                if conflicts:  # the first conflict may only be a wrong guess of the head, so it needs no pause
+                # The first conflict may only mean that the guessed head was wrong, so the first retry needs no pause.
+                if conflicts:
                     await pause_after_conflict(conflicts)
                     head = await self._read_head()
                     self._check_expected(head, expected_version)
@@ -229,7 +238,8 @@ class EventLog(Named):
         # response is lost.
         batch = b"%d %s\n%s" % (new_head.time_us, secrets.token_hex(8).encode(), body)
         puts = Put(self._batch_key(new_head.version), batch), Put(self._head_key, new_head.value())
-        log_is_empty = (key.version == 0,)  # this is etcd's key version, which is 0 for a missing key
+        # `key.version` is etcd's key version, which is 0 for a missing key.
+        log_is_empty = (key.version == 0,)
         return same_version if head.version else log_is_empty, puts
 
     async def _try_append(self, head: _Head, count: int, body: bytes, guards: Sequence[Guard]) -> _Head | None:
@@ -238,8 +248,10 @@ class EventLog(Named):
         batch_put, _ = puts
         branches = Branches(when=conditions, then=puts, otherwise=(Get(self._head_key), Get(batch_put.key)))
         try:
-            result = await commit_with_retries(self._client, branches, guards)  # retries after a lost response
-        except LockLost:  # one of `guards` failed, but an earlier try may have committed while the lock was held
+            # `commit_with_retries` repeats the transaction after a lost response.
+            result = await commit_with_retries(self._client, branches, guards)
+        except LockLost:
+            # One of `guards` failed, but an earlier try may have committed while the lock was still held.
             stored_batch = await self._client.get(batch_put.key, serializable=False)
             if stored_batch is None or stored_batch.value != batch_put.value:
                 raise
@@ -275,7 +287,7 @@ class EventLog(Named):
         """Yield the events after version `after`, up to and including `until` or the current end of the log.
 
         Args:
-            after_time: as in `subscribe`.
+            after_time: the `time` of the event with version `after`, to detect a replaced log. See `subscribe`.
 
         Raises:
             ConditionFailed: the log was removed during the read, or does not match `after_time`.
@@ -291,12 +303,13 @@ class EventLog(Named):
         The subscription survives failures and compactions. It raises Unavailable only if its first request fails.
 
         Args:
-            after_time: the `time` of event `after`. Save it with the version: it reveals a log that was begun again,
-                and has grown past that version since.
+            after_time: the `time` of the event with version `after`. Save it together with the version. With it, the
+                subscription detects a log that was removed, recreated, and has since grown past that version.
 
         Raises:
-            ConditionFailed: event `after` or one that was yielded is gone, because the log was removed or the cluster
-                was restored or wiped (code LOG_REPLACED). Rebuild what depends on the events, and subscribe again.
+            ConditionFailed: event `after` or an event that was already yielded no longer exists, because the log was
+                removed or the cluster was restored or wiped (code LOG_REPLACED). Rebuild any state that depends on the
+                events, and subscribe again.
         """
         async with contextlib.aclosing(self._subscribe_to_pages(after, after_time)) as pages:
             async for page in pages:
@@ -324,7 +337,7 @@ class EventLog(Named):
         return ConditionFailed(f"event {version} of log {self._name!r} was deleted", code="EVENT_MISSING")
 
     def _events_in(self, page: Page) -> list[LogEvent]:
-        """Decode a page. Any thread may call this."""
+        """Return the decoded events of `page`. Any thread may call this method."""
         events: list[LogEvent] = []
         for batch in page.batches:
             events += self._decode(batch, page.after + len(events))
@@ -353,7 +366,10 @@ class EventLog(Named):
                 yield page
 
     async def _pages_between(self, after: int, until: int, anchor: _Anchor | None = None) -> AsyncGenerator[Page, None]:
-        """Yield the pages up to version `until`, which must exist. All come from the log that has `anchor`."""
+        """Yield the pages of events after version `after` up to version `until`, which must exist.
+
+        Raise ConditionFailed if the batch in `anchor` is no longer stored, so that all pages come from the same log.
+        """
         anchor = anchor or _Anchor()
         # The next read fetches at most `limit` batches from a range of about `version_span` versions. Both numbers
         # adapt to the previous page, aiming at `PAGE_BYTES` per read.
@@ -372,7 +388,8 @@ class EventLog(Named):
             event_count = self._version_of(batches[-1]) - after
             batches_per_page = PAGE_BYTES * len(batches) // sum(len(batch.value) for batch in batches)
             limit = max(1, min(batches_per_page, 8 * limit, BATCH_MAX))
-            # A batch has `event_count / len(batches)` events on average. Reach just into the last of `limit` batches.
+            # A batch has `event_count / len(batches)` events on average. Choose a span of versions that just reaches
+            # into the last of the next `limit` batches.
             version_span = (limit - 1) * event_count // len(batches) + 1 if event_count > len(batches) else 1
             page = Page(batches, after, min(until, after + event_count))
             after = page.until
@@ -396,7 +413,8 @@ class EventLog(Named):
                 async with self._client.watch(self._events_prefix, prefix=True, start_revision=revision + 1) as watch:
                     async for change in watch:
                         if anchor.batch is not None and change.revision <= anchor.batch.mod_revision:
-                            continue  # the read has seen it
+                            # The read before the watch has already covered this change.
+                            continue
                         if change.kind == "delete":
                             if anchor.batch is not None and change.key == anchor.batch.key:
                                 raise self._replaced_error(after)
@@ -410,14 +428,18 @@ class EventLog(Named):
             except Compacted:
                 continue
             except (Unavailable, Closed) as error:
-                if not revision:  # the very first request failed
+                if not revision:
+                    # The very first request failed.
                     raise
                 if isinstance(error, Closed):
                     return
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def _batch_at(self, version: int, time: float | None) -> KeyValue | None:
-        """Return the batch with the event at a reader's saved position. Raise ConditionFailed if that event is gone."""
+        """Return the batch that holds the event `version`, or None for version 0.
+
+        Raise ConditionFailed if no such batch exists, or if `time` is given and differs from the batch's time.
+        """
         if time is not None and (isinstance(time, bool) or not isinstance(time, (int, float))):
             raise ConfigError("after_time", f"{time!r} is not the `time` of an event")
         if not version:
@@ -477,7 +499,10 @@ class EventLog(Named):
         return snapshot, end
 
     def _first_state(self, snapshot: LogState[bytes] | None, initial: StateT) -> LogState[StateT]:
-        """Decode `snapshot`, or else copy `initial`. Any thread may call this."""
+        """Return the state from which `rebuild` starts: the decoded `snapshot`, or else a copy of `initial`.
+
+        Any thread may call this method.
+        """
         if snapshot is None:
             return LogState(0, copy.deepcopy(initial))
         return LogState(snapshot.version, self._snapshots.decode(snapshot.state))

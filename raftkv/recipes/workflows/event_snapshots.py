@@ -20,7 +20,7 @@ from urllib.parse import quote
 
 from raftkv.client import AsyncClient, Branches, Compacted, ConfigError, Delete, Json, Key, Put
 from raftkv.recipes.support.codec import Codec, dumps_readably
-from raftkv.recipes.support.names import id_as_text  # validates a name; `parameter` is for the error message
+from raftkv.recipes.support.names import id_as_text
 from raftkv.recipes.support.transactions import commit_with_retries, overwrite
 
 StateT = TypeVar("StateT")
@@ -76,12 +76,14 @@ class SnapshotStore:
         key = self._key(b"snapshots", name, version)
         parts_prefix = self._parts_prefix(name, version, token)
         revisions = []
-        for number, start in enumerate(range(0, len(data) or 1, PART_BYTES)):  # empty data still gets one part
+        # Empty data still gets one part.
+        for number, start in enumerate(range(0, len(data) or 1, PART_BYTES)):
             put = Put(parts_prefix + b"%06d" % number, data[start : start + PART_BYTES])
             revisions.append((await commit_with_retries(self._client, Branches(then=(put,)))).revision)
         # Publish only if `key` does not exist yet and our first part still exists. (`Key(...).version` is etcd's key
         # version, which is 0 for a missing key.) Checking the first part is enough: a concurrent `delete` removes all
-        # parts written so far, and those always include the first part. A late copy of its put does not count.
+        # parts written so far, and those always include the first part. The check of `create_revision` rejects a first
+        # part that a delayed duplicate of our put has recreated after such a `delete`.
         #
         # If the conditions fail, `clean_up` deletes our parts. But if `key` holds our token, `clean_up` keeps them. In
         # that case an earlier attempt of this transaction published them, and only its response was lost.
@@ -106,7 +108,8 @@ class SnapshotStore:
             parts = self._client.scan(prefix, page_size=4, revision=latest_snapshot.revision, serializable=False)
             try:
                 return LogState(version, b"".join([part.value async for part in parts]))
-            except Compacted:  # the revision at which we were reading is gone, so start over
+            except Compacted:
+                # The revision of the scan has been compacted, so start over.
                 continue
 
     async def delete(self, name: str, before: int) -> None:

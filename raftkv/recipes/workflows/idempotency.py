@@ -62,7 +62,8 @@ KEEP_DEFAULT_S: Final = 86_400.0
 LOG: Final = logging.getLogger("raftkv")
 # The `once` calls that enclose the running code, outermost first.
 _enclosing_requests: Final[ContextVar[tuple[Request, ...]]] = own_variable("raftkv once requests", default=())
-# root client -> default name -> what the first function of that name had captured
+# For each root client and each default name, the closure variables of the first function that got this name.
+# `_warn_if_name_is_shared` compares later functions with them.
 _closures: Final = weakref.WeakKeyDictionary[AsyncClient, dict[bytes, tuple[object, ...]]]()
 
 
@@ -92,19 +93,20 @@ def once(
     Args:
         key: selects the request id. Either a parameter name, or a callable that receives the call's arguments. An id is
             a `str`, `int` or `UUID` of 1 to 1,024 bytes.
-        name: functions with the same name share their answers. The default is the function's module and name.
-            The records are keys under `<name>/.once/`, so choose a name that is not a prefix of your own keys. Closures
-            from one factory have the same default name, so give each closure its own name.
+        name: functions with the same name share their stored return values (*answers*). The default is the function's
+            module and name. The answers are stored in keys under `<name>/.once/`, so choose a name that is not a prefix
+            of your own keys. Closures from one factory have the same default name, so give each closure its own name.
         fingerprint: detects the reuse of an id for a different request. Like `key`, it selects data from the arguments.
             The data must be something that `raftkv.Json` can store, and equal in all calls with the same id.
         keep: seconds to keep an answer, or up to 10% longer; None keeps it forever.
         ttl: the time to live of the worker's lease, in seconds. After that time, a dead worker's ids are released.
-        timeout: seconds to wait for another call with this id; None waits forever, and 0 not at all. It does not
-            limit the function.
-        codec: encodes the answer. Every caller gets the decoded answer, even the first. By default, an answer that
-            `json` cannot encode, such as a dataclass, is stored as by `Json(<the function's return annotation>)`.
-            An annotation with a class that cannot be stored gives a `RuntimeWarning` before the function runs. Without
-            an annotation, callers get such an answer as plain JSON, with a `RuntimeWarning`.
+        timeout: seconds to wait for another call with this id. None waits forever, and 0 does not wait. This does not
+            limit how long the function may run.
+        codec: encodes the answer. Every caller, even the first, gets the answer after it has been encoded and decoded.
+            By default, an answer that `json` cannot encode, such as a dataclass, is encoded with
+            `Json(<the function's return annotation>)`. If the annotation names a class that cannot be stored, a
+            `RuntimeWarning` is issued before the function runs. Without an annotation, callers get such an answer as
+            plain JSON, with a `RuntimeWarning`.
         wait_until_stored: if False, the answer is returned while it is being stored, which saves a round trip. If the
             worker then dies before the write commits, a retry runs the function again and may get a different answer.
             The call still waits for the write if the function used `Attempt.write`, `require` or `hold`. It also waits
@@ -113,10 +115,11 @@ def once(
             exits without closing the client, if its lease expires, or if the cluster rejects the write.
 
     The decorated function raises:
-        ConfigError: the function called itself with the same id, which would deadlock. Or its return annotation names
-            a pydantic model with a secret; this is raised before the function runs, if possible by the decorator.
+        ConfigError: the function called itself with the same id, which would deadlock. Or its return annotation names a
+            pydantic model with a secret. In that case, the error is raised before the function runs, and if possible
+            already when the function is decorated.
         LockTimeout: another call with this id did not finish in time.
-        LockLost: another worker claimed the id while the function ran, and this one's result was rejected.
+        LockLost: another worker claimed the id while the function ran, so this worker's result was rejected.
         ConditionFailed: a condition of `Attempt.require` did not hold (code CONDITION_FAILED), or the id was used
             with a different fingerprint (code ID_REUSED).
         InvalidRequest: the function has run, but its answer cannot be encoded (code ANSWER_NOT_STORED).
@@ -180,33 +183,42 @@ class OnceConfig:
             _warn_if_name_is_shared(client, self.prefix, function)
         self.id_of = _as_function(key, function, "key")
         self.fingerprint_of = None if fingerprint is None else _as_function(fingerprint, function, "fingerprint")
-        self.retention_leases = RetentionLeases(client, keep_s)  # these leases make stored answers expire
+        # These leases make the stored answers expire.
+        self.retention_leases = RetentionLeases(client, keep_s)
         self.ttl_s = ttl_s
         self.timeout_s = timeout_s
         self.codec = codec
         self._function = function
         if codec is json:
-            annotated_codec(function)  # checks the annotation
+            # This call only checks the return annotation, so that a problem is reported when the function is decorated.
+            annotated_codec(function)
         elif isinstance(codec, Json):
             try:
-                with contextlib.suppress(NameError):  # the type refers to a class that is defined later
+                # A NameError means that the codec's type refers to a class that is defined later.
+                with contextlib.suppress(NameError):
                     check_decodable(codec)
             except TypeError as error:
                 warn_of_unfit_codec(str(error))
 
     @functools.cached_property
     def typed_codec(self) -> Json[Any] | None:
-        """The codec for answers that `json` cannot encode. The annotated class may be defined after the function."""
+        """The codec for return values that `json` cannot encode, derived from the function's return annotation.
+
+        It is computed on first use, because the annotated class may be defined after the function.
+        """
         return annotated_codec(self._function) if self.codec is json else None
 
 
 class Request:
     """One call of a decorated function. Its stored *record* is a JSON header line followed by the encoded answer."""
 
-    _ownership: Ownership  # `_ownership` and `_attempt` are set when `begin` claims the id
+    # `_ownership` and `_attempt` are set when `begin` claims the id.
+    _ownership: Ownership
     _attempt: Attempt
-    _identity: tuple[tuple[str, ...], bytes, str]  # endpoints, key prefix, request id
-    _is_running: bool = False  # True while the decorated function runs
+    # The endpoints, the key prefix and the request id.
+    _identity: tuple[tuple[str, ...], bytes, str]
+    # True while the decorated function runs.
+    _is_running: bool = False
 
     def __init__(self, config: OnceConfig, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._config = config
@@ -215,7 +227,8 @@ class Request:
         self._identity = (config.client.endpoints, config.client.namespace + config.prefix, self._id)
         if any(outer._is_running and outer._identity == self._identity for outer in _enclosing_requests.get()):
             raise ConfigError("key", f"request {self._id!r} called itself with the same id, which would deadlock")
-        self._must_release = False  # True from the claim until `store` takes over releasing the id
+        # True from when `begin` claims the id until `store` takes over releasing it.
+        self._must_release = False
         self._fingerprint = ""
         if config.fingerprint_of is not None:
             data = json.dumps(config.fingerprint_of(*args, **kwargs), sort_keys=True, default=to_plain)
@@ -234,12 +247,13 @@ class Request:
                 config.timeout_s or None, LockTimeout, f"request {self._id!r} did not finish", code="LOCK_TIMEOUT"
             ):
                 while True:
-                    # The claim succeeds only if the id has neither an owner nor a record.
+                    # Claiming the request id succeeds only if no worker owns it and no answer is stored for it.
                     claim = await try_to_own(config.client, owner_key, record_key, config.ttl_s, only_if_new=True)
                     if isinstance(claim, Ownership):
                         self._start_attempt(claim)
                         return None
-                    if claim.record is not None:  # another call has already finished
+                    if claim.record is not None:
+                        # Another call with this id has already finished.
                         return claim.record.value
                     has_waited = True
                     if config.timeout_s == 0:
@@ -280,7 +294,8 @@ class Request:
                 if self._config.codec is not json:
                     raise
                 body = encode(self._typed_codec or Json(), answer, label="answer")
-                header["type"] = type(answer).__name__  # earlier releases ignore this, and return plain JSON
+                # Earlier releases of raftkv ignore the "type" field, and return the answer as plain JSON.
+                header["type"] = type(answer).__name__
         except Exception as error:  # noqa: BLE001 - store the error, or every retry would run the function again
             header["error"] = str(error)[:500]
         return json.dumps(header).encode() + b"\n" + body
@@ -308,8 +323,10 @@ class Request:
         """
         self._must_release = False
         store_task = in_background(self._store(record))
-        store_task.add_done_callback(lambda _: self._release() if store_task.cancelled() else None)  # before its start
-        # `_queued_ops` are the function's buffered writes. `_conditions` come from `Attempt.require` and `hold`.
+        # If the task is cancelled before it starts, `_store` never runs, so this callback has to release the id.
+        store_task.add_done_callback(lambda _: self._release() if store_task.cancelled() else None)
+        # Even with `wait=False`, wait if the function has buffered writes (`_queued_ops`) or used `Attempt.require` or
+        # `hold` (`_conditions`), or if the renewal of the worker's lease is overdue.
         if wait or self._attempt._queued_ops or self._attempt._conditions or not self._ownership.recently_renewed:
             try:
                 await _wait_for(store_task)
@@ -353,7 +370,7 @@ class Request:
             self._release()
 
     async def end_and_wait(self) -> None:
-        """Release the id that this call has claimed, and wait until others can have it."""
+        """Release the request id that this call has claimed, and wait until the release has finished."""
         if (release := self._release()) is not None:
             await asyncio.wait([release])
 
@@ -371,17 +388,22 @@ def _default_name(function: Callable[..., object]) -> str:
     if not hasattr(function, "__qualname__"):
         raise ConfigError("name", f"{function!r} has no name; pass `name` to once()")
     module = function.__module__
-    if module in ("__main__", "__mp_main__"):  # use the same name whether the file is run or imported
+    # Use the same name whether the file is run or imported.
+    if module in ("__main__", "__mp_main__"):
         main = sys.modules[module]
         module = main.__spec__.name if main.__spec__ else Path(getattr(main, "__file__", "main")).stem
     return f"{module}.{function.__qualname__}"
 
 
 def _warn_if_name_is_shared(client: AsyncClient, prefix: bytes, function: Callable[..., object]) -> None:
-    """Warn if a factory has made two functions with different variables. They have one name, so one answer per id."""
+    """Warn if an earlier function had the same default name, but different closure variables.
+
+    This happens when a factory creates several functions. They would share one stored answer for each request id.
+    """
     captured: list[object] = []
     for cell in getattr(inspect.unwrap(function), "__closure__", None) or ():
-        with contextlib.suppress(ValueError):  # the variable has no value yet
+        # A captured variable that has no value yet raises ValueError.
+        with contextlib.suppress(ValueError):
             value = cell.cell_contents
             captured.append(value if isinstance(value, (str, bytes, int, float)) else id(value))
     name = client.namespace + prefix

@@ -6,8 +6,8 @@ that runs sagas. If a worker dies or stops during a saga, another worker resumes
 
 The *caller's deadline* is the time limit of an enclosing `deadline(...)` block, if there is one.
 
-A step's writes and the saga's next state are committed in one transaction, which also verifies that this worker is
-still the owner. The writes therefore happen exactly once, even if the step function runs several times.
+A step's writes and the saga's next state are committed in one transaction, which also verifies that no other worker has
+taken over the saga. The writes therefore happen exactly once, even if the step function runs several times.
 """
 
 from __future__ import annotations
@@ -32,11 +32,14 @@ from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
 from raftkv.recipes.workflows.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
 
 LOG: Final = logging.getLogger("raftkv")
-PAUSE_MAX_S: Final = 60.0  # the backoff between the attempts at a step stops growing at this length
+# The backoff between the attempts at a step stops growing at this length.
+PAUSE_MAX_S: Final = 60.0
 # The time allowed for storing the result of a step that finished after the caller's deadline.
 STORE_RESULT_WAIT_S: Final = 1.0
-CONFLICTS_MAX: Final = 100  # this many consecutive conflicts count as one failure, so a step cannot retry forever
-TAKEOVERS_MAX: Final = 10  # after this many workers have died at one step, assume that the step crashes them
+# This many consecutive conflicts count as one failure, so that a step cannot retry forever.
+CONFLICTS_MAX: Final = 100
+# After this many workers have died at one step, assume that the step crashes them.
+TAKEOVERS_MAX: Final = 10
 
 StepCaller: TypeAlias = Callable[[Callable[[StepAttempt], object], StepAttempt], Awaitable[object]]
 """Calls a step's function: in the event loop, or in a thread."""
@@ -56,14 +59,16 @@ class Execution:
         sleep: Sleep,
         failures: FailureLog,
     ) -> None:
-        self._ownership = ownership  # this worker's exclusive right to write the saga's state
+        # This worker's exclusive right to write the saga's state.
+        self._ownership = ownership
         self._keys = keys
         self._steps = steps
-        self._retention_leases = retention_leases  # these leases make finished sagas expire
+        # These leases make finished sagas expire.
+        self._retention_leases = retention_leases
         self._call_step = call_step
         self._sleep = sleep
         self._failures = failures
-        # None for a new saga. `ownership.record` is the value of the saga's state key.
+        # `ownership.record` is the value of the saga's state key. It is None for a new saga, and so is `stored_state`.
         self.stored_state = None if ownership.record is None else saga_state.from_json(ownership.record)
 
     async def run(self, state: SagaState) -> SagaState:
@@ -82,9 +87,11 @@ class Execution:
             raise ConfigError(
                 "steps", f"saga {state.id!r} has steps that this worker lacks: {', '.join(unknown_steps)}"
             )
-        if state.status == "pending":  # newly started, or just resolved by an operator
-            state = saga_state.move_to_step(state, state.position)  # `position` is an index into `state.steps`
-        elif state.takeovers + 1 >= TAKEOVERS_MAX:  # `takeovers` counts only those at the current step
+        if state.status == "pending":
+            # The saga is new, or an operator has just resolved it. `position` is an index into `state.steps`.
+            state = saga_state.move_to_step(state, state.position)
+        elif state.takeovers + 1 >= TAKEOVERS_MAX:
+            # `takeovers` counts only the takeovers at the current step.
             state = saga_state.mark_stuck(state, f"{TAKEOVERS_MAX} workers have died or stopped at this step")
         else:
             state = replace(saga_state.with_history_entry(state, "resumed"), takeovers=state.takeovers + 1)
@@ -92,7 +99,8 @@ class Execution:
         initial_cancel_count = _cancel_count()
         while state.open:
             if _cancel_count() > initial_cancel_count:
-                raise asyncio.CancelledError  # this task was cancelled, but the step suppressed that in order to finish
+                # This task was cancelled, but the step suppressed the cancellation in order to finish.
+                raise asyncio.CancelledError
             state = await self._run_current_step(state, self._steps[state.step])
         if not state.finished:
             LOG.error("saga %r needs an operator at step %r: %r", state.id, state.step, state.history[-1].detail)
@@ -101,10 +109,12 @@ class Execution:
     async def _run_current_step(self, state: SagaState, step: Step) -> SagaState:
         """Attempt the current step once, then store and return the resulting state."""
         function = step.compensate if state.undoing else step.action
-        if function is None:  # the step has nothing to undo
+        if function is None:
+            # The step has nothing to undo.
             new_state = saga_state.move_to_step(state, state.position - 1)
         else:
-            if state.failures:  # the number of failed attempts at this step
+            # Back off if earlier attempts at this step have failed.
+            if state.failures:
                 first_s = check_seconds("pause", step.pause)
                 backoff = Backoff(first_s, max(first_s, PAUSE_MAX_S), jitter=0.5)
                 await self._sleep(backoff.pause_s(state.failures - 1))
@@ -127,14 +137,16 @@ class Execution:
         for conflicts in range(CONFLICTS_MAX):
             if not self._ownership.held:
                 raise self._ownership.lost_error()
-            raise_if_expired()  # raises if the caller's deadline has passed
+            # This raises TimeIsUp if the caller's deadline has passed.
+            raise_if_expired()
             # A write with `ownership.guard` takes effect only while this worker owns the saga.
             attempt = StepAttempt(state, self._ownership.guard, lambda: self._ownership.held)
             try:
                 try:
                     result = await self._call_step(function, attempt)
                 except Exception as error:  # noqa: BLE001 - the error is recorded in the saga's history
-                    raise_if_expired()  # an error after the caller's deadline does not count as a failed attempt
+                    # An error after the caller's deadline does not count as a failed attempt.
+                    raise_if_expired()
                     return error
                 try:
                     new_state = saga_state.after_success(state, result)
@@ -148,7 +160,7 @@ class Execution:
         return RuntimeError(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
 
     async def _save_result(self, new_state: SagaState, attempt: StepAttempt) -> bool:
-        """Call `_save` for a successful step.
+        """Store the state and the writes of a successful step. Return False if a condition of `attempt` fails.
 
         If the caller's deadline passed during the step, this task may be about to be cancelled. Delay that cancellation
         by up to `STORE_RESULT_WAIT_S`. Without the delay, the result would be lost, and the step would run again.
@@ -167,14 +179,17 @@ class Execution:
     async def _save(self, new_state: SagaState, attempt: StepAttempt | None = None) -> bool:
         """Commit `new_state` with the writes of `attempt`. Return False if a condition of `attempt` fails."""
         index_ops = self._keys.index_update_ops(self.stored_state, new_state, self._retention_leases.keep_s)
-        with no_deadline():  # start the write even if the step finished just after the caller's deadline
+        # Start the write even if the step finished just after the caller's deadline.
+        with no_deadline():
             was_saved = await self._ownership.write(
                 saga_state.to_json(new_state),
                 (*index_ops, *(attempt._queued_ops if attempt else ())),
                 attempt._conditions if attempt else (),
                 release=not new_state.open,
                 retention_leases=self._retention_leases if new_state.finished else None,
-                even_if_expired=attempt is not None,  # the step has run
+                # If the step has run, store its result even after the lease has expired, unless another worker has
+                # taken over the saga.
+                even_if_expired=attempt is not None,
             )
         if was_saved:
             self.stored_state = new_state

@@ -73,11 +73,15 @@ from raftkv.recipes.workflows.saga.steps import Step, StepAttempt
 SagaId: TypeAlias = str | int | UUID
 Resolution: TypeAlias = Literal["retry", "done", "compensate"]
 CONCURRENCY_MAX: Final = 1000
-OWNED_MAX: Final = 10_000  # sagas of one worker, including those that wait between attempts
-SPARE_BYTES: Final = 2048  # room for an owner key, and for a saga's state to grow
+# The maximum number of sagas that one call of `work` owns at a time, including those that wait between attempts.
+OWNED_MAX: Final = 10_000
+# The size of the spare key, which reserves quota for a worker's owner key and for the growth of a saga's state.
+SPARE_BYTES: Final = 2048
 DELETE_PAGE_SIZE: Final = 50
-ERROR_PAUSE_S: Final = 1.0  # delay before a worker retries a saga after a cluster error
-CANDIDATES_MAX: Final = 32  # `take` picks randomly among this many oldest sagas, so that workers rarely collide
+# The delay before a worker retries a saga after a cluster error.
+ERROR_PAUSE_S: Final = 1.0
+# `Backlog.take` picks randomly among this many of the oldest sagas, so that workers rarely pick the same saga.
+CANDIDATES_MAX: Final = 32
 
 
 class Backlog:
@@ -92,10 +96,14 @@ class Backlog:
         # The key `open_prefix + id` exists while a saga is open, and the key `owners_prefix + id` exists while it has
         # an owner. Both keys begin with `work_prefix`.
         self._keys = keys
-        self._existing_keys: set[bytes] = set()  # the "open" and "owner" keys that currently exist
-        self._available_ids: OrderedDict[bytes, None] = OrderedDict()  # used as an ordered set, oldest first
-        self._ignored_ids: set[bytes] = set()  # the sagas that this worker leaves to other workers
-        self._changed = asyncio.Event()  # set when a saga becomes available
+        # The "open" and "owner" keys that currently exist.
+        self._existing_keys: set[bytes] = set()
+        # This dict serves as an ordered set, with the oldest saga first.
+        self._available_ids: OrderedDict[bytes, None] = OrderedDict()
+        # The ids of the sagas that this worker leaves to other workers.
+        self._ignored_ids: set[bytes] = set()
+        # This event is set when a saga becomes available.
+        self._changed = asyncio.Event()
 
     async def keep_up_to_date(self) -> None:
         """Keep the backlog up to date, until the client is closed."""
@@ -198,15 +206,15 @@ class Saga(Named):
     saga's steps, `work` logs a warning and leaves that saga to other workers.
 
     A saga becomes stuck if a step's result or writes cannot be stored, or if ten workers die or stop at the same step.
-    If a `deadline` interrupts `run`, it raises TimeIsUp and leaves the saga to `work`. That counts as a stopped worker,
-    not as a failed attempt.
+    If a `deadline` interrupts `run`, the call raises TimeIsUp and leaves the saga for `work` to resume. That counts as
+    a stopped worker, not as a failed attempt.
 
     If a condition of `StepAttempt.require` fails, the step runs again. 100 such runs in a row count as one failed
     attempt.
 
-    A run takes two round trips plus one per step. A saga's `history` keeps up to 250 entries. A quota on keys bounds
-    the pending sagas, and at the limit they run one at a time. A quota on bytes can block a saga whose results outgrow
-    it.
+    A run takes two round trips plus one per step. A saga's `history` keeps up to 250 entries. A quota on the number of
+    keys limits how many sagas can be pending. When that quota is full, the sagas still run, but one at a time. A quota
+    on bytes can block a saga whose results no longer fit.
     """
 
     def __init__(
@@ -224,9 +232,11 @@ class Saga(Named):
         self._name = name
         self._keys = SagaKeys(name)
         self._ttl_s = ttl
-        self._retention_leases = RetentionLeases(client, keep)  # leases that delete finished sagas after `keep`
+        # These leases delete finished sagas after `keep`.
+        self._retention_leases = RetentionLeases(client, keep)
         self._failures = FailureLog()
-        self._releases: set[asyncio.Task[None]] = set()  # these hand unfinished sagas to other workers
+        # The background tasks that release unfinished sagas, so that other workers can resume them.
+        self._releases: set[asyncio.Task[None]] = set()
         self._steps: dict[str, Step] = {}
         for step in steps:
             if not isinstance(step, Step):
@@ -265,7 +275,7 @@ class Saga(Named):
         """Run sagas that have no owner, until cancelled or the client is closed.
 
         Args:
-            concurrency: how many sagas run at a time. Those that wait between attempts do not count.
+            concurrency: how many sagas run at a time. Sagas that are waiting to retry a step do not count.
         """
         await self._work(concurrency, _call_in_loop)
 
@@ -297,7 +307,8 @@ class Saga(Named):
             raise_on_timeout(timeout, DeadlineExceeded, f"saga {id!r} did not finish", code="DEADLINE_EXCEEDED"),
             contextlib.aclosing(follow(self._client, self._state_key(id), prefix=False)) as changes,
         ):
-            async for update in changes:  # `follow` reports the key's current value, and then each change
+            # `follow` reports the key's current value, and then each change.
+            async for update in changes:
                 if update.changed and not (state := saga_state.from_json(update.changed[0].value)).open:
                     return state
         raise Closed("the client was closed")
@@ -305,7 +316,7 @@ class Saga(Named):
     async def stuck(self) -> tuple[SagaState, ...]:
         """Return the stuck sagas, oldest first. The last history entry of each saga gives the reason.
 
-        To be told when a saga becomes stuck, run `raftkv watch --prefix NAME/.saga/stuck/`.
+        To be notified when a saga becomes stuck, run `raftkv watch --prefix NAME/.saga/stuck/`.
         """
         # Each stuck saga has a key under `stuck_prefix` that ends with the saga's id.
         index = await self._client.range(self._keys.stuck_prefix, prefix=True, sort="create", serializable=False)
@@ -334,7 +345,8 @@ class Saga(Named):
         if decision == "done":
             new_state = saga_state.after_success(new_state, result)
         elif decision == "compensate":
-            if old_state.undoing:  # the compensation has already begun
+            if old_state.undoing:
+                # The compensation has already begun.
                 raise ConfigError("decision", f"saga {id!r} is stuck in a compensation: choose retry or done")
             # `position` is the index of the stuck step, so the compensation starts with the step before it.
             new_state = saga_state.start_compensation(
@@ -348,7 +360,10 @@ class Saga(Named):
             raise ConditionFailed(f"saga {id!r} was already resolved by another call", code="NOT_STUCK")
 
     async def delete_finished(self, *, older_than: Duration = 0.0) -> int:
-        """Delete the sagas that finished at least `older_than` seconds ago, and return how many. Their ids are free."""
+        """Delete the sagas that finished at least `older_than` seconds ago, and return how many were deleted.
+
+        The ids of the deleted sagas can be used again.
+        """
         cutoff = time.time() - check_seconds("older_than", older_than, allow_zero=True)
         count = 0
         start = self._keys.states_prefix
@@ -364,7 +379,11 @@ class Saga(Named):
         return count
 
     async def _retention_of(self, state: SagaState) -> RetentionLeases:
-        """Return our retention. An operator's `Saga` may have none, and then takes that of the stuck saga's worker."""
+        """Return the leases that make the saga of `state` expire after it has finished.
+
+        If this `Saga` has no `keep`, as may be the case for an operator's, use the `keep` that the worker stored when
+        the saga became stuck.
+        """
         if self._retention_leases.keep_s is not None:
             return self._retention_leases
         item = await self._client.get(self._keys.stuck_prefix + state.id.encode(), serializable=False)
@@ -445,9 +464,10 @@ class Saga(Named):
     async def _work(self, concurrency: int, call_step: StepCaller) -> None:
         check_count("concurrency", concurrency, CONCURRENCY_MAX)
         self._check_steps()
-        backlog = Backlog(self._client, self._keys)  # tracks the open sagas that have no owner
+        # The backlog tracks the open sagas that have no owner.
+        backlog = Backlog(self._client, self._keys)
         runs = BackgroundTasks(f"raftkv saga {self._name!r}")
-        # Ends `work` when a run finds the client closed, or fails in a way that it cannot handle.
+        # This future ends `work` when the task of a saga finds the client closed, or fails with an unexpected error.
         ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         tasks = [
             asyncio.create_task(self._dispatch(backlog, asyncio.Semaphore(concurrency), runs, ended, call_step)),
@@ -471,7 +491,10 @@ class Saga(Named):
         ended: asyncio.Future[None],
         call_step: StepCaller,
     ) -> None:
-        """Start a task for each saga of the backlog. It has one of the `slots`, except while it waits to retry."""
+        """Start a task for each saga in the backlog.
+
+        Each task holds one of the `slots`, except while it waits to retry a step.
+        """
         owned = asyncio.Semaphore(OWNED_MAX)
 
         async def run(id: bytes) -> None:
@@ -502,7 +525,8 @@ class Saga(Named):
             await owned.acquire()
             await backlog.wait()
             await slots.acquire()
-            if (id := backlog.take()) is None:  # other workers were faster
+            if (id := backlog.take()) is None:
+                # Other workers claimed the available sagas while this worker waited for a slot.
                 slots.release()
                 owned.release()
             else:
@@ -519,8 +543,10 @@ class Saga(Named):
             backlog.ignore(id)
         except RaftkvError as error:
             LOG.warning("saga %r was interrupted and will be resumed: %s", id, error)
-            await asyncio.sleep(ERROR_PAUSE_S)  # with its slot, so that an outage slows the worker down
-            backlog.refresh(id)  # offer the saga again
+            # The task keeps its concurrency slot during this pause, so that an outage slows the worker down.
+            await asyncio.sleep(ERROR_PAUSE_S)
+            # Make the saga available in the backlog again.
+            backlog.refresh(id)
 
 
 async def _call_in_loop(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:

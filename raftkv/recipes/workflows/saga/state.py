@@ -13,8 +13,9 @@ decision, the saga is pending again, unless the decision has finished it.
 
 Sagas with the same steps are stored under a *name* that the user chooses. All their keys are under `<name>/.saga/`.
 `states/<id>` holds a saga's state as JSON. Two index keys are updated in the same transaction as the state:
-`work/open/<id>` exists while the saga needs a worker, and `stuck/<id>` exists while it is stuck. The latter
-holds the worker's `keep`, for an operator who finishes the saga. `spare` is room for a claim; see `keep_room`.
+`work/open/<id>` exists while the saga needs a worker, and `stuck/<id>` exists while it is stuck. The value of
+`stuck/<id>` is the worker's `keep` setting, which is used if an operator finishes the saga. The key `spare` reserves
+quota, so that a worker can claim a saga even when the quota is full; see `keep_room`.
 """
 
 from __future__ import annotations
@@ -30,8 +31,10 @@ from raftkv.recipes.support.codec import encode
 from raftkv.recipes.support.names import recipe_key_prefix
 
 SagaStatus: TypeAlias = Literal["pending", "running", "compensating", "completed", "compensated", "stuck"]
-HISTORY_MAX: Final = 250  # a longer history keeps its first entry and its most recent entries
-DETAIL_MAX: Final = 300  # error texts and notes are truncated to this many bytes
+# A longer history keeps its first entry and its most recent entries.
+HISTORY_MAX: Final = 250
+# Error texts and notes are truncated to this many bytes.
+DETAIL_MAX: Final = 300
 
 
 @dataclass(frozen=True)
@@ -171,9 +174,11 @@ class SagaKeys:
         self.states_prefix: Final = prefix + b"states/"
         self.stuck_prefix: Final = prefix + b"stuck/"
         self.spare: Final = prefix + b"spare"
-        self.work_prefix: Final = prefix + b"work/"  # lets one watch cover both prefixes below
+        # `open_prefix` and `owners_prefix` share this prefix, so that one watch covers both.
+        self.work_prefix: Final = prefix + b"work/"
         self.open_prefix: Final = self.work_prefix + b"open/"
-        self.owners_prefix: Final = self.work_prefix + b"owners/"  # a key exists while a worker owns the saga
+        # A key under this prefix exists while a worker owns the saga.
+        self.owners_prefix: Final = self.work_prefix + b"owners/"
 
     def index_update_ops(self, old: SagaState | None, new: SagaState, keep_s: float | None = None) -> tuple[Op, ...]:
         """Return the operations that update the index keys when state `new` replaces state `old`."""

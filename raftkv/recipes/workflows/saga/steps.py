@@ -34,7 +34,7 @@ class StepAttempt(Attempt):
     """One attempt of a saga's action or compensation, which gets this object as its argument.
 
     The inherited `write` method queues writes to the cluster. They commit after the action or compensation has
-    returned, and only if the worker still owns the saga.
+    returned, and only if no other worker has taken over the saga.
 
     ```python
     def reserve(step: StepAttempt) -> None:
@@ -53,7 +53,10 @@ class StepAttempt(Attempt):
     """
 
     def __init__(self, state: SagaState, guard: Guard, is_owner: Callable[[], bool] = lambda: True) -> None:
-        """`state` is the saga's stored progress. `guard` is the condition that this worker still owns the saga."""
+        """Create an attempt at the current step of the saga whose stored progress is `state`.
+
+        `guard` is the condition that this worker still owns the saga.
+        """
         self.action_id = state.action_id
         undoing = state.status == "compensating"
         # A compensation derives its id from the id of the action, so the id is the same on every worker.
@@ -67,9 +70,10 @@ class StepAttempt(Attempt):
         self._is_stopping = False
 
     def check(self) -> None:
-        """Raise LockLost if this worker is stopping, or no longer owns the saga. Does not block.
+        """Raise LockLost if this worker is stopping, or no longer owns the saga. This method does not block.
 
-        Let the error end the step. It does not count as a failed attempt, and another worker runs the step again.
+        Let the error propagate out of the step. It does not count as a failed attempt, and another worker runs the step
+        again.
         """
         if self._is_stopping or not self._is_owner():
             reason = "is stopping" if self._is_stopping else "no longer owns it"
