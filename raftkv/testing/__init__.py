@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftkv import local  # safe on Windows, because `local` imports its own public names lazily too
+# This import is safe on Windows, because `local` also imports its public names lazily.
+from raftkv import local
 
 if TYPE_CHECKING:
     from raftkv.local import AsyncLocalCluster, LocalCluster
@@ -23,7 +24,8 @@ if TYPE_CHECKING:
 __all__ = ["AsyncLocalCluster", "LocalCluster"]
 
 
-if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+# Hide `__getattr__` from type checkers, which would otherwise accept every misspelt name.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> Any:
         if name not in __all__:

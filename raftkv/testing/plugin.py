@@ -29,9 +29,12 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_LOG_LINES = 20  # log lines per node to include in the report of a failed test
-_clusters: list[LocalCluster] = []  # those that are running; their logs go into the reports of failed tests
-_namespace_numbers = itertools.count(1)  # makes each prefix unique, even if the same test runs again
+# The number of log lines per node to include in the report of a failed test.
+_LOG_LINES = 20
+# The clusters that are running. Their logs go into the reports of failed tests.
+_clusters: list[LocalCluster] = []
+# This counter makes each key prefix unique, even if the same test runs again.
+_namespace_numbers = itertools.count(1)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -41,7 +44,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-# Every pytest of a project that has installed raftkv loads this plugin, so it uses nothing newer than pytest 6.2 has.
+# pytest loads this plugin in every project that has installed raftkv, so the plugin uses only features that pytest 6.2
+# already has.
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport() -> Generator[None, Any, None]:
     """Append the tail of every node's log to the report of a failed test."""
@@ -50,7 +54,8 @@ def pytest_runtest_makereport() -> Generator[None, Any, None]:
         from raftkv.local import LocalClusterError
 
         for cluster in _clusters:
-            with contextlib.suppress(LocalClusterError):  # the test may have closed the cluster
+            # The test may have closed the cluster.
+            with contextlib.suppress(LocalClusterError):
                 for name in cluster.names:
                     with contextlib.suppress(OSError):
                         # `cluster.log` returns the path of the node's log file.
@@ -125,7 +130,8 @@ def _async_fixture(function: Callable[..., T]) -> Callable[..., T]:
     # In its strict mode, pytest-asyncio runs an async fixture only if `pytest_asyncio.fixture` has decorated it. If
     # pytest-asyncio is not installed, use the plain `pytest.fixture`, which works with anyio.
     decorator: Any = pytest.fixture
-    with contextlib.suppress(ImportError, AttributeError):  # it may be too old, or too new for this pytest
+    # pytest-asyncio may also be installed but too old to have `fixture`, or too new for this version of pytest.
+    with contextlib.suppress(ImportError, AttributeError):
         decorator = import_module("pytest_asyncio").fixture
     fixture: Callable[..., T] = decorator(function)
     return fixture

@@ -34,7 +34,8 @@ class ObservedChange:
     """The operation that caused the change, or None if no recorded write matches."""
     is_writer_certain: bool = True
     """False if several writes with unknown outcomes match the change. `writer` is then the earliest candidate."""
-    may_expire: bool = False  # whether the written key may be attached to a lease
+    may_expire: bool = False
+    """Whether the written key may be attached to a lease."""
     version: int = 0
     """The key's version after the change, or 0 if no witness reported it."""
 
@@ -77,19 +78,21 @@ class KeyHistory:
             value for value, writes in unknown_writes_by_value.items() if any(write.lease for write in writes)
         }
         has_leased_writes = any(write.lease for write in self.writes)
-        matched_counts: dict[str | None, int] = defaultdict(int)  # value -> number of writes matched so far
+        # For each value, the number of writes that have been matched so far.
+        matched_counts: dict[str | None, int] = defaultdict(int)
         for change in self.changes:
             candidates = unknown_writes_by_value.get(change.value, [])
             if change.writer is None and matched_counts[change.value] < len(candidates):
                 if change.value is None and has_leased_writes:
-                    continue  # a lease expiry could also explain this deletion
+                    # A lease expiry could also explain this deletion.
+                    continue
                 change.writer = candidates[0]
                 change.is_writer_certain = len(candidates) == 1
                 change.may_expire = change.value in leased_values
                 matched_counts[change.value] += 1
-        # Only the number of leftover writes is known, not which ones they are. A write may take effect at any time
-        # after its start, so the earliest writes can explain the most. Return those, even if one is also a change's
-        # `writer`. This lenient choice cannot cause a false violation.
+        # Only the number of unmatched writes is known, and not which writes they are. A write may take effect at any
+        # time after its start, so the earliest writes can explain the most observations. Return the earliest writes,
+        # even if one of them is also a change's `writer`. This lenient choice cannot cause a false violation.
         return [
             write
             for value, writes in unknown_writes_by_value.items()

@@ -52,11 +52,13 @@ def fenced_locks(evidence: Evidence) -> Iterator[Violation]:
         name: RunningMaximum(lock_holds, value_field="fence", time_field="start")
         for name, lock_holds in holds_by_lock.items()
     }
-    highest_token_writes: dict[str, Operation] = {}  # lock name -> the write with the highest token so far
+    # For each lock name, the write with the highest token so far.
+    highest_token_writes: dict[str, Operation] = {}
     changes = [change for key in evidence.keys.values() for change in key.changes if change.is_writer_certain]
     for change in sorted(changes, key=attrgetter("revision")):
         write = change.writer
-        if write is None or not write.lock:  # `lock` names the lock under which the client wrote
+        # `write.lock` names the lock under which the client wrote.
+        if write is None or not write.lock:
             continue
         # The writer had lost the lock if a higher token was already in use. Look for such a token among the writes at
         # earlier revisions, and among the holds that began before this write.
@@ -65,7 +67,7 @@ def fenced_locks(evidence: Evidence) -> Iterator[Violation]:
             highest_token_holds[write.lock].before(write.start) if write.lock in highest_token_holds else None,
         )
         if newer_holder := next((op for op in possible_newer_holders if op and op.fence > write.fence), None):
-            # A "guard" makes a write depend on the lock still being held.
+            # The "guard" in this message is the condition that makes a write depend on the lock still being held.
             yield Violation("a former holder's write took effect; it needs the lock's guard", (newer_holder, write))
         else:
             highest_token_writes[write.lock] = write
@@ -76,7 +78,8 @@ def complete_watches(evidence: Evidence) -> Iterator[Violation]:
 
     In a "watch" operation, `key` is the prefix, and `revision` is the revision that the watch has caught up to.
     """
-    events = _group_by(evidence.successful("event"), "watch")  # the `watch` field is the watch's id
+    # The `watch` field is the watch's id.
+    events = _group_by(evidence.successful("event"), "watch")
     sorted_keys = sorted(evidence.keys)
     for watch in evidence.successful("watch"):
         delivered_events: dict[tuple[str, int], Operation] = {}  # (key, revision) -> event
@@ -123,7 +126,8 @@ def no_lease_ended_early(evidence: Evidence) -> Iterator[Violation]:
             and observation.end < guarantee.end
             and not any(op.start <= observation.end for op in revokes[lease])
         ):
-            del guarantees[lease]  # report each lease only once
+            # Report each lease only once.
+            del guarantees[lease]
             yield Violation(
                 f"a lease ended at least {guarantee.end - observation.end:.3f} s early", (guarantee, observation)
             )
@@ -133,7 +137,8 @@ def _observed_lease_ends(evidence: Evidence) -> Iterator[tuple[int, Operation]]:
     """Yield a (lease id, operation) pair for each operation that proves that a lease no longer existed."""
     yield from ((put.lease, put) for put in evidence.by_kind["put"] if put.error == "LeaseNotFound")
     for key_history in evidence.keys.values():
-        absences = sorted(key_history.absences, key=attrgetter("start"))  # operations that found the key missing
+        # These are the operations that found the key missing.
+        absences = sorted(key_history.absences, key=attrgetter("start"))
         for index, change in enumerate(key_history.changes):
             if change.writer is None or not change.writer.lease or not change.is_writer_certain:
                 continue
@@ -143,10 +148,12 @@ def _observed_lease_ends(evidence: Evidence) -> Iterator[tuple[int, Operation]]:
             # Such a write has an unknown outcome and matches no observed change.
             observations = []
             cutoff_time = key_history.earliest_unobserved_delete
-            for next_change in key_history.changes[index + 1 : index + 2]:  # the next change, if any
+            # This loop runs once for the next change, or not at all if there is none.
+            for next_change in key_history.changes[index + 1 : index + 2]:
                 if next_change.writer is not None:
                     cutoff_time = min(cutoff_time, next_change.writer.start)
-                elif next_change.value is None:  # the key was deleted, but not by a recorded operation
+                elif next_change.value is None:
+                    # The key was deleted, but not by a recorded operation.
                     observations += next_change.witnesses
             next_absence_index = bisect_right(absences, min(op.end for op in change.witnesses), key=attrgetter("start"))
             observations += absences[next_absence_index : next_absence_index + 1]

@@ -43,7 +43,8 @@ class Operation:
     """
 
     kind: OperationKind
-    key: str  # for a "hold", the name of the lock; for a "watch", the prefix
+    key: str
+    """The key. For a "hold" operation, this is the name of the lock, and for a "watch" it is the prefix."""
     start: float
     end: float
     outcome: Outcome = "ok"
@@ -52,15 +53,21 @@ class Operation:
     """None for a key that is absent or was deleted."""
     revision: int = 0
     """The revision that was written or observed. For a watch, the revision up to which all events were delivered."""
-    version: int = 0  # the key's version as in etcd: the number of puts since its creation; 0 if unknown
-    if_revision: int | None = None  # the mod revision that a conditional write requires; 0 means "key must be absent"
-    start_revision: int = 0  # the first revision that a watch requested
+    version: int = 0
+    """The key's version as in etcd, which is the number of puts since its creation. 0 means unknown."""
+    if_revision: int | None = None
+    """The mod revision that a conditional write requires. 0 means that the key must be absent."""
+    start_revision: int = 0
+    """The first revision that a watch requested."""
     lease: int = 0  # lease id
-    lock: str = ""  # name of the lock held during a write
+    lock: str = ""
+    """The name of the lock that was held during a write."""
     fence: int = 0  # the lock's fencing token
-    watch: str = ""  # id that links a watch to its events
+    watch: str = ""
+    """The id that links a watch to its events."""
     client: str = ""
-    error: str = ""  # class name of the exception, if the request raised one
+    error: str = ""
+    """The class name of the exception, if the request raised one."""
 
     def answer(self, result: KeyValue | PutResult | DeleteResult | None) -> None:
         """Mark the operation as successful and record the result that the raftkv client returned."""
@@ -137,7 +144,8 @@ class History:
     def __init__(self, operations: Iterable[Operation] = (), clock: Callable[[], float] = time.monotonic) -> None:
         self.operations = list(operations)
         self.clock = clock
-        self._holds: dict[tuple[str, int, str], Operation] = {}  # keyed by (lock name, fencing token, client)
+        # The "hold" operations, by lock name, fencing token and client.
+        self._holds: dict[tuple[str, int, str], Operation] = {}
         self._leases: dict[int, Operation] = {}  # keyed by lease id
 
     def __iter__(self) -> Iterator[Operation]:
@@ -179,7 +187,8 @@ class History:
         Call this after acquiring the lock and again before releasing it. The two calls mark the start and the end of
         one "hold" operation.
         """
-        now = self.clock()  # read the clock first: if the check below passes, the lock was also held at `now`
+        # Read the clock first. If the check below passes, the lock was then also held at `now`.
+        now = self.clock()
         if lock.held:
             holder = (name, lock.fence, client)
             if holder not in self._holds:

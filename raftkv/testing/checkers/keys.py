@@ -42,7 +42,8 @@ from raftkv.testing.checkers.result import Violation
 
 _START = attrgetter("start")
 _END = attrgetter("end")
-_NO_BOUND = Operation("get", key="", start=-math.inf, end=math.inf)  # sentinel that imposes no time constraint
+# This sentinel imposes no time constraint.
+_NO_BOUND = Operation("get", key="", start=-math.inf, end=math.inf)
 
 
 def linearizable_keys(evidence: Evidence) -> Iterator[Violation]:
@@ -110,9 +111,11 @@ def _check_times(key_history: KeyHistory) -> Iterator[Violation]:
     # Each item (start, proof) means that the key may have been absent from `start` to `proof.end`.
     # The first period precedes the key's creation.
     absence_periods = [(-math.inf, earliest_proofs[0])]
-    not_before = -math.inf  # the changes that the loop has yet to visit cannot take effect before this time
+    # The changes that the loop has yet to visit cannot take effect before this time.
+    not_before = -math.inf
     for index, change in enumerate(key_history.changes):
-        overwrite_proof = earliest_proofs[index + 1]  # by its end, the next change had replaced this one
+        # By the end of the operation `overwrite_proof`, the next change of the key had replaced the current change.
+        overwrite_proof = earliest_proofs[index + 1]
         if change.writer is not None:
             not_before = max(not_before, change.writer.start)
             if change.writer.start > earliest_proofs[index].end:
@@ -135,7 +138,8 @@ def _check_times(key_history: KeyHistory) -> Iterator[Violation]:
     period_ends = [proof.end for _, proof in absence_periods]
     earliest_starts = list(accumulate([math.inf, *(begin for begin, _ in reversed(absence_periods))], min))[::-1]
     for read in key_history.absences:
-        period_index = bisect_left(period_ends, read.start)  # skip the periods that were over before the read started
+        # Skip the periods that were over before the read started.
+        period_index = bisect_left(period_ends, read.start)
         if earliest_starts[period_index] > read.end:
             yield Violation(
                 "a key was not found: the read is stale, or a write is lost",
@@ -184,7 +188,8 @@ def _check_versions(key_history: KeyHistory) -> Iterator[Violation]:
     """
     unobserved_starts = sorted(map(_START, key_history.unobserved_writes))
     for min_version, change in enumerate(key_history.changes, 1):
-        for witness in (op for op in change.witnesses if op.version):  # 0 means that no version was reported
+        # A version of 0 means that the operation reported no version.
+        for witness in (op for op in change.witnesses if op.version):
             max_version = min_version + bisect_right(unobserved_starts, witness.end)
             if not min_version <= witness.version <= max_version:
                 problem = (
@@ -193,4 +198,5 @@ def _check_versions(key_history: KeyHistory) -> Iterator[Violation]:
                     else f"applied twice: at most {max_version} writes could have been"
                 )
                 yield Violation(f"a write was {problem} applied up to this revision", (witness,))
-                return  # all later versions are wrong too
+                # All later versions are wrong too.
+                return

@@ -7,7 +7,8 @@ from typing import Any
 
 from raftkv.testing.checkers.history import Operation
 
-SHOWN_MAX = 3  # maximum violations to display per checker; a single bug usually causes many
+# The maximum number of violations to display per checker. A single bug usually causes many.
+SHOWN_MAX = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,9 +26,12 @@ class Violation:
 class CheckResult:
     """The result of one checker."""
 
-    name: str  # the checker's name
-    checked: int  # number of items checked
-    unit: str  # plural noun for those items, such as "puts"
+    name: str
+    """The checker's name."""
+    checked: int
+    """The number of items that were checked."""
+    unit: str
+    """The plural noun for the checked items, such as "puts"."""
     violations: tuple[Violation, ...]
 
     @property

@@ -27,7 +27,7 @@ CHECKERS = tuple(_CHECKERS)
 
 def check(history: Iterable[Operation]) -> Verdict:
     """Run all checkers and return their verdict. Takes O(n log n) time for n operations."""
-    evidence = Evidence(history)  # the operations, indexed by kind and by key
+    evidence = Evidence(history)
     return Verdict(
         tuple(
             CheckResult(name, len(evidence.successful(*kinds)), unit, tuple(checker(evidence)))
