@@ -1,4 +1,4 @@
-"""Checks that a lock which decorates a function is held for as long as the function's body runs."""
+"""Checks for a lock that is used as a decorator. They detect a function whose body would run after the release."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ _ADVICE: Final = "its body runs after the lock is released; take the lock inside
 
 
 def check_function(function: Any, name: Text, *, is_async: bool) -> None:
-    """Raise ConfigError if the lock `name` cannot protect `function`, or warn if it may not.
+    """Raise ConfigError if the lock `name` cannot be held while `function` runs, and warn in doubtful cases.
 
-    `is_async` gives the kind of client.
+    `is_async` is True for a lock of an `AsyncClient`, and False for a lock of a blocking `Client`.
     """
     if not callable(function):
         raise ConfigError("function", f"{function!r} is not a function; put the lock directly above a `def`")
@@ -32,14 +32,16 @@ def check_function(function: Any, name: Text, *, is_async: bool) -> None:
         raise ConfigError("function", f"{function!r} must be a plain function; for others, use raftkv.AsyncClient")
     warn_if_deferring(function, _ADVICE)
     for field in re.findall(r"\{(\w+)", name) if isinstance(name, str) else ():
-        with contextlib.suppress(ValueError):  # some built-in functions have no signature
+        # `inspect.signature` raises ValueError for some built-in functions.
+        with contextlib.suppress(ValueError):
             if field in inspect.signature(function).parameters:
                 text = f"raftkv lock {name!r}: {{{field}}} is not filled in; pass a function of the arguments instead"
                 warnings.warn(text, RuntimeWarning, stacklevel=3)
 
 
 def check_result(function: Callable[..., Any], result: T) -> T:
-    """Return `result`. Warn if `function` has only passed on work that is yet to run."""
-    if (kind := deferred_kind(result)) and not deferring_kind(function):  # or `check_function` has warned
+    """Return `result`. Warn if it is a coroutine, generator or context manager that will run without the lock."""
+    # If `deferring_kind` recognizes the function, `check_function` has already warned about it.
+    if (kind := deferred_kind(result)) and not deferring_kind(function):
         warnings.warn(f"raftkv: {function!r} returned {kind}, so {_ADVICE}", RuntimeWarning, stacklevel=3)
     return result

@@ -21,9 +21,9 @@ from raftkv.client.coordination.loss import KEY_GONE_REASON
 from raftkv.client.coordination.queue_keys import observe_holder, read_holder
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.errors import ConfigError, NotLeading
-from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
+from raftkv.client.keys import Namespace, Text, to_bytes
 from raftkv.client.methods import TXN
-from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
+from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from
 from raftkv.client.results import KeyValue
 from raftkv.client.slips import must_use
 from raftkv.client.txn import Guard, Key
@@ -35,7 +35,8 @@ if TYPE_CHECKING:
 class ElectionCalls:
     """The election methods of `AsyncClient`."""
 
-    _context: ClientContext  # the client's settings and connections
+    # The client's settings and connections.
+    _context: ClientContext
 
     def election(self, name: Text, ttl: Duration = 10.0) -> Election:
         """Return the election with the given name.
@@ -70,7 +71,8 @@ class Election:
         self._context = context
         self._name = name
         self._ttl_s = ttl_s
-        self._leaders = weakref.WeakSet[Leadership]()  # the campaigns that have won, and have not resigned
+        # The campaigns of this object that have won the election and have not resigned.
+        self._leaders = weakref.WeakSet[Leadership]()
 
     def __repr__(self) -> str:
         return f"<Election {self._name!r}>"
@@ -87,14 +89,17 @@ class Election:
         return must_use(leadership)
 
     def guard(self) -> Guard:
-        """Return the guard of the campaign that was started from this object and leads.
+        """Return a guard for the campaign that was started from this object and is now the leader.
+
+        A write that lists the guard in `guards` succeeds only while that campaign is still the leader.
 
         Raises:
             NotLeading: no campaign of this object is the leader. Also raised while a campaign has lost its leadership
                 but has not resigned, because the caller might be that former leader.
         """
         guards = [each.guard() for each in self._leaders if each._acquisition is not None]
-        if len(guards) != 1:  # of two, one has yet to learn of its loss
+        # If two campaigns both appear to lead, one of them has not yet noticed that it has lost the leadership.
+        if len(guards) != 1:
             raise NotLeading(f"no campaign of this object is the leader of {self._name!r}", code="LOCK_LOST")
         return guards[0]
 
@@ -138,7 +143,8 @@ class Leadership(Lock):
 
     _lost_error_class = NotLeading
     _noun_in_errors = "leadership"
-    _leaders: weakref.WeakSet[Leadership] | None = None  # see `Election.guard`
+    # The set of winning campaigns that `Election.guard` reads. This object adds itself when it is elected.
+    _leaders: weakref.WeakSet[Leadership] | None = None
 
     async def _enter(self, acquisition: Contender, timeout_s: float | None) -> None:
         self._forget()
@@ -180,7 +186,9 @@ class Leadership(Lock):
                 success=[kv_pb2.RequestOp(request_put=put)],
                 failure=[kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=contender.key, keys_only=True))],
             )
-            if not context.pool.view.is_raftkv:  # a late copy must not replace a later value
+            # etcd does not deduplicate requests, so it may execute an earlier attempt much later. The extra comparison
+            # keeps such an attempt from overwriting a newer value.
+            if not context.pool.view.is_raftkv:
                 unchanged = Key(contender.key).mod_revision <= context.pool.view.highest_revision
                 request.compare.append(unchanged.to_pb(Namespace(b"")))
             response = await call_repeatable(context, TXN, request, RoutingPurpose.WRITE, budget)

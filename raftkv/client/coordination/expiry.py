@@ -1,4 +1,4 @@
-"""`ExpiryLeases`: leases for keys that are to expire, shared so that not every write needs a lease of its own."""
+"""`ExpiryLeases` provides leases for keys with a TTL. Keys share them, so that not every write needs a new lease."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ from raftkv.client.errors import DeadlineExceeded, LeaseNotFound, OutcomeUnknown
 
 T = TypeVar("T")
 Grant: TypeAlias = Callable[[float], Awaitable[LeaseGrant]]
-KEYS_MAX: Final = 1_000  # the keys of a lease expire in one revision, which holds up all other writes
+# The most keys that may share one lease. All keys of a lease expire in one revision, which delays all other writes.
+KEYS_MAX: Final = 1_000
 
 
 class SharedLease(NamedTuple):
-    """A lease that nobody renews."""
+    """A lease that several expiring keys share. It is never renewed."""
 
     id: int
-    requested_at: float  # a `clock.now()` time before the grant
+    # The `clock.now()` time just before the grant was requested.
+    requested_at: float
 
 
 class ExpiryLeases:
@@ -33,13 +35,16 @@ class ExpiryLeases:
         self._ttl_s = ttl_s
         self._slack_s = slack_s
         self._grant_task: asyncio.Task[SharedLease] | None = None
-        self._usable_until = 0.0  # a key attached after this time would expire too early
+        # A key that is attached to the current lease after this time would expire too early.
+        self._usable_until = 0.0
         self._key_count = 0
 
     async def write(
         self, grant: Grant, write: Callable[[SharedLease], Awaitable[T]], timeout_s: float | None = None
     ) -> T:
-        """Return the result of `write` with the current lease. `grant` is called with a TTL if a new one is needed.
+        """Call `write` with the current shared lease, and return its result.
+
+        If a new lease is needed, first call `grant` with the TTL of that lease.
 
         A lease may have been revoked, or may hold keys that the user has lost the right to write. The cluster then
         rejects the write, which is tried once more with a new lease.
@@ -57,7 +62,8 @@ class ExpiryLeases:
 
     async def _lease(self, grant: Grant, timeout_s: float | None) -> tuple[asyncio.Task[SharedLease], SharedLease]:
         clock_now = asyncio.get_running_loop().time
-        # The margin lets the grant's own timeout come first, whose error names the cause.
+        # Wait slightly longer than `timeout_s`, so that the grant's own timeout expires first. The grant's error names
+        # the cause of the failure.
         deadline = None if timeout_s is None else clock_now() + timeout_s + 0.05
         while True:
             previous = self._grant_task
@@ -66,7 +72,8 @@ class ExpiryLeases:
                 await asyncio.wait([task], timeout=None if deadline is None else deadline - clock_now())
             if not task.done():
                 raise DeadlineExceeded(f"no lease was granted within {timeout_s:g} s", code="DEADLINE_EXCEEDED")
-            # Another caller's grant had that caller's timeout, and ours may be longer.
+            # If another caller started the grant, it ran with that caller's timeout, which may be shorter than ours.
+            # Retry a failed grant in that case, if we have time left.
             may_retry = task is previous and deadline is not None and clock_now() < deadline - 0.1
             if not (may_retry and isinstance(task.exception(), Unavailable)):
                 return task, task.result()
@@ -79,7 +86,8 @@ class ExpiryLeases:
             self._usable_until = now + self._slack_s
             self._key_count = 0
             task = asyncio.create_task(self._grant(grant, now), name="raftkv lease", context=contextvars.Context())
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # its callers may have left
+            # Retrieve the task's exception, or asyncio would log it if all callers have stopped waiting.
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())
             self._grant_task = task
         self._key_count += 1
         return task
@@ -87,5 +95,7 @@ class ExpiryLeases:
     async def _grant(self, grant: Grant, now: float) -> SharedLease:
         try:
             return SharedLease((await grant(self._ttl_s + self._slack_s)).id, now)
-        except OutcomeUnknown as error:  # only the lease is in doubt, not the caller's write
+        except OutcomeUnknown as error:
+            # Only the outcome of the grant is unknown. The caller's write was certainly not executed, so raise
+            # Unavailable.
             raise Unavailable(f"no lease was granted in time: {error.message}", code=error.code) from error

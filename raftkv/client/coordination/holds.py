@@ -1,4 +1,7 @@
-"""`Holds` tells a lock that its own client has ended from one that somebody else has taken away."""
+"""`Holds` records when a client deletes the key or revokes the lease of one of its own locks.
+
+The lock can then distinguish this from being taken away by another client.
+"""
 
 from __future__ import annotations
 
@@ -14,35 +17,39 @@ if TYPE_CHECKING:
 
 @dataclass(eq=False)
 class Hold:
-    """What the holder's client has asked for. It is noted before the request, whose effect a watch may see first."""
+    """One held lock, and whether the holder's own client has asked to delete its key or revoke its lease.
 
-    key: bytes = b""  # with the namespace
+    The flags are set before the request is sent, because the lock's watch may see the effect before the response
+    arrives.
+    """
+
+    key: bytes = b""  # including the namespace prefix
     lease_id: int = 0
     deletes_key: bool = False
     revokes_lease: bool = False
 
 
 class Holds:
-    """The holds of one client and its clones."""
+    """The locks that one client and its clones hold, indexed by key and by lease id."""
 
     def __init__(self, _: Pool) -> None:
         self._by_key: dict[bytes, Hold] = {}
         self._by_lease: dict[int, Hold] = {}
 
     def add(self, key: bytes, lease_id: int) -> Hold:
-        """Return a hold, which is kept up to date until `remove`."""
+        """Register a held lock and return its `Hold`, whose flags `note` updates until `remove` is called."""
         hold = self._by_key[key] = self._by_lease[lease_id] = Hold(key, lease_id)
         return hold
 
     def remove(self, hold: Hold) -> None:
-        """Forget `hold`, but not a later hold of the same key or lease."""
+        """Stop tracking `hold`. If a newer hold has the same key or lease id, keep the newer hold."""
         if self._by_key.get(hold.key) is hold:
             del self._by_key[hold.key]
         if self._by_lease.get(hold.lease_id) is hold:
             del self._by_lease[hold.lease_id]
 
     def note(self, request: object) -> None:
-        """Mark the holds that `request` may end."""
+        """Set `deletes_key` or `revokes_lease` on each held lock whose key or lease `request` may remove."""
         if not self._by_lease:
             return
         if isinstance(request, TxnRequest):

@@ -1,4 +1,4 @@
-"""`Interruption` cancels the body of a block, and later tells its own cancellations from anybody else's."""
+"""`Interruption` cancels the task inside an `async with` block, and distinguishes that from other cancellations."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import asyncio
 
 
 class Interruption:
-    """The cancellations that one block requests of the task that has entered it. Create it when the block begins.
+    """Lets a `with` block cancel the task that has entered it. Create this object when the block begins.
 
-    As with `asyncio.timeout`, the requests are withdrawn when the block ends.
+    As with `asyncio.timeout`, these cancellation requests are withdrawn when the block ends.
     """
 
     def __init__(self) -> None:
         task = asyncio.current_task()
         assert task is not None
         self.task = task
-        # A task may enter a block while it cleans up after a cancellation. Before Python 3.13, a failed TaskGroup also
-        # leaves a request behind.
+        # The task may already have pending cancellation requests, because it may enter a block while it cleans up after
+        # a cancellation. Before Python 3.13, a failed TaskGroup also leaves a request behind.
         self._earlier_requests = task.cancelling()
         self._own_requests = 0
         self._is_stopped = False
@@ -27,7 +27,8 @@ class Interruption:
             return False
         loop = self.task.get_loop()
         if asyncio.current_task(loop) is self.task:
-            # The block may end without awaiting, and before Python 3.13 the cancellation would hit the code after it.
+            # Defer the cancellation, because the task is running now and may leave the block without awaiting. Before
+            # Python 3.13, an immediate cancellation would then hit the code after the block.
             loop.call_soon(self.request, message)
         else:
             self._own_requests += 1
@@ -35,15 +36,18 @@ class Interruption:
         return True
 
     def other_requests(self) -> int:
-        """Return how many of the task's pending cancellations anybody else has requested."""
+        """Return the number of the task's pending cancellation requests that did not come from this object."""
         return self.task.cancelling() - self._own_requests
 
     def stop(self) -> None:
-        """Ignore all further requests."""
+        """Make all later calls of `request` do nothing."""
         self._is_stopped = True
 
     def end(self) -> bool:
-        """Stop, and withdraw the requests. Return whether this object alone has cancelled the task during the block."""
+        """Call `stop`, and withdraw this object's cancellation requests.
+
+        Return True if this object has cancelled the task during the block, and nobody else has.
+        """
         self.stop()
         is_alone = self._own_requests > 0 and self.other_requests() <= self._earlier_requests
         for _ in range(self._own_requests):

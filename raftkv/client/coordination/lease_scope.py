@@ -15,9 +15,10 @@ if TYPE_CHECKING:
 class LeaseScope:
     """A `with` block that raises LockLost as soon as the lease is lost, even if no node can be reached.
 
-    Like `asyncio.timeout`, it cancels the current task, and withdraws that request at the end of the block. Another
-    request that is pending then takes precedence. Unlike a timeout, it cancels at once, so that an error which comes
-    with the loss, such as `Closed`, does not arrive first.
+    Like `asyncio.timeout`, it cancels the current task, and withdraws that cancellation at the end of the block. If
+    somebody else has also cancelled the task, the block raises CancelledError instead of LockLost. Unlike a timeout, it
+    cancels the task immediately, so that an error with the same cause as the loss, such as `Closed`, is not raised
+    first.
     """
 
     def __init__(self, acquisition: Acquisition) -> None:

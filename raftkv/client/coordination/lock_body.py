@@ -1,4 +1,4 @@
-"""`LockBody` stops the body of an `async with` block whose lock is lost, and reports a body that runs on."""
+"""`LockBody` cancels the body of an `async with` block whose lock is lost, and logs an error if it keeps running."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ CAUSE_IN_ENDED_TASK: Final = (
 
 
 class LockBody(Interruption):
-    """The body of one `async with` block of a lock.
+    """The body of one `async with` block of a lock. It is cancelled if the lock is lost.
 
     Attributes:
-        description: what the error in the log calls the body.
+        description: the name of the body in the error that is logged if the body keeps running.
     """
 
     def __init__(self, description: str) -> None:
@@ -41,26 +41,27 @@ class LockBody(Interruption):
             self._repeats = python311.RepeatedCancellation(partial(self._repeat, reason), self.other_requests)
 
     def stop(self) -> None:
-        """Neither cancel nor report the body from now on, because it no longer relies on the lock."""
+        """Stop cancelling the body and log no error about it, because the body no longer relies on the lock."""
         super().stop()
         if self._report_timer is not None:
             self._report_timer.cancel()
         self.stop_repeats()
 
     def stop_repeats(self) -> None:
-        """Do not cancel the lost body again. It is still reported after one TTL."""
+        """Stop cancelling the body repeatedly. An error is still logged if it runs for one TTL after the loss."""
         if self._repeats is not None:
             self._repeats.stop()
 
     def _repeat(self, reason: str, message: str) -> bool:
         if self.task.done():
             return False
-        # This cancellation may end the block before its TTL is up, and yet leave a task of the body running.
+        # Log the error now. This cancellation may end the block before the report timer fires, and yet leave a task
+        # running that the body has started.
         self._report(reason)
         return self.request(message)
 
     def _report(self, reason: str) -> None:
-        """Log the error, unless it has been logged."""
+        """Log an error that the body keeps running without its lock. The error is logged at most once."""
         timer, self._report_timer = self._report_timer, None
         if timer is not None:
             timer.cancel()

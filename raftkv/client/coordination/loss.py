@@ -1,4 +1,4 @@
-"""`Loss` says why a lock is lost. Code decides by its cause, and messages show its text."""
+"""`Loss` describes why a lock is lost. Its `cause` is for decisions in code, and its `text` is for error messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class LossCause(enum.Enum):
     LEASE_LOST = enum.auto()
     """The `Lease` object is lost, for example because no renewal was confirmed. The key may still exist."""
     LEASE_GONE = enum.auto()
-    """A request of the lock has found that the lease does not exist."""
+    """A request that the lock has sent to the cluster has found that the lock's lease does not exist."""
     KEY_GONE = enum.auto()
     """The key has been deleted, alone or with its lease."""
     ADOPTED = enum.auto()
@@ -26,7 +26,7 @@ class Loss:
 
     cause: LossCause
     text: str
-    """Completes the message "KEY is not held: "."""
+    """The reason in words. It follows "KEY is not held: " in the message of LockLost."""
 
 
 KEY_GONE_REASON: Final = "its key is gone"

@@ -1,6 +1,6 @@
-"""Finds a thread that is about to wait for a lock inside its own block of that lock.
+"""Detects a thread that is about to wait for a lock that it already holds in an enclosing `with` block.
 
-A task is not judged, because `asyncio.timeout` or a cancellation may end its wait.
+asyncio tasks are not checked, because `asyncio.timeout` or a cancellation may end their wait.
 """
 
 from __future__ import annotations
@@ -12,15 +12,19 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 if TYPE_CHECKING:
     from raftkv.client.coordination.base_lock import Acquisition
 
-BLOCKS_MAX: Final = 32  # only the innermost blocks are remembered, so that entering thousands stays cheap
+# Only this many of the innermost lock blocks are remembered, so that entering thousands of nested blocks stays cheap.
+BLOCKS_MAX: Final = 32
 
 
 class Place(NamedTuple):
-    """What a lock competes for."""
+    """Identifies the wait queue of a lock. Two lock objects compete if they have the same cluster and key prefix."""
 
-    addresses: tuple[str, ...]  # of the cluster, which two clients may share
-    prefix: bytes  # of the contenders' keys, with the namespace
-    holders_max: float = 1  # how many may hold it while this lock does
+    # The addresses of the cluster. Two different clients may be connected to the same cluster.
+    addresses: tuple[str, ...]
+    # The prefix of the contenders' keys, including the client's namespace.
+    prefix: bytes
+    # The largest number of holders while this lock is one of them, such as the number of a semaphore's permits.
+    holders_max: float = 1
 
 
 class _Block(NamedTuple):
@@ -34,20 +38,21 @@ class _Block(NamedTuple):
         return acquisition is not None and acquisition.is_held
 
 
-# Both the context and the runner must match. A new thread may inherit the context, and a server's pooled thread may
-# enter a block for one request and then serve another. This is no `own_variable`, because the function of a blocking
-# task may run in the thread that is inside the block.
+# The lock blocks that the current context has entered. A block counts only if its `runner` is also the current thread.
+# Neither test is enough alone: a new thread may inherit the context, and a server's pooled thread may enter a block for
+# one request and then serve another. This variable is not an `own_variable`, which the user's function of a blocking
+# task would not inherit, because that function may run in the thread that is inside the block.
 _blocks: Final = ContextVar[tuple[_Block, ...]]("raftkv lock blocks", default=())
 
 
 def enter_block(runner: object, acquisition: Acquisition, place: Place) -> None:
-    """Record that `runner`, the current thread, is inside a block for as long as `acquisition` is held."""
+    """Record that the current thread, `runner`, is inside a lock's block. This counts while `acquisition` is held."""
     outer = (each for each in _blocks.get()[-BLOCKS_MAX:] if each.is_held)
     _blocks.set((*outer, _Block(weakref.ref(runner), weakref.ref(acquisition), place)))
 
 
 def waits_for_itself(runner: object, place: Place) -> bool:
-    """Return whether the blocks that `runner` is inside leave no room for it at `place`."""
+    """Return whether the thread `runner` already holds so many locks at `place` that it cannot get another one."""
     limits = [
         each.place.holders_max
         for each in _blocks.get()

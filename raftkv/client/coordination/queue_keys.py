@@ -1,12 +1,13 @@
-"""Tells the contenders of a lock or an election from the data below its name.
+"""Distinguishes the contenders of a lock or an election from ordinary data that is stored below the same name.
 
-A *detached* key ends in what looks like a lease id, but does not have that lease. If it was written only once, it is
-data, such as `backups/20300131020000`. Otherwise a holder may have overwritten its key, so it counts as a contender
-until the leader confirms that the lease does not exist. Whoever then passes a former holder's key deletes it, or its
-guards would still be accepted.
+A *detached* key ends in what looks like a lease id, but is not attached to that lease. If it was written only once, it
+is data, such as `backups/20300131020000`. Otherwise it may be the key of a holder that has overwritten it, so it counts
+as a contender until the leader confirms that the lease does not exist. A waiter that then skips a former holder's key
+also deletes the key, because that holder's guards would otherwise still be accepted.
 
-Only its creation shows whether it was a holder's. Once that is compacted, a key whose id has the SDK's mark is an
-*orphan*: it keeps counting, until somebody deletes it. Any other key passes for data.
+Only the first version of a key shows whether it was a holder's key. Once that version is compacted, a key whose lease
+id has the mark of the SDK's locks (`has_lock_mark`) is an *orphan*: it counts as a contender until somebody deletes it.
+Any other detached key is treated as data.
 """
 
 from __future__ import annotations
@@ -36,30 +37,36 @@ if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
 ItemT = TypeVar("ItemT", KeyValue, common_pb2.KeyValue)
-RECHECK_S: Final = 1.0  # no watch reports the end of a lease that has no keys
+# The interval at which a waiter checks whether the lease of a detached key still exists. It has to poll, because no
+# watch reports the end of a lease that has no keys.
+RECHECK_S: Final = 1.0
 QUERIES_AT_ONCE: Final = 32
 REMEMBERED_MAX: Final = 100_000
 
 
 class _Detached(NamedTuple):
-    lease: int  # the one that it names
-    key: bytes  # with the namespace
+    # The lease id at the end of the key's name. The key is not attached to this lease.
+    lease: int
+    key: bytes  # including the namespace prefix
     create_revision: int
     mod_revision: int
 
 
 def _known_data(_: Pool) -> set[tuple[_Detached, bool]]:
-    """The keys that have turned out to be data, and whether their creation was checked."""
+    """Create a client's cache of the detached keys that have turned out to be data.
+
+    Each key is paired with the `evict` flag of the check, which tells whether the key's first version was read.
+    """
     return set()
 
 
 def _known_orphans(_: Pool) -> set[tuple[bytes, int]]:
-    """Their keys and create revisions."""
+    """Create a client's set of the orphaned lock keys that it has found, as pairs of key and create revision."""
     return set()
 
 
 def orphan_advice(context: ClientContext, kv: common_pb2.KeyValue | _Detached) -> str:
-    """Return what to do about this key if it is known to be an orphan, or ""."""
+    """Return advice for the user if `kv` is known to be a former holder's key that blocks its lock, or else ""."""
     if (kv.key, kv.create_revision) not in context.pool.shared(_known_orphans):
         return ""
     key = kv.key.decode("utf-8", "backslashreplace")
@@ -70,10 +77,15 @@ def orphan_advice(context: ClientContext, kv: common_pb2.KeyValue | _Detached) -
 
 
 async def _still_counts(context: ClientContext, key: _Detached, budget: TimeoutBudget, *, evict: bool) -> bool:
-    """Ask the cluster about a key. With `evict`, delete it if it was created with its lease, which data is not."""
+    """Ask the cluster whether a detached key still counts as a contender for its lock, and return the result.
+
+    With `evict`, also delete the key if its lease is gone and a former contender has left it behind. Unlike data, such
+    a key was created with the lease that it names.
+    """
     request = lease_pb2.LeaseTimeToLiveRequest(ID=key.lease)
     info = await context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, budget.remaining())
-    # On etcd, a deposed leader may answer, which has seen neither the lease nor the key.
+    # On etcd, the response may come from a deposed leader that has seen neither the lease nor the key. Trust a missing
+    # lease only if the responding node has reached the key's revision.
     is_current = context.pool.view.is_raftkv or info.header.revision >= key.mod_revision
     if info.TTL >= 0 or info.grantedTTL or not is_current:
         return True
@@ -103,10 +115,12 @@ async def contenders_among(
     namespace: bytes = b"",
     evict: bool = False,
 ) -> list[ItemT]:
-    """Return those of `items` that stand in the queue at `prefix`, oldest first. In doubt, a key counts.
+    """Return the `items` that are contenders in the lock queue at `prefix`, oldest first.
+
+    If a key may belong to a contender and the query about its lease fails, the key is included.
 
     Args:
-        namespace: what the keys of `items` lack at their start.
+        namespace: the namespace prefix that has been removed from the keys of `items`.
         evict: delete the keys that former contenders have left.
     """
 
@@ -132,7 +146,9 @@ async def contenders_among(
             except RaftkvError:
                 return
             data.add(key)
-            if not has_lock_mark(key.lease):  # otherwise, the next compaction changes the answer
+            # Do not cache the result for a lease id with the lock mark. A compaction would turn that key into an
+            # orphan, which counts as a contender again.
+            if not has_lock_mark(key.lease):
                 if len(known) >= REMEMBERED_MAX:
                     known.pop()
                 known.add((key, evict))
@@ -146,7 +162,8 @@ async def read_contenders(
     context: ClientContext, prefix: bytes, timeout: TimeoutArg, max_create_revision: int = 0, *, evict: bool = False
 ) -> tuple[list[common_pb2.KeyValue], common_pb2.ResponseHeader]:
     """Return the keys of the contenders under `prefix`, oldest first, and the header of the read."""
-    # The gap leaves out the recipes of the same name, which may have many keys. `keys_only` could drop the leases.
+    # The two ranges skip the keys below `<name>/.`, which belong to recipes of the same name and may be numerous. The
+    # read does not use `keys_only`, because the response could then lack the keys' leases.
     ranges = [
         kv_pb2.RangeRequest(key=start, range_end=end, max_create_revision=max_create_revision)
         for start, end in ((prefix, prefix + b"."), (prefix + b"/", prefix_end(prefix)))
@@ -174,13 +191,15 @@ async def read_holder(context: ClientContext, name: Text, timeout: TimeoutArg) -
 
 
 async def wait_for_change(context: ClientContext, prefix: bytes, kv: common_pb2.KeyValue | None, revision: int) -> None:
-    """Wait until the contender `kv` changes after `revision`, or turns out to be data. May return early.
+    """Wait until the contender's key `kv` changes after `revision`, or turns out to be ordinary data.
 
-    Without `kv`, wait for any change below `prefix`.
+    If `kv` is None, wait for any change below `prefix`. This function may also return although nothing has changed.
     """
-    calls = WatchCalls()  # this mixin of the client provides `watch`, and needs only a context
+    # `WatchCalls` is the client's mixin that provides `watch`. It needs only a context.
+    calls = WatchCalls()
     calls._context = context
-    key = (kv.key if kv else prefix).removeprefix(context.namespace.prefix)  # `watch` adds the namespace
+    # Remove the namespace prefix, because `watch` adds it again.
+    key = (kv.key if kv else prefix).removeprefix(context.namespace.prefix)
     watch = calls.watch(key, prefix=kv is None, start_revision=revision + 1, timeout=None)
 
     async def next_event() -> None:

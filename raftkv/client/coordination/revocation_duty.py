@@ -5,10 +5,10 @@ Each `Lease` has one duty, and only the methods of this module change its `state
     NONE --begin_grant--> OWED --delegate--> DELEGATED
                           OWED --doubt_grant--> IN_DOUBT --delegate--> DELEGATED
 
-The duty is OWED from before the grant is sent, and `confirm_grant` and `rule_out_grant` leave it so. A grant that was
-certainly not executed can be repeated with the same id. A delegated duty goes back in two cases. In the first, the
+The duty becomes OWED before the grant is sent, and stays OWED after `confirm_grant` and `rule_out_grant`. A grant that
+was certainly not executed can be repeated with the same id. A duty leaves DELEGATED in two cases. In the first, the
 program repeats a grant whose outcome was unknown, and the lease gets a new id. In the second, the program has given up
-the lease during its grant. The revocation may have overtaken that grant, so the duty is going to be delegated again:
+the lease during its grant. The revocation may have arrived before that grant, so the duty must be delegated again:
 
     DELEGATED --begin_grant--> OWED
     DELEGATED --confirm_grant--> OWED
@@ -48,25 +48,26 @@ from raftkv.common.lock_keys import has_lock_mark, new_lock_lease_id
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
-# This limits one attempt to revoke in the background, or when leaving an `async with`.
+# The timeout of one attempt to revoke a lease in the background, or when leaving an `async with`.
 REVOKE_TIMEOUT_S: Final = 2.0
-# This limit applies instead after a lost response on etcd, whose election alone may take 2 s.
+# This timeout replaces `REVOKE_TIMEOUT_S` once a revocation on etcd has got no response, because etcd's leader election
+# alone may take 2 s.
 REVOKE_EXTENDED_S: Final = 10.0
 
 
 class DutyState(enum.Enum):
-    """What the client has to do about a lease once it is given up."""
+    """What the client has to do about a lease when the program releases or abandons it."""
 
     NONE = enum.auto()
-    """Nothing, because no grant has been sent, or because the lease has turned out to be somebody else's."""
+    """The client need not revoke the lease, because no grant has been sent, or the lease is another process's."""
     BORROWED = enum.auto()
     """Stop renewing the lease, but do not revoke it, because its takeover has not finished."""
     OWED = enum.auto()
     """Revoke the lease, which may exist in the cluster."""
     IN_DOUBT = enum.auto()
-    """Revoke the lease and go on checking, because an unanswered grant may still create it and take a lock."""
+    """Revoke the lease repeatedly, because a grant without a response may still create the lease and take a lock."""
     DELEGATED = enum.auto()
-    """Nothing more, because the `Revoker` revokes the lease in the background."""
+    """The background `Revoker` is responsible for revoking the lease, so nothing more needs to be done here."""
 
 
 class RevocationDuty:
@@ -77,17 +78,17 @@ class RevocationDuty:
         lease_id: the id to revoke. The client chooses it before the grant, so that it can revoke a lease whose grant
             is in doubt. On etcd, a repeated grant gets another id.
         is_adopted: whether the lease existed already, and the client takes it over.
-        is_in_block: whether the end of a block is going to revoke the lease. The block's owner sets this, and the
-            renewer clears it when the event loop ends. It has no effect on the `state`.
-        found_gone_at: the `clock.now()` time at which `revoke` found the lease gone, although no other request of this
-            client can have revoked it. Otherwise it is infinite.
+        is_in_block: whether the end of an `async with` block is going to revoke the lease. The lease or lock sets this,
+            and `LeaseKeepAlive` clears it when the event loop ends. It has no effect on the `state`.
+        found_gone_at: the `clock.now()` time at which `revoke` found that the lease no longer existed. It is infinite
+            if that has not happened, or if an earlier request of this client may have revoked the lease.
     """
 
     def __init__(self, context: ClientContext, existing_id: int, *, for_lock: bool) -> None:
         """
         Args:
             existing_id: the id of a lease to take over, or 0 for a new lease.
-            for_lock: see `random_lease_id`.
+            for_lock: choose a new lease's id with the mark of a lock's lease; see `random_lease_id`.
         """
         self.context: Final = context
         self.lease_id = existing_id or random_lease_id(for_lock=for_lock)
@@ -95,9 +96,12 @@ class RevocationDuty:
         self.is_in_block = False
         self.found_gone_at = math.inf
         self._state = DutyState.BORROWED if existing_id else DutyState.NONE
-        # How often the lease may come to exist. 0 if a caller chose the id, which may come to name another lease.
+        # The number of times that this client's grant requests may create the lease. With 0, the `Revoker` makes only
+        # one attempt. A lease whose id the caller has supplied starts with 0, because that id may later be used for
+        # another lease.
         self._grants = 0 if existing_id else 1
-        self._name = ""  # see `report_as`
+        # The name of the lease in the error that is logged if it is never revoked; see `report_as`.
+        self._name = ""
 
     @property
     def state(self) -> DutyState:
@@ -106,11 +110,14 @@ class RevocationDuty:
 
     @property
     def must_revoke(self) -> bool:
-        """Whether the lease may exist in the cluster, and is this client's to revoke."""
+        """Whether the lease may exist in the cluster, and this client is responsible for revoking it."""
         return self._state is not DutyState.NONE and self._state is not DutyState.BORROWED
 
     def report_as(self, name: str) -> None:
-        """Set what the log calls the lease if the client ends before it is revoked. An empty name is not logged."""
+        """Set the lease's name for the error that is logged if the client ends before the lease is revoked.
+
+        If the name is empty, that error leaves the lease out.
+        """
         self._name = name
 
     # --- granting ---------------------------------------------------------------------------------------------------
@@ -118,7 +125,8 @@ class RevocationDuty:
     def begin_grant(self) -> None:
         """Note that a grant of `lease_id` is about to be sent."""
         if self._state is DutyState.DELEGATED:
-            # An earlier grant has failed, and its revocation must not hit this one.
+            # An earlier grant has failed, and its id is being revoked in the background. Choose a new id, so that this
+            # revocation cannot end the new lease.
             self.lease_id = random_lease_id(for_lock=has_lock_mark(self.lease_id))
         self._grants = 1
         self._state = DutyState.OWED
@@ -130,7 +138,10 @@ class RevocationDuty:
         self._name = f"lease {lease_id:x}"
 
     def doubt_grant(self, grants: int) -> None:
-        """Note that a grant which takes a lock is unanswered. In all, the lease may be created `grants` times."""
+        """Record that a grant request which also joins a lock's queue has got no response, and may still be executed.
+
+        `grants` is the total number of times that the requests sent so far may create the lease.
+        """
         self._grants = grants
         self._state = DutyState.IN_DOUBT
 
@@ -141,13 +152,16 @@ class RevocationDuty:
     # --- taking over ------------------------------------------------------------------------------------------------
 
     def complete_takeover(self) -> None:
-        """Note that the adopted lease is now this client's."""
+        """Record that this client has taken over an existing lease, and is now responsible for revoking it."""
         self._state = DutyState.OWED
         self._name = f"lease {self.lease_id:x}"
 
     @contextlib.contextmanager
     def provisionally(self, on_failure: Callable[[], None]) -> Iterator[None]:
-        """Do not revoke the adopted lease of a lock unless the block succeeds, because it may be another process's."""
+        """Suspend the duty to revoke an adopted lock's lease during a `with` block that confirms the adoption.
+
+        If the block fails, drop the duty and call `on_failure`, because another process may have adopted the lock.
+        """
         self._state = DutyState.BORROWED
         try:
             yield
@@ -155,14 +169,17 @@ class RevocationDuty:
             self._state = DutyState.NONE
             on_failure()
             raise
-        # The lease is a lock's, so its id is never used again.
+        # The id of a lock's lease is never reused, so the `Revoker` may safely retry its revocation.
         self._grants = 1
         self._state = DutyState.OWED
 
     # --- revoking ---------------------------------------------------------------------------------------------------
 
     async def revoke(self, timeout: TimeoutArg, extended_total_s: float | None) -> None:
-        """Revoke the lease, and wait for the answer. Call `delegate` next if this fails or the state is IN_DOUBT."""
+        """Revoke the lease, and wait for the response.
+
+        The caller must then call `delegate` if this method has raised or the state is IN_DOUBT.
+        """
         budget = TimeoutBudget(timeout_from(timeout, self.context.timeout), extended_total_s)
         request = lease_pb2.LeaseRevokeRequest(ID=self.lease_id)
         try:
@@ -173,20 +190,25 @@ class RevocationDuty:
             may_be_own_doing = budget.has_repeated or self._state is DutyState.DELEGATED
             self.found_gone_at = math.inf if may_be_own_doing else clock.now()
         else:
-            # `keep_alive` may have been given a lock's lease.
+            # The program may have passed the lease of one of its own locks to `keep_alive`. That lock must know that
+            # its own client has revoked the lease.
             self.context.pool.shared(Holds).note(request)
         if self._state is DutyState.IN_DOUBT:
             self._grants -= 1
 
     def delegate(self, ttl_s: float) -> None:
-        """Have the `Revoker` revoke the lease, unless it has been asked already. `ttl_s` is the TTL in the cluster."""
+        """Hand the revocation of the lease to the background `Revoker`, unless that has been done already.
+
+        `ttl_s` is the lease's TTL in the cluster.
+        """
         if self._state is DutyState.DELEGATED:
             return
         is_in_doubt = self._state is DutyState.IN_DOUBT
         self._state = DutyState.DELEGATED
         pool = self.context.pool
         if self.is_adopted and not pool.closed:
-            # It may be the lease of one of our locks.
+            # The adopted lease may belong to one of this client's own locks. That lock must know that its own client is
+            # revoking the lease.
             pool.shared(Holds).note(lease_pb2.LeaseRevokeRequest(ID=self.lease_id))
         revoke_in_background(
             self.context, self.lease_id, ttl_s, grants=self._grants, is_grant_in_doubt=is_in_doubt, name=self._name
@@ -194,7 +216,11 @@ class RevocationDuty:
 
 
 def random_lease_id(*, for_lock: bool = False) -> int:
-    """Return an id for a new lease. `for_lock` gives it the mark by which `queue_keys` knows a former holder's key."""
+    """Return a random id for a new lease.
+
+    With `for_lock`, the id's leading bits mark it as a lock's lease. `queue_keys` uses this mark to recognize a key
+    that a former holder has left behind.
+    """
     return new_lock_lease_id() if for_lock else secrets.randbits(62) + 1
 
 
@@ -206,8 +232,9 @@ def revoke_timeout_s(context: ClientContext) -> float:
 def revoke_in_background(
     context: ClientContext, id: int, ttl_s: float, *, grants: int = 1, is_grant_in_doubt: bool = False, name: str = ""
 ) -> None:
-    """Have the client revoke a lease, unless it is closed. See `Revoker.revoke`."""
-    # A client that has given up has interrupted a release, and must report it.
+    """Revoke a lease in the background, unless the client is closed. `Revoker.revoke` describes the arguments."""
+    # A client may have closed itself because the program is ending (`has_given_up`), which interrupts its releases.
+    # Pass the lease to the `Revoker` in that case too, so that it logs the unconfirmed release.
     if not context.pool.closed or context.pool.has_given_up:
         send = partial(_try_to_revoke, context, id)
         context.pool.shared(Revoker).revoke(send, ttl_s, grants=grants, is_grant_in_doubt=is_grant_in_doubt, name=name)

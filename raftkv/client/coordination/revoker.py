@@ -1,10 +1,11 @@
 """Revokes leases in the background, and keeps trying until the cluster answers.
 
-Every lock, and everything else that is held under a lease, is given up by revoking that lease. Each acquisition has a
-lease with a new random id, so a revocation cannot end a later hold, however late it is executed.
+Every lock, and everything else that is held under a lease, is released by revoking that lease. Each acquisition has a
+lease with a new random id, so a revocation cannot affect a later acquisition, however late it is executed.
 
-The TTL does not tell when to give up. A lease does not expire while its cluster is stalled, a new leader may extend it,
-and its grant may still be waiting in a frozen node. So the TTL is counted from the cluster's first answer.
+The client cannot stop trying after one TTL. A lease does not expire while its cluster is stalled, a new leader may
+extend it, and its grant may still be waiting in a frozen node. So the TTL is counted from the cluster's first response
+to a revocation.
 """
 
 from __future__ import annotations
@@ -26,16 +27,21 @@ from raftkv.host_process import real_time
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
-PENDING_MAX: Final = 10_000  # beyond this, the lease that is next to expire is left to do so
-BATCH_MAX: Final = 32  # retries in flight; only one while the cluster does not answer
-NAMES_MAX: Final = 10  # in one message
+# The most unfinished revocations to keep. Beyond this number, the client stops retrying the lease that expires soonest.
+PENDING_MAX: Final = 10_000
+# The most revocations that are retried at once. While the cluster does not respond, only one is retried at a time.
+BATCH_MAX: Final = 32
+# The most leases that one log message names.
+NAMES_MAX: Final = 10
 PAUSE_S: Final = 0.5
-RECHECK: Final = Backoff(0.5, 30.0)  # after a refusal, or while a grant may still be executed
+# The pauses before a revocation is sent again after a response: the cluster has rejected it, or a delayed grant may
+# still create the lease.
+RECHECK: Final = Backoff(0.5, 30.0)
 
 
 @dataclass(slots=True, eq=False)
 class _Pending:
-    """A lease that may still exist. All times come from `clock.now()`."""
+    """An unfinished revocation of a lease that may still exist. All times come from `clock.now()`."""
 
     send: Callable[[], Awaitable[object]]
     ttl_s: float
@@ -43,12 +49,13 @@ class _Pending:
     is_grant_in_doubt: bool
     expires_at: float
     name: str
-    due_at: float = math.inf  # of the next attempt; infinite during an attempt
+    # The time at which the next attempt is due. It is infinite during an attempt.
+    due_at: float = math.inf
     answers: int = 0
 
 
 class Revoker:
-    """The unfinished revocations of one client and its clones."""
+    """Revokes the leases of one client and its clones in the background, and retries the revocations that fail."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
@@ -60,7 +67,7 @@ class Revoker:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a revocation is unfinished, and its lease would not have expired in a healthy cluster."""
+        """Whether any revocation is unfinished, not counting leases that would have expired in a healthy cluster."""
         now = clock.now()
         return any(now < each.expires_at for each in self._pending)
 
@@ -73,14 +80,15 @@ class Revoker:
         is_grant_in_doubt: bool = False,
         name: str = "",
     ) -> None:
-        """Revoke a lease. A closing client briefly waits for that.
+        """Start revoking a lease in the background. Closing the client briefly waits for the revocation.
 
         Args:
             send: makes one attempt, with a short timeout.
             ttl_s: the lease's TTL in the cluster.
-            grants: how often the lease may come to exist. With 0, there is only one attempt.
-            is_grant_in_doubt: a grant may still be executed, so it proves nothing that the lease does not exist now.
-            name: what to report if the client ends first; empty if the program has never had the lease.
+            grants: the number of times that grant requests may create the lease. With 0, there is only one attempt.
+            is_grant_in_doubt: a delayed grant may still create the lease, so keep trying even after LeaseNotFound.
+            name: the lease's name in the error that is logged if the client ends before the lease is revoked. It is
+                empty if the program has never held the lease.
         """
         pending = _Pending(send, ttl_s, grants, is_grant_in_doubt, clock.now() + ttl_s, name)
         if grants:
@@ -92,7 +100,10 @@ class Revoker:
             self._report_unfinished()
 
     def _report_unfinished(self) -> None:
-        """Name the leases that stay behind, each once. Call this when the client may never try again."""
+        """Log an error that names the leases whose revocation is unconfirmed. Each lease is reported only once.
+
+        Call this when the client may never retry the revocations.
+        """
         if left := [each for each in self._pending if each.name]:
             names = ", ".join(each.name for each in left[:NAMES_MAX]) + ", ..." * (len(left) > NAMES_MAX)
             text = "raftkv client: the release of %s was not confirmed, so others may have to wait for up to %g s"
@@ -126,26 +137,28 @@ class Revoker:
             self._pool.tasks.spawn_awaited_by_close(try_all, "last revocations")
 
     async def _try_due(self, now: float, count_max: int) -> bool:
-        """Try the revocations that have been due the longest. Return whether the cluster has answered any."""
+        """Retry up to `count_max` due revocations, most overdue first. Return whether the cluster responded to any."""
         due = heapq.nsmallest(
             count_max, (each for each in self._pending if each.due_at <= now), key=lambda each: each.due_at
         )
         return any(await asyncio.gather(*map(self._try, due)))
 
     async def _try(self, pending: _Pending) -> bool:
-        """Make one attempt, and plan the next if one is needed. Return whether the cluster has answered."""
+        """Send one revocation, and schedule the next attempt if needed. Return whether the cluster responded."""
         pending.due_at = math.inf
         try:
             await pending.send()
         except (Unavailable, OutcomeUnknown):
             pending.due_at = clock.now() + PAUSE_S
             return False
-        except asyncio.CancelledError:  # the client's tasks may start again
+        except asyncio.CancelledError:
+            # Keep the revocation due, because the client may restart its tasks after the program has cancelled them.
             pending.due_at = clock.now()
             raise
         except LeaseNotFound:
             is_done = not pending.is_grant_in_doubt
-        except RaftkvError:  # a permission, for example, may be restored
+        except RaftkvError:
+            # Retry a rejected revocation too. For example, a missing permission may be restored.
             is_done = False
         else:
             pending.grants -= 1

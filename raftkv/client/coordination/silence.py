@@ -1,14 +1,15 @@
 """Repeats calls that may be stuck at a frozen node behind a proxy.
 
-The `Watchdog` judges a whole connection. But a proxy that balances each call, such as nginx, spreads the calls of one
-connection over the nodes. The proxy or a healthy node then answers the watchdog's probes, so each call must be judged
-by itself.
+The `Watchdog` checks the health of a whole connection. But a proxy that balances each call, such as nginx, spreads the
+calls of one connection over the nodes. The proxy or a healthy node then responds to the watchdog's probes, so each call
+must be monitored separately.
 
-On a slow link, a response may merely be stuck behind other data. So a call is given up only after a later health check
-on the same connection, an *echo*, has been answered.
+On a slow link, a response may merely be stuck behind other data. So a call is cancelled only after a later health check
+on the same connection, called an *echo*, has got a response.
 
-Other calls, such as writes, leave a frozen node only if the watchdog finds their connection silent and replaces it.
-The answers to our probes would break that silence, so probes are rare while the connection has a late call.
+Other calls, such as writes, move away from a frozen node only if the watchdog finds their connection silent and
+replaces it. The responses to this module's probes would break that silence, so these probes are sent rarely while any
+call on the connection is overdue.
 """
 
 from __future__ import annotations
@@ -28,22 +29,27 @@ from raftkv.rpc.grpc_library import rpc_errors
 
 T = TypeVar("T")
 READ_COPIES_MAX: Final = 5
-# All copies of a read start within the default timeout of the first one.
+# The delay before `hedged` sends another copy of a read. It is short enough that all copies start within the default
+# timeout of the first copy.
 READ_COPY_INTERVAL_S: Final = 1.0
 CHECK_INTERVAL_S: Final = 1.0
-CHECKS_PER_S_MAX: Final = 100  # for one endpoint
+CHECKS_PER_S_MAX: Final = 100  # per endpoint
 RARE_PROBE_INTERVAL_S: Final = 10.0
-# A call that stays late is reported to the watchdog again within this time.
+# While a call remains overdue, it is reported to the watchdog at least once in this many seconds.
 LATE_REPORT_S: Final = ADAPTIVE_TIMEOUT_MAX_S + SILENCE_S
-# A healthy node leaves some calls unanswered too, so the timeout grows each time that a call is opened again.
+# The time for which a call may stay silent before it is cancelled and sent again. It grows with each repetition,
+# because even a healthy node does not respond to some calls for a long time.
 SILENCE_TIMEOUT: Final = Backoff(2.0, 15.0)
 
 
 class SilenceTimer:
-    """Cancels `call` after it has owed a response for `timeout_s`. It does nothing at a member's own address.
+    """Cancels `call` if an expected response has not arrived for `timeout_s`.
+
+    The timer is needed only behind a proxy, so it does nothing if `endpoint` is a member's own address.
 
     Args:
-        probe: called after each silent interval. It may ask the node for a response, and returns whether one is owed.
+        probe: called after each silent interval. It may ask the node for a response, and returns whether a response is
+            expected.
 
     Attributes:
         has_expired: whether this timer has cancelled the call.
@@ -64,7 +70,8 @@ class SilenceTimer:
         self._call = call
         self._probe = probe
         self._response_count = 0
-        # The intervals are added up instead of reading a clock, so that a pause of this process counts only once.
+        # The time for which a response has been outstanding. It is a sum of check intervals and not a difference of
+        # clock readings, so that a long pause of this process counts as only one interval.
         self._owed_s = 0.0
         self._owed_since = -math.inf
         self._timer: asyncio.TimerHandle | None = None
@@ -72,17 +79,20 @@ class SilenceTimer:
             self._schedule()
 
     def on_response(self, timeout_s: float) -> None:
-        """Note that the call has got a response, and how long the next one may be owed."""
+        """Record that the call has received a response, and set the timeout for the next response."""
         self._timeout_s = timeout_s
         self._response_count += 1
 
     def stop(self) -> None:
-        """Stop judging the call."""
+        """Stop the timer, so that it no longer probes or cancels the call."""
         if self._timer is not None:
             self._timer.cancel()
 
     def _arrivals(self) -> tuple[int, int]:
-        """Return a value that changes when anything arrives. grpc.aio does not show the parts of a large response."""
+        """Return a value that changes whenever the call receives a response or a part of one.
+
+        Only the built-in RPC client reports the parts of a large response. grpc.aio does not.
+        """
         return self._response_count, self._call.partial_bytes if isinstance(self._call, StreamCall) else 0
 
     def _interval_s(self) -> float:
@@ -93,7 +103,8 @@ class SilenceTimer:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._check, self._arrivals())
 
     def _check(self, earlier_arrivals: tuple[int, int]) -> None:
-        # The first member list may have arrived since the call began.
+        # Check again whether the endpoint is a member and not a proxy, because the client may have received its first
+        # member list since the call began.
         if self._pool.members.is_own_address(self._endpoint):
             return
         if self._arrivals() != earlier_arrivals or self._must_keep_quiet() or not self._probe():
@@ -107,7 +118,10 @@ class SilenceTimer:
         self._schedule()
 
     def _must_keep_quiet(self) -> bool:
-        """Return whether the next probe has to wait, so that the watchdog can judge the connection of a late call."""
+        """Return whether to postpone the next probe, because another call on this connection is overdue.
+
+        The response to a probe would keep the watchdog from finding the connection silent and replacing it.
+        """
         now = self._endpoint.clock()
         has_late_call = now < self._endpoint.late_at + LATE_REPORT_S
         return has_late_call and not self._owed_s and now < self._owed_since + RARE_PROBE_INTERVAL_S
@@ -117,7 +131,8 @@ class SilenceTimer:
         if not self._owed_s:
             self._owed_since = now
         self._owed_s += self._interval_s()
-        # The calls of an endpoint share the echoes, which are repeated because they may reach the frozen node too.
+        # Send a health check (an echo) to rule out a slow link. All calls of an endpoint share these checks. They are
+        # repeated, because the proxy may send a check to the frozen node too.
         if self._owed_s >= self._timeout_s and now >= self._endpoint.echo_sent_at + CHECK_INTERVAL_S:
             self._endpoint.echo_sent_at = now
             self._pool.tasks.spawn(self._send_echo, "echo")
@@ -133,7 +148,11 @@ class SilenceTimer:
 
 
 async def hedged(pool: Pool, read: Callable[[], Awaitable[T]]) -> T:
-    """Await a small read. Behind a proxy, start further copies while none has ended, and use the first outcome."""
+    """Return the result of `read()`, which must be a small read.
+
+    Behind a proxy, a read may be stuck at a frozen node. So start another copy of the read at intervals until one copy
+    finishes, and use that copy's result or error.
+    """
     if all(map(pool.members.is_own_address, pool.endpoints)):
         return await read()
     copies: list[asyncio.Future[T]] = []
@@ -146,5 +165,5 @@ async def hedged(pool: Pool, read: Callable[[], Awaitable[T]]) -> T:
     finally:
         for each in copies:
             each.cancel()
-            # asyncio would log an error that nobody has retrieved.
+            # Retrieve each copy's exception, because asyncio logs an exception that nobody has retrieved.
             each.add_done_callback(lambda copy: copy.cancelled() or copy.exception())

@@ -20,8 +20,8 @@ from raftkv._pb import watch_pb2
 from raftkv.client.coordination.watch_stream import WATCH_CLOSED_MESSAGE, WatchQueue, WatchStream, find_watch_group
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidRequest
-from raftkv.client.keys import Text, encoding_error  # `Text` is str or bytes
-from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
+from raftkv.client.keys import Text, encoding_error
+from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
 from raftkv.client.results import Event, WatchBatch
 from raftkv.common import time_limits
 
@@ -33,13 +33,15 @@ __all__ = ["FILTERS", "WATCH_ID", "Filter", "Watch", "WatchCalls", "WatchStream"
 
 Filter: TypeAlias = Literal["noput", "nodelete"]
 FILTERS: Final = {"noput": watch_pb2.WatchCreateRequest.NOPUT, "nodelete": watch_pb2.WatchCreateRequest.NODELETE}
-WATCH_ID: Final = 1  # all watches can use the same id, because each gRPC stream carries only one watch
+# All watches can use the same id, because each gRPC stream carries only one watch.
+WATCH_ID: Final = 1
 
 
 class WatchCalls:
     """The watch methods of `AsyncClient`."""
 
-    _context: ClientContext  # the client's settings and connections
+    # The client's settings and connections.
+    _context: ClientContext
 
     def watch(
         self,
@@ -68,7 +70,8 @@ class WatchCalls:
 
         Raises:
             Compacted: on iteration, if the next events have been compacted. `.compact_revision` is the oldest available
-                revision. Also if the cluster was wiped or restored (code HISTORY_REPLACED). Read the keys again.
+                revision. Also raised, with the code HISTORY_REPLACED, if the cluster was wiped or restored. In both
+                cases, read the keys again.
             InvalidRequest: the server permanently rejected the watch.
             DeadlineExceeded: on entering, if no node created the watch in time. This is a subclass of `Unavailable`.
             Closed: the client was closed before the watch began. If it is closed later, the iteration ends.
@@ -98,8 +101,10 @@ class WatchCalls:
                 watch_id=WATCH_ID,
             )
         except ValueError as error:
-            raise encoding_error(error) from None  # an InvalidRequest, e.g. for a number that does not fit its field
-        timeout_s = timeout_from(timeout, context.timeout).total  # the limit for all attempts together
+            # Raise InvalidRequest, for example for a number that does not fit its protobuf field.
+            raise encoding_error(error) from None
+        # `total` is the limit for all attempts together.
+        timeout_s = timeout_from(timeout, context.timeout).total
         # A watch group holds the watches of this client that request the same events.
         group = find_watch_group(context.pool, context.namespace, request, context.retry)
         stream = WatchStream(context.pool_slot, context.namespace, request, group, context.retry)
@@ -137,7 +142,8 @@ class Watch:
         self._key = feed.key
         self._create_timeout_s = limit_s
         self._progress = progress
-        self._events: list[Event] = []  # events that were taken from the queue but not read yet, in reverse order
+        # The events that were taken from the queue but not read yet, in reverse order.
+        self._events: list[Event] = []
         self._started = False
         self._revision = 0
 
@@ -163,20 +169,24 @@ class Watch:
             self._started = True
             queue.begin()
 
-            def on_garbage_collected() -> None:  # the caller dropped the watch without closing it
+            # This runs if the caller has dropped the watch without closing it.
+            def on_garbage_collected() -> None:
                 if not loop.is_closed():
                     loop.call_soon_threadsafe(queue.end, Closed(WATCH_CLOSED_MESSAGE))
 
-            weakref.finalize(self, on_garbage_collected).atexit = False  # exit handlers may still need the watch
+            # Do not run the finalizer when the interpreter exits, because `atexit` handlers may still need the watch.
+            weakref.finalize(self, on_garbage_collected).atexit = False
 
-    @cancel_on_caller_deadline  # obeys the caller's `with deadline(...)` block, if any
+    # The decorator makes this method obey the caller's `with deadline(...)` block, if any.
+    @cancel_on_caller_deadline
     async def __aenter__(self) -> Self:
         self._start()
         pool = self._pool_slot.pool
         queue = self._queue
         try:
             async with pool.shutdown, time_limits.timeout(self._create_timeout_s):
-                await queue.ready.wait()  # until a node has created the watch, or the watch has ended
+                # Wait until a node has created the watch, or the watch has ended.
+                await queue.ready.wait()
         except TimeoutError:
             await self.aclose()
             text = pool.outages.cause() or f"no node created the watch in time: {', '.join(pool.addresses)}"
@@ -184,7 +194,8 @@ class Watch:
         except BaseException:
             await self.aclose()
             raise
-        if queue.failure is not None and not isinstance(queue.failure, Compacted):  # iteration raises Compacted
+        # Compacted is raised later, when the caller iterates over the watch.
+        if queue.failure is not None and not isinstance(queue.failure, Compacted):
             raise queue.failure
         # No event has been read yet, so `_revision` starts just before the watch's first revision. Do not derive it
         # from `queue.next_revision`, which also counts events that are queued but unread.
@@ -197,14 +208,17 @@ class Watch:
         await self.aclose()
 
     def request_progress(self) -> bool:
-        """Ask how far the watch has got, without waiting. With `progress=True`, `batches` yields the answer.
+        """Ask the node to report the revision that the watch has reached. Does not wait for the report.
 
-        No answer comes if the revision is unchanged, or while the watch is catching up or moving to another node.
-        Return False if the node is an etcd too old to be asked.
+        If the watch has `progress=True`, `batches` yields the report as a batch without events. No report comes if the
+        revision is unchanged, or while the watch is catching up or moving to another node.
+
+        Return False if the node runs a version of etcd that is too old to report its progress reliably.
         """
         queue = self._queue
         if queue.failure is None and queue.next_revision - 1 > self._revision:
-            queue.repeat_progress()  # a report is dropped if it arrives while there are unread batches
+            # An earlier progress report may have been dropped because it arrived behind unread batches. Queue it again.
+            queue.repeat_progress()
         return queue.stream is None or queue.stream.request_progress()
 
     def stop(self) -> None:
@@ -231,25 +245,31 @@ class Watch:
             self._events[:0] = batch.events[::-1]
 
     def _take_event(self) -> Event | None:
-        """Return the next of `_events`, if any. It is safe in any thread, and loses nothing to a signal handler."""
+        """Remove and return the next buffered event, or return None if `_events` is empty.
+
+        Any thread may call this method. If a signal handler raises during the call, the event is put back.
+        """
         if not (events := self._events):
             return None
         event: Event | None = None
         try:
-            # In `event = events.pop()`, a signal handler could run between the call and the assignment.
+            # This loop pops one event. With `event = events.pop()`, a signal handler could raise between the call and
+            # the assignment, and the event would be lost.
             for event in map(list.pop, (events,)):
-                # The remaining events may include more of `event.revision`, which is then not fully read.
+                # If more events are buffered, they may belong to the same revision, so count only the previous revision
+                # as fully read.
                 self._revision = max(self._revision, event.revision - bool(events))
         except BaseException as error:
             if event is not None:
                 self._put_back((event,))
-            elif isinstance(error, IndexError):  # another thread took the last one
+            # Another thread has taken the last event since the check above.
+            elif isinstance(error, IndexError):
                 return None
             raise
         return event
 
     def _put_back(self, events: Sequence[Event]) -> None:
-        """Keep events for the next read, because their reader was interrupted before it received them."""
+        """Put `events` back for the next read, because their reader was interrupted before it received them."""
         if events:
             self._events += events[::-1]
             self._revision = min(self._revision, events[0].revision - 1)
@@ -261,10 +281,11 @@ class Watch:
             yield batch
 
     async def _take_batch(self) -> WatchBatch | None:
-        """Wait for the next batch, but do not count it as read. Return None if the watch is closed."""
+        """Wait for the next batch and return it, without advancing `revision`. Return None if the watch is closed."""
         unread: list[Event] = []
         while self._events:
-            with contextlib.suppress(IndexError):  # another thread took the last one
+            # Another thread may take the last event between the check and the `pop`.
+            with contextlib.suppress(IndexError):
                 unread.append(self._events.pop())
         if unread:
             return WatchBatch(tuple(unread), unread[-1].revision)
@@ -282,6 +303,7 @@ class Watch:
         try:
             return await self._queue.get()
         except Closed as closed:
-            if closed.message == WATCH_CLOSED_MESSAGE:  # this message marks a normal close
+            # This message marks a normal close of the watch.
+            if closed.message == WATCH_CLOSED_MESSAGE:
                 raise StopAsyncIteration from None
             raise

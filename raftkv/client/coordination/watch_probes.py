@@ -1,7 +1,8 @@
-"""`WatchProbes` remembers what one watch stream needs to know about its probes. It does no I/O.
+"""`WatchProbes` tracks the liveness probes of one watch stream. It does no I/O.
 
-A *probe* is a progress request that only tests whether a silent stream still works; see `silence`. Its answer looks
-like the answer to a reader's request, but must not reach the readers. So answers are shown or hidden by this state:
+A *probe* is a progress request that only tests whether a silent stream still works; see `silence`. The node's answer to
+a probe looks like its answer to a reader's `request_progress`, but must not reach the readers. So this state decides
+whether an answer is shown or hidden:
 
     HIDDEN --a reader's request--> AWAITED --an answer--> SHOWN --a probe--> HIDDEN
     SHOWN --a reader's request--> AWAITED
@@ -16,11 +17,14 @@ from raftkv._pb.watch_pb2 import WatchResponse
 from raftkv.client.coordination.silence import SILENCE_TIMEOUT
 from raftkv.common.backoff import Backoff
 
-# This id tells an answer from a periodic report, which has the watch's own id.
+# The watch id in a node's response to a progress request. An unrequested, periodic progress report has the watch's own
+# id instead.
 ANSWER_WATCH_ID: Final = -1
-# A node answers no probe while it searches a watch's history, and each new stream begins that search again.
+# The much longer silence timeout for a watch that may be catching up. A node does not respond to probes while it
+# searches the history for past events, and reopening the stream would restart that search.
 LAGGING_SILENCE_TIMEOUT: Final = Backoff(SILENCE_TIMEOUT.first_s, 600.0)
-# A busy stream is never probed, so its backoff ends when it still gets events this long after it was reopened.
+# The backoff of the silence timeout is reset if any response arrives this long after the stream was reopened. An
+# answered probe also resets it, but a busy stream is never probed.
 SETTLED_S: Final = 60.0
 
 
@@ -31,16 +35,18 @@ class _Answers(enum.Enum):
 
 
 class WatchProbes:
-    """Decides which progress reports the readers see, and how long the stream may leave a probe unanswered.
+    """Decides which progress reports a watch's readers see, and how long its stream may stay silent after a probe.
 
     Attributes:
-        hidden_revision: the revision of the last hidden answer. All events up to it have arrived.
+        hidden_revision: the revision of the last progress report that was hidden from the readers. All events up to it
+            have arrived.
     """
 
     def __init__(self) -> None:
         self.hidden_revision = 0
         self._answers = _Answers.HIDDEN
-        self._timeouts = 0  # since the stream last worked
+        # The number of times that the stream was reopened for silence since it last worked.
+        self._timeouts = 0
         self._timed_out_at = 0.0
 
     def timeout_s(self, *, may_lag: bool) -> float:
@@ -48,21 +54,21 @@ class WatchProbes:
         return (LAGGING_SILENCE_TIMEOUT if may_lag else SILENCE_TIMEOUT).pause_s(self._timeouts)
 
     def on_request(self) -> None:
-        """Note a progress request whose answer the readers are to see."""
+        """Record that a progress request is being sent whose response must be shown to the watch's readers."""
         self._answers = _Answers.AWAITED
 
     def on_probe(self) -> None:
-        """Note a probe."""
+        """Record that a probe is being sent. Its response is hidden, unless a reader is awaiting a progress report."""
         if self._answers is _Answers.SHOWN:
             self._answers = _Answers.HIDDEN
 
     def on_timeout(self, now: float) -> None:
-        """Note that the stream is reopened because it was silent."""
+        """Record that the stream is being reopened because it was silent, which lengthens the next timeout."""
         self._timeouts += 1
         self._timed_out_at = now
 
     def on_response(self, response: WatchResponse, now: float) -> bool:
-        """Note any response. Return False if it is to be hidden from the readers."""
+        """Record a response. Return False if it only answers a probe, and must be hidden from the readers."""
         is_answer = response.watch_id == ANSWER_WATCH_ID and not (response.created or response.canceled)
         if is_answer or now > self._timed_out_at + SETTLED_S:
             self._timeouts = 0

@@ -64,10 +64,14 @@ if TYPE_CHECKING:
 
     _Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
 
-QUEUE_BATCHES_MAX: Final = 16  # a watch's queue is full when it holds this many unread batches
-WATCH_CLOSED_MESSAGE: Final = "the watch was closed"  # a `Closed` error with this message silently ends the iteration
-PROGRESS_INTERVAL_S: Final = 1.0  # how often etcd is asked how far a watch has got
-PROGRESS_REQUESTS_PER_S_MAX: Final = 100  # to one node; with more watches, the interval is longer
+# A watch's queue is full when it holds this many unread batches.
+QUEUE_BATCHES_MAX: Final = 16
+# A `Closed` error with this message silently ends the iteration.
+WATCH_CLOSED_MESSAGE: Final = "the watch was closed"
+# The interval at which each watch stream asks etcd for a progress report.
+PROGRESS_INTERVAL_S: Final = 1.0
+# The most progress requests per second to one etcd node. With more watches than this, the interval becomes longer.
+PROGRESS_REQUESTS_PER_S_MAX: Final = 100
 AUTH_FAULT_KINDS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
 
 
@@ -77,7 +81,8 @@ class WatchGroup:
     __slots__ = ("__weakref__", "shared_stream")
 
     def __init__(self) -> None:
-        self.shared_stream: WatchStream | None = None  # for the watches that have caught up
+        # The stream that serves the watches of this group that have caught up.
+        self.shared_stream: WatchStream | None = None
 
 
 def _watch_groups(_: Pool) -> weakref.WeakValueDictionary[object, WatchGroup]:
@@ -121,7 +126,8 @@ class WatchQueue:
         self.next_revision = stream.next_revision
         self.ready = asyncio.Event()
         self.failure: RaftkvError | None = None
-        self._own_stream = stream  # the last stream that was made for this queue
+        # The last stream that was created for this queue.
+        self._own_stream = stream
         self._batches: asyncio.Queue[WatchBatch | RaftkvError] = asyncio.Queue(QUEUE_BATCHES_MAX)
 
     def begin(self) -> None:
@@ -141,7 +147,8 @@ class WatchQueue:
         if self.stream is None and batches.empty():
             self._resume()
         item = await batches.get()
-        if self.failure is not None and batches.empty():  # wake the next waiting reader, if any
+        # Pass the failure on, to wake the next waiting reader, if any.
+        if self.failure is not None and batches.empty():
             batches.put_nowait(self.failure)
         if isinstance(item, RaftkvError):
             raise item
@@ -154,11 +161,12 @@ class WatchQueue:
         if self.failure is None:
             self.failure = failure
         self.ready.set()
-        if self._batches.empty():  # a reader may be waiting
+        # Wake a reader that may be waiting.
+        if self._batches.empty():
             self._batches.put_nowait(self.failure)
 
     def repeat_progress(self) -> None:
-        """Queue a report of `next_revision`, unless the reader has other batches to read."""
+        """Queue a progress report for the revision that the watch has reached, unless there are unread batches."""
         if self._batches.empty():
             self._batches.put_nowait(WatchBatch((), self.next_revision - 1))
 
@@ -191,7 +199,10 @@ class WatchQueue:
             self._batches.put_nowait(self._drop_seen_events(batch))
 
     def on_progress(self, batch: WatchBatch) -> None:
-        """Record a batch without events. It is queued only if nothing else is, so that reports never fill the queue."""
+        """Handle a progress report, which is a batch without events.
+
+        The report is queued only if the queue is empty, so that reports never fill the queue.
+        """
         if self._batches.empty():
             self.put_nowait(batch)
         self.next_revision = max(self.next_revision, batch.revision + 1)
@@ -246,9 +257,10 @@ class WatchStream:
         failure: why the stream ended.
     """
 
-    # `start` sets these two, because the client may replace its pool before a watch begins.
+    # `start` sets `_pool` and `_retries`, because the client may replace its pool before a watch begins.
     _pool: Pool
-    _retries: Retries  # since a node last created the watch
+    # The backoff state for failed attempts. It is reset whenever a node creates the watch.
+    _retries: Retries
 
     def __init__(
         self,
@@ -266,19 +278,28 @@ class WatchStream:
         self._pool_slot = pool_slot
         self._namespace = namespace
         self._request = request
-        self._queues: dict[WatchQueue, None] = {}  # used as an ordered set
-        self._cancel: Callable[[], None] = lambda: None  # cancels the `_run` task; set by `start`
-        self._connection: tuple[_Stream, Endpoint] | None = None  # the current gRPC stream and its node
-        self._progress_write: asyncio.Task[None] | None = None  # gRPC allows one write at a time
+        self._queues: dict[WatchQueue, None] = {}  # an ordered set
+        # The function that cancels the `_run` task. `start` sets it.
+        self._cancel: Callable[[], None] = lambda: None
+        # The current gRPC stream and the endpoint of its node.
+        self._connection: tuple[_Stream, Endpoint] | None = None
+        # The task that is writing a progress request. There is at most one, because gRPC allows one write at a time on
+        # a stream.
+        self._progress_write: asyncio.Task[None] | None = None
         self._probes = WatchProbes()
-        self._fragments: list[common_pb2.Event] = []  # the events received so far from a fragmented response
+        # The events that have been received so far from a fragmented response.
+        self._fragments: list[common_pb2.Event] = []
         self._retry = retry
         # The cluster's revision when the watch was created. The stream has caught up once it passes this revision.
         # If the stream blocks on a full queue, this value becomes None and the stream no longer counts as caught up,
         # because the cluster may move further ahead meanwhile.
         self._catch_up_revision: int | None = 0
-        self.history = 0  # the id of the history that the events stem from; 0 if no node has named one
-        self.known_revision = 0  # a revision that this history has certainly reached
+        # The id of the cluster's lineage (its descent from one bootstrap, restore or recovery) from which the events
+        # come. It is 0 if no node has reported a lineage.
+        self.history = 0
+        # A revision that the cluster has certainly reached. If the cluster's revision is later found to be lower, it
+        # was wiped or restored.
+        self.known_revision = 0
 
     def copy_starting_at(self, next_revision: int) -> WatchStream:
         """Return a new stream for the same events that starts at `next_revision`."""
@@ -333,7 +354,8 @@ class WatchStream:
             return
         for queue in tuple(self._queues):
             if queue.full:
-                self._stop_sharing()  # other watches must not have to wait for this reader
+                # Stop being the shared stream, because other watches must not have to wait for this reader.
+                self._stop_sharing()
                 self._catch_up_revision = None
             await queue.put(batch)
         self._share(
@@ -374,7 +396,8 @@ class WatchStream:
                 await pool.login.ensure_logged_in()
                 with Attempt(pool, await pool.pick(RoutingPurpose.STALE_READ, retries.tried)) as attempt:
                     fault = await self._watch_at(attempt)
-                    # A healthy node may be silent too, so this is not reported as a failed attempt.
+                    # No fault means that the stream was silent for too long. Reopen it without reporting a failed
+                    # attempt, because a healthy node may be silent too.
                     if fault is None:
                         continue
                     will_log_in = attempt.failed(fault)
@@ -398,12 +421,13 @@ class WatchStream:
             queue.on_stream_ended(self.failure or Closed(WATCH_CLOSED_MESSAGE))
 
     async def _watch_at(self, attempt: Attempt) -> Fault | None:
-        """Open a gRPC stream, read it until it ends, and return why it has ended, or None if it has stayed silent."""
+        """Open a gRPC stream and read it until it ends. Return its fault, or None if it was silent for too long."""
         endpoint = attempt.endpoint
         call: _Stream = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata)
         self._connection = (call, endpoint)
         self._fragments.clear()
-        # `hidden_revision + 1` may lie in the future, and etcd would then answer no more progress requests.
+        # Resume at `hidden_revision`, and not one revision later. The later revision may not exist yet, and etcd does
+        # not respond to progress requests for a watch that starts in the future.
         self._request.start_revision = max(self.next_revision, self._probes.hidden_revision)
         silence = SilenceTimer(self._pool, endpoint, call, self._probes.timeout_s(may_lag=False), self._probe)
         progress_task: asyncio.Task[None] | None = None
@@ -428,9 +452,11 @@ class WatchStream:
         except grpc.aio.AioRpcError as error:
             return fault_from_rpc_error(error)
         except asyncio.InvalidStateError:
-            pass  # the call ended before the first write
+            # The call ended before the first write.
+            pass
         except asyncio.CancelledError:
-            if being_cancelled():  # this task was cancelled, not just the gRPC call
+            # Propagate the error if this task was cancelled, and not just the gRPC call.
+            if being_cancelled():
                 raise
             # The pool abandoned the stream, because the node became unresponsive or stopped serving.
         finally:
@@ -448,13 +474,15 @@ class WatchStream:
         return None
 
     def _probe(self) -> bool:
-        """Ask the node of a silent stream for a sign of life, if possible. Return whether the node owes a response."""
+        """Send a progress request to test a silent stream, if possible. Return whether a response is now expected."""
         assert self._connection is not None
         _, endpoint = self._connection
-        # The node has yet to confirm that it has created the watch.
+        # Without an `address`, the node has not yet confirmed the creation of the watch, so a response is already
+        # expected.
         if not self.address:
             return True
-        # `etcd grpc-proxy` ignores all progress requests. A quiet watch would be reopened until it is compacted.
+        # Do not probe through `etcd grpc-proxy`, which ignores all progress requests. A watch without events would be
+        # reopened again and again, and would fail once its revision is compacted.
         is_etcd_proxy = endpoint.lacks_health_service and endpoint.kind is not ServerKind.RAFTKV
         if is_etcd_proxy or all(queue.full for queue in self._queues):
             return False
@@ -462,9 +490,10 @@ class WatchStream:
         return self._send_progress_request()
 
     async def _poll_progress(self, endpoint: Endpoint) -> None:
-        """Keep `next_revision` recent, so that a watch on quiet keys does not resume from a compacted revision.
+        """Ask etcd for progress reports at regular intervals, because by itself it sends one only every ten minutes.
 
-        By itself, etcd reports progress every ten minutes.
+        The reports advance `next_revision`, so that a watch on keys that rarely change does not resume from a compacted
+        revision.
         """
         while not self._pool.view.is_raftkv:
             await asyncio.sleep(max(PROGRESS_INTERVAL_S, len(endpoint.open_streams) / PROGRESS_REQUESTS_PER_S_MAX))
@@ -472,12 +501,15 @@ class WatchStream:
                 self.request_progress()
 
     def request_progress(self) -> bool:
-        """Ask the node for a progress report, if there is a node. Return False if its reports cannot be trusted."""
+        """Ask the node for a progress report, if the stream is connected.
+
+        Return False if the node runs a version of etcd whose progress reports cannot be trusted.
+        """
         self._probes.on_request()
         return self._send_progress_request()
 
     def _send_progress_request(self) -> bool:
-        # Before the watch is created, a report could overtake its first events.
+        # Send no request until the node has created the watch, because the report could overtake the first events.
         if self._connection is None or not self.address:
             return True
         call, endpoint = self._connection
@@ -485,7 +517,8 @@ class WatchStream:
             return False
 
         async def write() -> None:
-            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader learns of it too
+            # Ignore a failed write, because the task that reads the stream also notices that the call has ended.
+            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await call.write(watch_pb2.WatchRequest(progress_request=watch_pb2.WatchProgressRequest()))
 
         if self._progress_write is None or self._progress_write.done():
@@ -506,13 +539,15 @@ class WatchStream:
         except asyncio.CancelledError:
             if being_cancelled() or call.cancelled():
                 raise
-            await call.read()  # raises the call's error
+            # Reading from the ended call raises its error.
+            await call.read()
 
     async def _handle(self, response: watch_pb2.WatchResponse, address: str) -> bool:
         """Handle a response of the node at `address`. Returns False if the node has cancelled the watch."""
         if response.canceled:
             if response.compact_revision:
-                # Even a key that looks unchanged proves nothing: a restore may have brought its old value back.
+                # Fail the watch even if its keys look unchanged. A restore may have brought back a key's old value, and
+                # the reader would then keep a newer value that the cluster has lost.
                 text = f"history before revision {response.compact_revision} is gone"
                 error = Compacted(text, code="COMPACTED")
                 error.compact_revision = response.compact_revision
@@ -541,7 +576,7 @@ class WatchStream:
             if new_events:
                 self.next_revision = new_events[-1].kv.mod_revision + 1
                 await self._deliver(self.make_batch(new_events, self.next_revision - 1, response.header))
-        elif response.header.revision >= self.next_revision:  # a progress notification
+        elif response.header.revision >= self.next_revision:  # a progress report
             self.next_revision = response.header.revision + 1
             batch = self.make_batch([], response.header.revision, response.header)
             for queue in self._queues:
@@ -551,12 +586,17 @@ class WatchStream:
         return True
 
     async def _is_same_history(self, created: watch_pb2.WatchResponse) -> bool:
-        """Fail the watch if its cluster was wiped or restored. It would wait for revisions that mean something else."""
+        """Return whether the watch can continue on the cluster that has just created it.
+
+        If the cluster was wiped or restored, fail the watch with Compacted, because its revision numbers now refer to
+        other changes. If the check cannot reach the cluster, return False without failing the watch.
+        """
         revision = created.header.revision
         are_named = 0 not in (self.history, created.history)
         is_replaced = are_named and self.history != created.history
         if not are_named and revision < self.known_revision:
-            # etcd names no history. A linearizable read tells a node that lags from a cluster that has gone back.
+            # etcd reports no lineage id, so compare revisions. A linearizable read shows whether this node merely lags,
+            # or the revision of the whole cluster has gone back.
             request = kv_pb2.RangeRequest(key=self._request.key, count_only=True)
             try:
                 read = await invoke(
