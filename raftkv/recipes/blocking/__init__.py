@@ -122,7 +122,8 @@ __all__ = [
     "Step",
     "StepAttempt",
     "StepRefused",
-    "T",  # a type variable, exported for backward compatibility
+    # `T` is a type variable, which is exported for backward compatibility.
+    "T",
     "TimeIsUp",
     "Timestamp",
     "VersionConflict",

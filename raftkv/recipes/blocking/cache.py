@@ -20,14 +20,17 @@ from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, CacheStats
 from raftkv.recipes.caches.cache_entries import V, estimate_size
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 
-THREADS_MAX: Final = 64  # how many of a `Cache`'s functions run at once, not counting those that wait for a cache
+# The most calls of the user's functions, such as `load`, that a `Cache` runs at once. A call that is itself waiting in
+# the `get` of a cache does not count.
+THREADS_MAX: Final = 64
 
 
 class BlockingBaseCache(Block, Generic[V]):
     """A blocking wrapper for `BaseCache`. `V` is the type of the cached values."""
 
     def __init__(self, client: Client, async_cache: BaseCache[V]) -> None:
-        self._loop_thread = client.loop_thread  # runs a coroutine on the client's event loop, and waits for it
+        # `_loop_thread.run` runs a coroutine on the client's event loop, and waits for its result.
+        self._loop_thread = client.loop_thread
         self._wrapped = async_cache
         self._size_pool = WorkerPool("cache", THREADS_MAX)
         if async_cache._size_of is not estimate_size:
@@ -35,7 +38,8 @@ class BlockingBaseCache(Block, Generic[V]):
 
     def get(self, key: Text) -> V | None:
         """Return the key's value, or None if it does not exist. Callers share the object and must not mutate it."""
-        entry = self._wrapped._fresh_entry(key)  # None if the key is not cached, or its entry has expired
+        # `_fresh_entry` returns None if the key is not cached, or its entry has expired.
+        entry = self._wrapped._fresh_entry(key)
         if entry is not None:
             return entry.value
         pool = WorkerPool.current()
@@ -43,7 +47,10 @@ class BlockingBaseCache(Block, Generic[V]):
         return self._loop_thread.run(miss if pool is None else pool.without_slot(miss))
 
     def _set_in_twin(self, key: Text, value: V | None) -> None:
-        """Write or delete a key. A value that is to be buffered is measured first, in the calling thread."""
+        """Write `value` through the wrapped asyncio cache, or delete the key if `value` is None.
+
+        With `write_behind`, compute the value's size first, so that a user's `size_of` runs in the calling thread.
+        """
         twin = self._wrapped
         value_size = None if value is None or twin._write_behind is None else twin._size_of(value)
         self._loop_thread.run(twin._set(key, value, value_size))

@@ -1,6 +1,7 @@
-"""Keeps the threads that use a blocking recipe from calling a user's codec at once.
+"""Mutexes that keep the threads of a blocking recipe from calling a user's codec concurrently.
 
-A codec may keep an object that is not thread-safe. A zstandard compressor, for example, can crash the process.
+A codec may use an object that is not thread-safe. For example, concurrent calls of a zstandard compressor can crash the
+process.
 """
 
 from __future__ import annotations
@@ -17,15 +18,18 @@ from raftkv.client import Json
 from raftkv.client.for_recipes import has_green_threads
 from raftkv.recipes.support.codec import Codec
 
-# The instances of a class share a mutex, because they may also share such an object.
+# One mutex for each codec class or module. The instances of a class share the mutex, because they may also share an
+# object that is not thread-safe.
 _mutexes: Final[weakref.WeakKeyDictionary[object, threading.RLock]] = weakref.WeakKeyDictionary()
-# A thread that held a mutex during a fork does not exist in the child.
+# Discard the mutexes in a forked child. A thread that held a mutex during the fork does not exist in the child, and
+# would never release it.
 host_process.on_fork(in_child=_mutexes.clear)
 
 
 def mutex_of(codec: Codec) -> AbstractContextManager[object]:
     """Return the mutex to hold while calling `codec`, or a dummy if none is needed."""
-    # Green threads do not preempt each other, and their mutexes can hang a real thread of gevent's pool.
+    # Green threads need no mutex, because they do not preempt each other. A monkey-patched mutex could even hang a real
+    # thread of gevent's thread pool.
     if codec is json or type(codec) is Json or has_green_threads():
         return nullcontext()
     owner = codec if isinstance(codec, ModuleType | type) else type(codec)

@@ -33,7 +33,9 @@ from raftkv.client import (
     TimeoutArg,
 )
 from raftkv.client.for_recipes import Block, BlockingBaseLock, Default, Wrapper
-from raftkv.recipes.blocking.tasks import LeaderTask as LeaderTask  # earlier releases defined these three here
+
+# Earlier releases defined `LeaderTask`, `ScheduledTask` and `T` in this module, so it still exports them.
+from raftkv.recipes.blocking.tasks import LeaderTask as LeaderTask
 from raftkv.recipes.blocking.tasks import ScheduledTask as ScheduledTask
 from raftkv.recipes.blocking.tasks import T as T
 from raftkv.recipes.coordination import (

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from raftkv.client import Client, Guards, Text
 from raftkv.client.for_recipes import Wrapper
 from raftkv.recipes.blocking.codec_mutex import mutex_of
-from raftkv.recipes.support.codec import Codec  # anything with `dumps` and `loads`
+from raftkv.recipes.support.codec import Codec
 from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
 from raftkv.recipes.workflows import event_log
 from raftkv.recipes.workflows.attempt import Attempt
@@ -101,7 +101,8 @@ class EventLog(Wrapper):
         """Yield past and future events after version `after`. To stop from another thread, close the client.
 
         Args:
-            after_time: the `time` of event `after`. If it differs, the log was begun again: ConditionFailed is raised.
+            after_time: the `time` of the event with version `after`. If that event now has another time, the log was
+                deleted and started again, and ConditionFailed is raised.
         """
         yield from self._decode(self._loop_thread.iterate(self._wrapped._subscribe_to_pages(after, after_time)))
 

@@ -48,9 +48,10 @@ def once(
             a different request.
         keep: seconds to keep a result; None keeps it forever.
         ttl: seconds after which the request ids that a dead process has claimed are released.
-        timeout: seconds to wait for another call with this id; None waits forever, and 0 not at all. It does not limit
-            the function.
-        codec: encodes and decodes the result. The default stores a dataclass or the like by the return annotation.
+        timeout: seconds to wait for a running call with the same request id. None waits forever, and 0 does not wait.
+            This does not limit how long the function runs.
+        codec: encodes and decodes the result. By default, a result that `json` cannot encode, such as a dataclass, is
+            converted according to the function's return annotation.
         wait_until_stored: if False, a call may return while its result is still being stored. If the process then dies,
             a retry may run the function again.
     """
@@ -61,7 +62,8 @@ def once(
             with request.running():
                 record = request.encode(function())
         except Exception:
-            if sigterm.received():  # the process ends next
+            # After SIGTERM, the process is about to exit, so wait until the claim on the request id is released.
+            if sigterm.received():
                 client.loop_thread.run(request.end_and_wait())
             raise
         client.loop_thread.run(request.store(record, wait=wait_until_stored or sigterm.received()))
@@ -79,11 +81,13 @@ def once(
                 # claims the request id and returns None. `undo` releases that claim if this thread is interrupted.
                 record = client.loop_thread.run(request.begin(), undo=lambda _: request.end())
                 if record is None:
-                    # The function has nothing to check, so it runs to its end.
+                    # The function has no way to learn of a SIGTERM, so the stop callback does nothing. The block only
+                    # delays the exit of the process, so that the function can finish.
                     with sigterm.stopping_with(lambda: None):
                         record = run_and_store(request, lambda: call_synchronous(function, *args, **kwargs))
             except BaseException:
-                client.loop_thread.schedule_release(request.end)  # releases the claim, without waiting
+                # Release the claim on the request id, without waiting.
+                client.loop_thread.schedule_release(request.end)
                 raise
             return cast("R", request.decode(record))
 

@@ -16,7 +16,8 @@ from raftkv.recipes.coordination import live_settings
 from raftkv.recipes.support.sync_async_checks import check_client
 
 T = TypeVar("T")
-# In a validator, this is the asyncio object that waits for it.
+# While the user's validation code runs, this variable holds the asyncio `LiveSettings` that is waiting for the result.
+# `get` uses it to reject a call that would wait for itself.
 _validated: Final[ContextVar[object]] = own_variable("raftkv validated settings", default=None)
 
 
@@ -80,7 +81,8 @@ class LiveSettings(Wrapper, Generic[T]):
             AuthError: the client may not read the key.
             ValueError: the stored value is invalid. The message names the key and the field.
         """
-        # After a fork, the copy gets no more updates. The call below then raises Closed.
+        # Serve the in-memory copy only while the client is open. In a forked child, the copy gets no more updates, and
+        # the call of `loop_thread.run` below raises Closed.
         if self._client.loop_thread.is_open and (latest := self._wrapped._peek()):
             return latest[0]
         if _validated.get() is self._wrapped:
@@ -112,7 +114,7 @@ class LiveSettings(Wrapper, Generic[T]):
 
 
 async def _validate_in_new_thread(settings: object, function: Callable[..., T], *args: object) -> T:
-    """Call `function` in a thread that ends afterwards, because settings change too rarely to keep one."""
+    """Call `function` in a temporary thread. Settings change too rarely to justify a permanent thread."""
     _validated.set(settings)
     with closing(WorkerPool("settings", slots=1)) as pool:
         return await pool.run(function, *args)

@@ -1,4 +1,7 @@
-"""The blocking `ShardedTask`. Its twin runs in the client's loop thread, and each call of `work` in a thread."""
+"""The blocking `ShardedTask`.
+
+It runs the asyncio `ShardedTask` in the client's event-loop thread, and each call of `work` in a thread of its own.
+"""
 
 from __future__ import annotations
 
@@ -101,13 +104,16 @@ class ShardedTask(Wrapper):
     def __exit__(self, *_: object) -> None:
         try:
             self.stop()
-            if not self._client.loop_thread.is_inherited:  # a forked child has none of the threads
+            # A forked child must not wait, because the task's threads exist only in the parent.
+            if not self._client.loop_thread.is_inherited:
                 self._wait()
         finally:
             sigterm.uninstall(self)
 
     def run(self) -> None:
-        """Run `work` for the shards of this process, until `stop` is called. Outages are logged and waited out.
+        """Run `work` for the shards of this process, until `stop` is called.
+
+        If the cluster is unavailable, the task logs that and keeps trying.
 
         Raises:
             PermissionDenied: at the start, the user may not read the task's keys.
@@ -122,7 +128,10 @@ class ShardedTask(Wrapper):
             raise self._error
 
     def stop(self) -> None:
-        """Ask each `work` to end, and make `run` return once all have. Callable from any thread or signal handler."""
+        """Ask all running calls of `work` to end. `run` returns once they have ended.
+
+        You can call this method from any thread, and from a signal handler.
+        """
         if not self._is_stopping:
             self._is_stopping = True
             self._client.loop_thread.schedule_release(self._cancel)
@@ -162,7 +171,9 @@ class ShardedTask(Wrapper):
         threading.Thread(target=wait, name="raftkv-sharded-task", daemon=True).start()
 
     def _wait(self) -> None:
-        while not self._ended.wait(0.2):  # a signal that reaches one of the many threads would not end the wait
+        # Wait in short intervals. The OS may deliver a signal to another thread, which would not interrupt this wait,
+        # and the signal's handler would then not run.
+        while not self._ended.wait(0.2):
             pass
 
     def _cancel(self) -> None:
@@ -186,7 +197,8 @@ class ShardedTask(Wrapper):
             try:
                 await asyncio.wait([ended])
             except asyncio.CancelledError:
-                # A thread can only be asked to end, and keeps the lock until it has. Asking it again would not help.
+                # A thread cannot be cancelled. Ask `work` to end, and keep waiting, so that the lock is not released
+                # before `work` has ended. Repeating the cancellation would have no effect.
                 hold.end()
                 body_of(lock).stop_repeats()
         error = ended.result()
@@ -194,4 +206,5 @@ class ShardedTask(Wrapper):
             return
         if isinstance(error, Exception):
             raise error
-        raise RuntimeError(f"the work has raised {error!r}") from error  # SystemExit would stop the loop thread
+        # Wrap an exception such as SystemExit, which would otherwise stop the client's event-loop thread.
+        raise RuntimeError(f"the work has raised {error!r}") from error

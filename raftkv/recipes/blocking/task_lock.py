@@ -1,4 +1,4 @@
-"""The lock that the function of a blocking task gets. It also tells the function when to end."""
+"""`TaskLock`, the lock that a blocking task passes to the user's function. It also signals when to stop."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ LOG: Final = logging.getLogger("raftkv")
 
 
 class _Notice(LostEvent):
-    """An event that remembers whether anybody has seen it set."""
+    """The `lost` event of a `TaskLock`. It records whether `is_set` has ever returned True."""
 
     was_seen = False
 
@@ -25,11 +25,15 @@ class _Notice(LostEvent):
 
 
 class TaskLock(BlockingLock):
-    """A lock that appears lost once its task is stopping. It is still held, so `guard` stays valid."""
+    """A lock that appears lost to the user's function once its task is stopping.
+
+    A stop does not release the real lock, so `guard` stays valid.
+    """
 
     def __init__(self, real: BlockingLock, is_stopping: Callable[[], bool]) -> None:
         super().__init__(real._lock, real._loop_thread)
-        self.has_aborted = False  # whether `check` has raised although the lock is held
+        # True once `check` has raised only because the task is stopping, while the real lock was still held.
+        self.has_aborted = False
         self._is_stopping = is_stopping
         self._notice = _Notice(lambda: is_stopping() or real.lost.is_set(), real.remaining)
         self.lost = self._notice
@@ -37,12 +41,15 @@ class TaskLock(BlockingLock):
 
     @property
     def was_notified(self) -> bool:
-        """Whether the work has learned that it should end. Work that has not has run to completion."""
+        """Whether the user's function has seen that the lock is lost or the task is stopping.
+
+        A function that returns without having seen this counts as having run to completion.
+        """
         return self._notice.was_seen
 
     @property
     def is_really_held(self) -> bool:
-        """Whether the lock is held, stopping or not."""
+        """Whether the real lock is held. Unlike `held`, this stays True while the task is stopping."""
         return super().held
 
     @property
@@ -74,11 +81,14 @@ class TaskLock(BlockingLock):
         self._loop_thread.run(as_coroutine(lambda: tell() if self._over.done() else self.when_over(tell)))
 
     def when_over(self, callback: Callable[[], None]) -> None:
-        """Like `when_lost`, but without telling the work. Call it in the loop thread."""
+        """Call `callback` once `end` has been called. Call this method only in the client's event-loop thread.
+
+        Unlike `when_lost`, this does not count as notifying the user's function, so it does not affect `was_notified`.
+        """
         self._over.add_done_callback(lambda _: callback())
 
     def end(self) -> None:
-        """Wake whatever waits for the loss. Call it in the loop thread."""
+        """Set `lost`, and run the `when_lost` and `when_over` callbacks. Call this only in the event-loop thread."""
         self.lost.set()
         if not self._over.done():
             self._over.set_result(None)

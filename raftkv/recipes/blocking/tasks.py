@@ -109,22 +109,30 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         self._name = name
         self._election = client.election(name, ttl)
         self._work = work
-        self._value = value  # what observers of the election see while this process leads
+        # Observers of the election see this value while this process leads.
+        self._value = value
         self._pause_s = pause_s
         self._keys = JobKeys(name, "leader") if record else None
         self._retention = None if self._keys is None else Retention(client.async_client, self._keys, keep)
-        self._expendable = self._keys  # the records that make room if a quota refuses a campaign
+        # The keys of the job records that may be deleted to free quota, if a campaign fails with QuotaExceeded.
+        self._expendable = self._keys
         self._leadership: _TaskLeadership | None = None
         self._times_led = 0
         self._client = client
-        self._candidate: BlockingLeadership | None = None  # the newest candidacy; used only in the loop thread
+        # The newest candidacy. Only the client's loop thread uses it.
+        self._candidate: BlockingLeadership | None = None
         self._lease_at_stop = 0
         self._was_stop_seen = False
-        self._was_aborted = False  # whether `check` has raised in the work, only because the task was stopped
-        self._is_stopping = False  # a signal handler cannot safely set an event, so the loop thread sets `_stopped`
+        # True if `check` has raised in `work` only because the task was stopped.
+        self._was_aborted = False
+        # `stop` sets only this flag, because a signal handler cannot safely set an event. The loop thread then sets
+        # `_stopped`.
+        self._is_stopping = False
         self._stopped = ctrl_c.Event()
-        self._thread: threading.Thread | None = None  # runs the task during a `with` block
-        self._user_context = Context()  # in which the task was started
+        # The thread that runs the task during a `with` block.
+        self._thread: threading.Thread | None = None
+        # The context variables of the code that started the task. Each call of `work` runs in a copy of them.
+        self._user_context = Context()
 
     def __enter__(self) -> Self:
         """Run the task in a thread until the block ends. The end of the block calls `stop`, and waits for `work`."""
@@ -160,7 +168,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         while True:
             try:
                 self._campaign_until_done()
-            except SystemExit:  # a thread would end without a word
+            except SystemExit:
+                # Log the exit, because SystemExit would otherwise end this thread silently.
                 LOG.exception("raftkv leader task %r: the work has called sys.exit, which ends the task", self._name)
             except Exception as error:  # noqa: BLE001 - it is logged
                 if isinstance(error, Closed) and self._is_client_closed():
@@ -198,9 +207,9 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     def stop(self) -> None:
         """Stop campaigning, and ask `work` to end. Does not wait. Callable from any thread, and from a signal handler.
 
-        To `work`, the leadership appears lost: `held` is False, `check` raises, and `lost` is set. But this process
-        leads until `work` has ended, so its guard stays valid, and `run` still returns its result. If `work` is not
-        running, or raises LockLost, `run` returns None.
+        To `work`, the leadership now appears lost: `held` is False, `check` raises, and `lost` is set. But this process
+        remains the leader until `work` has ended, so guarded writes still succeed, and `run` still returns the result
+        of `work`. If `work` is not running, or raises LockLost, `run` returns None.
         """
         self._is_stopping = True
         self._client.loop_thread.schedule_release(self._withdraw)
@@ -211,7 +220,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             leadership.end()
         elif self._candidate is not None and not self._candidate.held:
             self._lease_at_stop = leader_task.lease_of(self._candidate._leadership) or self._lease_at_stop
-            self._candidate._wrapped.abandon()  # leaves the election in the background
+            # `abandon` leaves the election in the background.
+            self._candidate._wrapped.abandon()
 
     def _register_candidate(self, candidate: BlockingLeadership) -> None:
         """Record `candidate` just before it campaigns, or raise NotLeading if the task was stopped.
@@ -244,7 +254,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             try:
                 return campaign()
             finally:
-                with contextlib.suppress(Closed):  # by the exit of the process, or for a forked child
+                # The client may be closed because the process is exiting, or because this is a forked child.
+                with contextlib.suppress(Closed):
                     if sigterm.received():
                         client.loop_thread.run(leader_task.leave_before_death(client.async_client, self._lease_at_stop))
                     if self._retention is not None and self._retention.fence:
@@ -253,7 +264,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     def _campaign_until_done(self) -> T | None:
         policy = leader_task.CampaignPolicy(self._name, time.monotonic, self._pause_s)
         while True:
-            results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
+            # This list is empty until `work` has returned. It is a list because the result itself may be None.
+            results: list[T] = []
             candidate = self._election.campaign(leader_task.candidate_value(self._value))
             # This hook runs in the loop thread, just before the campaign starts.
             candidate._before_acquire = partial(self._register_candidate, candidate)
@@ -276,7 +288,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
                 self._was_aborted = self._leadership is not None and self._leadership.has_aborted
                 self._leadership = None
             if results:
-                return results[0]  # a failure to resign is ignored, because the lease will expire anyway
+                # A failure to resign is ignored, because the lease will expire anyway.
+                return results[0]
             if self._is_stopping or self._stopped.wait(policy.next_campaign()):
                 return None
 
@@ -299,16 +312,19 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         error: BaseException | None = None
         try:
             in_loop(recorder.start())
-            leadership.guard()  # raises if leadership was lost meanwhile
+            # `guard` raises if the leadership was lost while the recorder was starting.
+            leadership.guard()
             results.append(self._call_work(leadership))
         except BaseException as raised:
             error = raised
             raise
         finally:
-            # Work that polls `stopped` returns early too.
+            # `work` may also have returned early because it has read the property `stopped`, so that counts as a
+            # notification too.
             was_notified = leadership.was_notified or self._was_stop_seen
             held = leadership.is_really_held
-            if not self._client.loop_thread.is_inherited:  # a child that the work has forked records nothing
+            # If `work` has forked, only the parent process records the end of the leadership.
+            if not self._client.loop_thread.is_inherited:
                 in_loop(
                     leader_task.record_end_of_leadership(
                         recorder, self._name, error, was_notified=was_notified, held=held
@@ -443,10 +459,10 @@ class ScheduledTask(Named, Wrapper):
         self._leader_task.run()
 
     def stop(self) -> None:
-        """Ask running `work` to end, and make `run` return once it has. Callable from any thread.
+        """Ask a running `work` to end. `run` returns once it has ended. Callable from any thread.
 
-        The run counts as interrupted if `work` has seen the request. If `work` never checks, it runs to its end, and
-        the run counts as complete.
+        If `work` has noticed the request, for example through `ScheduledRun.check`, the run counts as interrupted. If
+        `work` never checks, it runs to its end, and the run counts as complete.
         """
         self._leader_task.stop()
 
@@ -460,12 +476,15 @@ class ScheduledTask(Named, Wrapper):
             while True:
                 run = in_loop(shift.next_run(leadership.lost))
                 if self._leader_task._is_stopping and leadership.is_really_held:
-                    return  # `close` gives the run back
+                    # The run was claimed but has not begun. `shift.close` undoes the claim, so that the run is not
+                    # lost.
+                    return
                 in_loop(as_coroutine(partial(shift.begin_run, run, leadership.end)))
                 try:
                     copy_context().run(call_synchronous, self._work, run)
                 except BaseException as error:
-                    if self._client.loop_thread.is_inherited:  # a child that the work has forked records nothing
+                    # If `work` has forked, only the parent process records the end of the run.
+                    if self._client.loop_thread.is_inherited:
                         raise
                     was_notified = leadership.was_notified
                     is_complete = in_loop(

@@ -1,4 +1,4 @@
-"""`WorkerPool` runs a user's functions for a recipe, so that they cannot stall the loop thread of all clients."""
+"""`WorkerPool` runs a user's functions in threads, so that they cannot stall the event loop that all clients share."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ def _call_without_exit(recipe: str, function: Callable[..., T], *args: object) -
     try:
         return call_synchronous(function, *args)
     except (SystemExit, KeyboardInterrupt, StopIteration) as error:
-        # asyncio would let the first two stop the event loop, and a future cannot hold the third.
+        # Wrap these exceptions. SystemExit and KeyboardInterrupt would stop the event loop, and an asyncio future
+        # cannot hold StopIteration.
         raise RuntimeError(f"{function!r} raised {error!r} in a thread of the {recipe}") from error
 
 
@@ -35,9 +36,11 @@ class WorkerPool:
         self._recipe = recipe
         self._slots = asyncio.Semaphore(slots)
         self._failures = FailureLog()
-        # The threads of a dropped pool end only if they do not keep it alive.
+        # The threads hold only a weak reference to the pool. Otherwise an unused pool would never be garbage collected,
+        # and its threads would never end.
         note_pool = partial(setattr, _this_thread, "pool", weakref.ref(self))
-        # There may be more threads than slots, because of `without_slot`.
+        # Allow more threads than slots, because a function that waits in `without_slot` frees its slot but keeps its
+        # thread.
         self._executor = ThreadPoolExecutor(slots**2, f"raftkv-{recipe}", note_pool)
 
     @staticmethod
@@ -59,7 +62,8 @@ class WorkerPool:
         )
         future.add_done_callback(self._release)
         try:
-            # A cancelled function goes on running, so it keeps its slot.
+            # If the caller is cancelled, the function keeps running in its thread. Shield the future, so that the slot
+            # is freed only when the function has ended.
             return await shield(future)
         except asyncio.CancelledError:
             future.add_done_callback(partial(self._log_late_error, function))
@@ -78,7 +82,8 @@ class WorkerPool:
             except Exception as error:  # noqa: BLE001 - the caller gets it
                 future.set_exception(error)
 
-        # At exit, Python starts no more threads, but buffered writes must still be stored.
+        # While the interpreter exits, Python starts no more threads, but a cache must still store its buffered writes.
+        # The thread that is closing the clients then runs the job.
         if LoopThread.run_at_exit(run_job):
             return future
         try:
@@ -87,21 +92,26 @@ class WorkerPool:
             if "interpreter shutdown" not in str(error):
                 future.set_exception(error)
                 return future
-        # The main thread has ended, and executors with it. Other threads and `atexit` functions still use the pool.
+        # Executors accept no jobs once the main thread has ended. Other threads and `atexit` functions may still use
+        # this pool, so start a plain thread.
         try:
             threading.Thread(target=run_job, name=f"raftkv-{self._recipe}").start()
-        except RuntimeError:  # Python 3.12
+        except RuntimeError:
+            # Python 3.12 cannot start a thread after the main thread has ended, so run the job in this thread.
             run_job()
         return future
 
     def _release(self, future: asyncio.Future[Any]) -> None:
         self._slots.release()
         if not future.cancelled():
-            # asyncio would log an error that a departed caller has not retrieved.
+            # Retrieve the exception. If the caller was cancelled, nobody else does, and asyncio would log it.
             future.exception()
 
     async def without_slot(self, waiting: Coroutine[Any, Any, T]) -> T:
-        """Await `waiting` for one of the functions. Its slot is free meanwhile, because `waiting` may need one."""
+        """Await `waiting` on behalf of a function that runs in this pool, and free that function's slot meanwhile.
+
+        `waiting` may itself need a slot, and would otherwise deadlock if all slots are taken.
+        """
         self._slots.release()
         try:
             return await waiting
