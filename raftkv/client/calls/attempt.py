@@ -1,4 +1,4 @@
-"""`Attempt`: the bookkeeping of one request or stream to one node. Whether to retry is up to the caller."""
+"""`Attempt` records the outcome of one request or stream to one node. Its caller decides whether to retry."""
 
 from __future__ import annotations
 
@@ -16,7 +16,11 @@ from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError, 
 
 
 class Attempt:
-    """Tells the view, the breaker, the login, the hooks and the counters how it went. Use it in a `with` block."""
+    """One request or stream to one node. Use it in a `with` block.
+
+    It reports the outcome to the client's view of the cluster, the endpoint's circuit breaker, the login, the event
+    hooks and the statistics.
+    """
 
     __slots__ = ("_channel", "_epoch", "_holds_trial", "_pool", "endpoint", "metadata")
 
@@ -36,30 +40,35 @@ class Attempt:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._holds_trial:  # there was no result, so a half-open breaker may admit another trial
+        # If the attempt has ended without a result, let a half-open circuit breaker admit another trial call.
+        if self._holds_trial:
             self.endpoint.breaker.release_trial(self._epoch)
 
     def answered(self, header: ResponseHeader | None = None) -> None:
-        """Record a response, which may be an error. A stream may have many."""
+        """Record that the node has responded, even with an error. A stream may call this for each response."""
         self._holds_trial = False
         view = self._pool.view
         endpoint = self.endpoint
-        if self._channel is not endpoint.channel:  # the connection was replaced, and may have led to another node
+        # If the endpoint's connection has been replaced, this response may come from a different node than the current
+        # one, so record only its revision.
+        if self._channel is not endpoint.channel:
             view.on_revision(0 if header is None else header.revision)
             return
-        # A busy stream that stops is suspicious sooner.
+        # If the open streams now fall silent, probe the node after half of the usual interval. Silence is more
+        # suspicious on a stream that has just been busy.
         endpoint.probe_at = endpoint.clock() + ADAPTIVE_TIMEOUT_MAX_S / 2
         view.on_response(endpoint, self._epoch)
         if header is not None:
             view.on_header(endpoint, header)
 
     def failed(self, fault: Fault) -> bool:
-        """Record a fault. Return whether the node has rejected the token, and the client will log in again."""
+        """Record a failure. Return True if the node has rejected the auth token and the client can log in again."""
         view = self._pool.view
         endpoint = self.endpoint
         kind = fault.kind
         if fault is STREAM_ENDED or (self._channel is not endpoint.channel and not kind.is_final):
-            return False  # it says nothing about the current connection
+            # This fault says nothing about the health of the endpoint's current connection.
+            return False
         if kind.blames_endpoint:
             self._holds_trial = False
             view.on_no_response(endpoint, self._epoch, timed_out=kind is FaultKind.NO_RESPONSE)
@@ -67,29 +76,39 @@ class Attempt:
         self.answered()
         if kind is FaultKind.LEARNER:
             view.on_learner(endpoint)
-        # A node that is out of service says so through its health, which may have reported its return already.
+        # OUT_OF_SERVICE does not mark the node as shutting down. The node reports that state through its health
+        # service, and may already have reported that it is serving again.
         elif kind is FaultKind.STOPPING and fault.code != "OUT_OF_SERVICE":
             view.on_draining(endpoint)
         elif kind is FaultKind.NO_LEADER:
             view.on_no_leader(endpoint)
         elif kind is FaultKind.LEADER_CHANGED:
             self._pool.monitor.find_leader()
-            if fault.code == "NOT_LEADER":  # only the leader can serve this call, and it may not be connected
+            # Only the leader can serve this call, and the client may not be connected to the leader yet.
+            if fault.code == "NOT_LEADER":
                 self._pool.monitor.dial_all()
         return kind is FaultKind.TOKEN_REJECTED and self._pool.login.request_relogin(self.metadata)
 
     def report(self, method: str, fault: Fault, number: int, delay_s: float | None) -> None:
-        """Announce the failed attempt `number` of a call, which is retried after `delay_s` unless that is None."""
+        """Count a retry, and fire the `attempt_failed` hook for the attempt `number` of a call.
+
+        `delay_s` is the pause before the retry, or None if the call is not retried.
+        """
         if delay_s is not None:
             self._pool.counters.retries += 1
-        if delay_s is None or fault.kind is not FaultKind.TOKEN_REJECTED:  # renewing a token is routine
+        # A retry after a rejected auth token is routine, so it does not fire the hook.
+        if delay_s is None or fault.kind is not FaultKind.TOKEN_REJECTED:
             endpoint = self.endpoint
             event = AttemptFailed(method, endpoint.address, fault.code, fault.text, number, delay_s, endpoint.name)
             self._pool.hooks.fire("attempt_failed", event)
 
 
 def blame_outage(pool: Pool, fault: Fault, *, outcome_known: bool) -> Fault:
-    """Return the fault that ends a call. If an outage is behind it, name that instead of its symptom."""
+    """Return the fault to report for a call that has finally failed with `fault`.
+
+    If no endpoint is connected or the cluster has no quorum, the result describes that outage rather than only its
+    symptom.
+    """
     if fault.kind.is_final:
         return fault
     if not pool.view.any_ready():
@@ -103,7 +122,10 @@ def blame_outage(pool: Pool, fault: Fault, *, outcome_known: bool) -> Fault:
 
 
 def count_failure(pool: Pool, error: RaftkvError, limit_s: float | None) -> None:
-    """Count a call that raises `error`. If it has timed out, make the error show the call's timeout `limit_s`."""
+    """Count a failed call in the client's statistics, and add details to its `error`.
+
+    The details are the member's name and, if the call has timed out, its timeout `limit_s`.
+    """
     pool.counters.failures += 1
     pool.counters.outcomes_unknown += isinstance(error, OutcomeUnknown)
     if isinstance(error, Unavailable | OutcomeUnknown):

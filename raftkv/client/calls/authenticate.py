@@ -16,8 +16,9 @@ from raftkv.client.options import Timeout
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.trailers import ERROR_TRAILER
 
-# etcd finishes hashing a password even if the caller has left, so repeating a slow login only makes it slower. Like
-# any read, a login still leaves a node that ignores probes; see also `ProbeMargin.has_lost_login`.
+# A login has long timeouts. etcd finishes hashing a password even if the caller has given up, so retrying a slow login
+# only makes it slower. Like any read, a login still moves to another node if its node does not respond to health
+# probes. See also `ProbeMargin.has_lost_login`.
 TIMEOUT: Final = Timeout(total=120.0, attempt=60.0)
 # The error codes which mean that authentication is off. Nodes that predate authentication return UNIMPLEMENTED.
 NO_TOKEN_NEEDED: Final = ("AUTH_NOT_ENABLED", "UNIMPLEMENTED")

@@ -18,7 +18,8 @@ from raftkv.client.errors import ConfigError, FutureRevision
 from raftkv.client.methods import RANGE
 from raftkv.client.options import Duration, TimeoutArg, check_seconds
 
-AGE_UNKNOWN_US: Final = 2**64 - 1  # the `age_us` that a node reports if it does not know its staleness
+# The `age_us` that a node reports if it does not know its staleness.
+AGE_UNKNOWN_US: Final = 2**64 - 1
 REVISION_MAX: Final = 2**63 - 1
 
 
@@ -41,14 +42,15 @@ async def read_with_bounded_staleness(
     if serializable is not None:
         if max_staleness is not None or min_revision:
             raise ConfigError("serializable", "leave it out if you give max_staleness or min_revision")
-        # The read has no bounds, and the user's choice overrides the client's "read-your-writes" consistency.
-        # A routing *purpose* is the kind of request, by which the client picks a node.
+        # The read has no staleness bounds, and the explicit `serializable` argument overrides the client's
+        # "read-your-writes" consistency.
         return await context.call(RANGE, request, context.read_purpose(serializable), timeout)
     if type(min_revision) is not int or not 0 <= min_revision <= REVISION_MAX:
         raise ConfigError("min_revision", f"{min_revision!r} is not a whole number from 0 to {REVISION_MAX}")
     if max_staleness is not None:
         max_staleness = check_seconds("max_staleness", max_staleness)
-        # Avoid 0, which means no bound, and `AGE_UNKNOWN_US`, which a node of unknown staleness would satisfy.
+        # Keep the bound above 0, which would mean no bound. Keep it below `AGE_UNKNOWN_US`, or else a node that does
+        # not know its staleness would satisfy it.
         request.max_staleness_us = max(1, int(min(max_staleness * 1e6, AGE_UNKNOWN_US - 1)))
     request.serializable = False
     request.min_revision = min_revision

@@ -12,7 +12,7 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.keys import Namespace
 from raftkv.client.options import Consistency
 
-# Python 3.11 looks up the members of an enum slowly.
+# These enum members are cached because Python 3.11 looks them up slowly.
 _READ: Final = RoutingPurpose.READ
 _STALE_READ: Final = RoutingPurpose.STALE_READ
 
@@ -21,7 +21,8 @@ _STALE_READ: Final = RoutingPurpose.STALE_READ
 class ClientContext(RpcCaller):
     """The settings of one client. Clones made by `with_options` have their own settings but share the `pool`."""
 
-    namespace: Namespace  # adds the client's prefix to each key, and removes it from responses
+    # The namespace adds the client's prefix to each key, and removes the prefix from responses.
+    namespace: Namespace
     consistency: Consistency  # the default for reads
     key_mutexes: WeakValueDictionary[bytes, KeyMutex] = field(default_factory=WeakValueDictionary, compare=False)
 

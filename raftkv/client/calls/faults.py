@@ -58,21 +58,33 @@ class FaultKind(enum.Enum):
     TOO_LARGE = enum.auto()
     FUTURE_REVISION = enum.auto()
     COMPACTED = enum.auto()
-    CONDITION = enum.auto()  # a precondition on a lease, key, lock or session failed
-    NO_SPACE = enum.auto()  # the cluster is out of storage space; the request was not executed
-    ANSWER_LOST = enum.auto()  # the request was executed once, but the server did not keep its result
-    QUOTA_EXCEEDED = enum.auto()  # the quota of a key prefix would be exceeded
-    PERMISSION_DENIED = enum.auto()  # none of the user's roles allows the request
-    LOGIN_FAILED = enum.auto()  # the user or the password is wrong
-    TOKEN_REJECTED = enum.auto()  # the auth token is missing or invalid; only a new login can fix that
+    # A precondition on a lease, key, lock or session failed.
+    CONDITION = enum.auto()
+    # The cluster is out of storage space. The request was not executed.
+    NO_SPACE = enum.auto()
+    # The request was executed once, but the server did not keep its result.
+    ANSWER_LOST = enum.auto()
+    # The quota of a key prefix would be exceeded.
+    QUOTA_EXCEEDED = enum.auto()
+    # None of the user's roles allows the request.
+    PERMISSION_DENIED = enum.auto()
+    # The user name or the password is wrong.
+    LOGIN_FAILED = enum.auto()
+    # The auth token is missing or invalid. Only a new login can fix that.
+    TOKEN_REJECTED = enum.auto()
     NO_LEADER = enum.auto()
     LEADER_CHANGED = enum.auto()
     OVERLOADED = enum.auto()
-    TIMEOUT = enum.auto()  # the node reported a timeout
-    STOPPING = enum.auto()  # the node is shutting down
-    LEARNER = enum.auto()  # the node is a non-voting member, which refuses most requests
-    NO_RESPONSE = enum.auto()  # the attempt timed out without any response
-    UNREACHABLE = enum.auto()  # the connection broke or was never made
+    # The node reported a timeout.
+    TIMEOUT = enum.auto()
+    # The node is shutting down.
+    STOPPING = enum.auto()
+    # The node is a non-voting member, which rejects most requests.
+    LEARNER = enum.auto()
+    # The attempt timed out without any response.
+    NO_RESPONSE = enum.auto()
+    # The connection broke or was never made.
+    UNREACHABLE = enum.auto()
     OTHER = enum.auto()
 
     @property
@@ -82,9 +94,10 @@ class FaultKind(enum.Enum):
 
     @property
     def is_session_result(self) -> bool:
-        """Whether a session stores this refusal as the request's one result, so that it speaks for all attempts.
+        """Whether the cluster caches this rejection in the client's session as the request's only result.
 
-        Any other refusal may come from one node's own checks, although another node has accepted an earlier attempt.
+        Such a rejection proves that no attempt of the request had any effect. Any other rejection may come from one
+        node's own checks, although another node has accepted an earlier attempt.
         """
         return self.name in ("CONDITION", "COMPACTED", "FUTURE_REVISION", "NO_SPACE", "QUOTA_EXCEEDED")
 
@@ -170,9 +183,11 @@ _KIND_BY_ERROR_CODE: Final[dict[str, FaultKind]] = {
     # The node caught up from a snapshot, so it never saw the log entry that shows the request's outcome.
     "OUTCOME_HIDDEN": FaultKind.TIMEOUT,
     "STOPPING": FaultKind.STOPPING,
-    "OUT_OF_SERVICE": FaultKind.STOPPING,  # try another node
+    # OUT_OF_SERVICE is handled like a shutdown, so the client tries another node.
+    "OUT_OF_SERVICE": FaultKind.STOPPING,
     "LEARNER_REFUSED": FaultKind.LEARNER,
-    "TOO_MANY_CONNECTIONS": FaultKind.STOPPING,  # handled like a shutdown: try another node
+    # TOO_MANY_CONNECTIONS is handled like a shutdown, so the client tries another node.
+    "TOO_MANY_CONNECTIONS": FaultKind.STOPPING,
 }
 
 # Maps etcd's message, without its "etcdserver: " prefix, to the `Fault` fields `kind`, `code` and `not_executed`.
@@ -222,7 +237,8 @@ _ETCD_SYNONYMS: Final = {
         "etcdserver: authentication failed, invalid user ID or password"
     ),
 }
-# Go's context errors, which etcd passes on as UNKNOWN when it notices the end of a call before gRPC does.
+# Maps the messages of Go's context errors to gRPC codes. etcd returns these errors with the code UNKNOWN if it notices
+# before gRPC does that a call has timed out or was cancelled.
 _CODE_BY_CONTEXT_ERROR: Final = {
     "context deadline exceeded": "DEADLINE_EXCEEDED",
     "context canceled": "CANCELLED",
@@ -284,8 +300,10 @@ def fault_from_session_error(error: session_pb2.SessionError) -> Fault:
     A session stream is one gRPC stream that carries many requests. A request's failure therefore arrives in a message,
     which this function converts back to trailers.
     """
-    trailers = [(key, value) for key, value in error.more.items()]  # the trailers without a field of their own
-    if error.reason:  # `reason` holds the error code, not the text of REASON_TRAILER
+    # `error.more` holds the trailers that have no field of their own in `SessionError`.
+    trailers = [(key, value) for key, value in error.more.items()]
+    # `error.reason` holds the error code, and not the text of `REASON_TRAILER`.
+    if error.reason:
         trailers += [(ERROR_TRAILER, error.reason), (EXECUTED_TRAILER, error.executed)]
     if error.retry_after_ms:
         trailers.append((RETRY_AFTER_TRAILER, str(error.retry_after_ms)))
@@ -320,7 +338,8 @@ def _kind_of_grpc_code(code: grpc.StatusCode) -> FaultKind:
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return FaultKind.NO_RESPONSE
     if code is grpc.StatusCode.CANCELLED:
-        return FaultKind.STOPPING  # a server that is shutting down cancels new calls
+        # A server that is shutting down cancels new calls.
+        return FaultKind.STOPPING
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
         return FaultKind.OVERLOADED
     return FaultKind.OTHER
@@ -367,7 +386,8 @@ def error_from_fault(fault: Fault, *, endpoint: str | None, attempts: int, time_
     """
     error_class = _ERROR_CLASS_BY_CODE.get(fault.code) or _ERROR_CLASS_BY_KIND.get(fault.kind, Unavailable)
     is_timeout = time_is_up or (error_class is Unavailable and fault.kind in (FaultKind.TIMEOUT, FaultKind.NO_RESPONSE))
-    if is_timeout and error_class is not QuotaExceeded:  # a quota error keeps its class even after a timeout
+    # A call that times out while it waits for a quota still raises `QuotaExceeded`.
+    if is_timeout and error_class is not QuotaExceeded:
         error_class = NoLeaderInTime if fault.kind is FaultKind.NO_LEADER else DeadlineExceeded
     text = fault.text or fault.code
     if fault.code == "USER_NAME_EMPTY":

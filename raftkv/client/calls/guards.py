@@ -1,7 +1,8 @@
-"""Turns the guards of a request into comparisons, which no server can ignore.
+"""Converts the guards of a request to transaction comparisons, which no server can ignore.
 
-etcd and its proxy drop the `guards` field and apply the write. So that field travels only on a session stream, which
-nothing but raftkv serves, and whose requests a proxy cannot take apart.
+A guard makes a write conditional on a lock that must still be held. etcd and its gRPC proxy drop the `guards` field and
+apply the write anyway. So the client sends that field only on a session stream. Only raftkv serves such a stream, and a
+proxy cannot decode and alter the requests in it.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ GUARDED_REQUESTS: Final = (PutRequest, DeleteRangeRequest, TxnRequest)
 
 
 def refuse_nested_guards(request: TxnRequest) -> None:
-    """Raise InvalidRequest, as a node does, if an operation has guards of its own."""
+    """Raise InvalidRequest, as a node would, if an operation inside the transaction has guards of its own."""
     for op in (*request.success, *request.failure):
         if op.request_put.guards or op.request_delete_range.guards or op.request_txn.guards:
             raise InvalidRequest("guards belong to the outermost request", code="GUARD_NESTED")
@@ -27,12 +28,16 @@ def refuse_nested_guards(request: TxnRequest) -> None:
 async def call_with_comparisons(
     request: PutRequest | DeleteRangeRequest | TxnRequest, commit: Callable[[TxnRequest], Awaitable[TxnResponse]]
 ) -> Any:
-    """Send `request` as a transaction that compares its guards. Return the response to `request`, or raise LockLost."""
+    """Send `request` inside a transaction whose comparisons check its guards, and return the response to `request`.
+
+    Raise LockLost if a guard does not hold.
+    """
     inner = TxnRequest()
     if isinstance(request, TxnRequest):
         inner.CopyFrom(request)
         inner.ClearField("guards")
-        if inner.success and inner.success[0].request_range.serializable:  # a lagging node must not check the guards
+        # Make the transaction linearizable, because a lagging node must not check the guards against its stale data.
+        if inner.success and inner.success[0].request_range.serializable:
             inner.success[0].request_range.serializable = False
     elif isinstance(request, PutRequest):
         inner.success.add(request_put=request).request_put.ClearField("guards")
@@ -53,7 +58,8 @@ def wrap_in_guards(request: TxnRequest, guards: Iterable[Guard]) -> TxnRequest:
     """Return a transaction that executes `request` only if all guards hold."""
     guarded = TxnRequest()
     for guard in guards:
-        if guard.token <= 0:  # the comparison with 0 would hold once the lock is gone
+        # A missing key has the create revision 0, so a guard with the token 0 would hold once the lock is gone.
+        if guard.token <= 0:
             raise InvalidRequest(f"guards.token: {guard.token} must be at least 1", code="GUARD_TOKEN")
         guarded.compare.add(key=guard.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=guard.token)
     if request.compare or request.failure:
@@ -64,7 +70,7 @@ def wrap_in_guards(request: TxnRequest, guards: Iterable[Guard]) -> TxnRequest:
 
 
 def unwrap_guarded(request: TxnRequest, response: TxnResponse) -> TxnResponse:
-    """Return the part of a successful `response` to `wrap_in_guards` that answers `request`."""
+    """Extract the response to `request` from the successful `response` to its `wrap_in_guards` transaction."""
     if not (request.compare or request.failure):
         return response
     nested_response = response.responses[0].response_txn

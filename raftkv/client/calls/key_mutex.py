@@ -15,7 +15,7 @@ from raftkv.common import time_limits
 
 
 class KeyMutex:
-    """A mutex whose waiters give up only if the queue does not move, however long the queue is."""
+    """A mutex whose waiters time out only if no holder succeeds for a whole timeout, however long the queue is."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -23,7 +23,11 @@ class KeyMutex:
 
     @contextlib.asynccontextmanager
     async def hold(self, timeout_s: float | None, description: str) -> AsyncIterator[None]:
-        """Hold the mutex in the block. Raise DeadlineExceeded if no earlier holder succeeds for `timeout_s` seconds."""
+        """Hold the mutex during an `async with` block.
+
+        Raise DeadlineExceeded if, during the wait, `timeout_s` seconds pass in which no earlier holder finishes
+        successfully.
+        """
         await self.acquire(timeout_s, description)
         has_succeeded = False
         try:
@@ -33,7 +37,7 @@ class KeyMutex:
             self.release(has_succeeded=has_succeeded)
 
     async def acquire(self, timeout_s: float | None, description: str) -> None:
-        """Wait for the mutex as `hold` does. It is held until any task calls `release`."""
+        """Wait for the mutex, with the same timeout as in `hold`. It stays held until any task calls `release`."""
         try:
             await self._wait_for_lock(timeout_s)
         except TimeoutError:
@@ -41,7 +45,7 @@ class KeyMutex:
             raise DeadlineExceeded(text, code="DEADLINE_EXCEEDED") from None
 
     def release(self, *, has_succeeded: bool) -> None:
-        """Release the mutex. If its holder has succeeded, the timeouts of the waiters start again."""
+        """Release the mutex. If the holder's operation has succeeded, restart the timeouts of all waiters."""
         if has_succeeded:
             self._succeeded_at = asyncio.get_running_loop().time()
         self._lock.release()

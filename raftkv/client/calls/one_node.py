@@ -31,7 +31,8 @@ class NodeCall:
         self.endpoint = endpoint
         self._deadline = deadline  # a `loop.time()` value
         self._retries = Retries(context.pool, context.retry)
-        self._failure_count = 0  # including rejected tokens
+        # The number of failed attempts, including those whose auth token was rejected.
+        self._failure_count = 0
 
     def remaining_s(self) -> float | None:
         """Return the timeout for an attempt that starts now, or None if there is no deadline."""
@@ -41,12 +42,16 @@ class NodeCall:
     async def after_failure(
         self, attempt: Attempt, method: str, error: grpc.aio.AioRpcError, *, may_retry: bool = True
     ) -> None:
-        """Record a failed attempt. Back off and log in if it may be retried, and otherwise raise the call's error."""
+        """Record a failed attempt, and raise the call's error unless the call may be retried.
+
+        Before a retry, back off, and log in if necessary.
+        """
         pool = self._context.pool
         fault = fault_from_rpc_error(error)
         earlier_failures, self._failure_count = self._failure_count, self._failure_count + 1
         will_log_in = attempt.failed(fault)
-        # Before the login, a node takes the client for the user in its certificate, who may have no rights.
+        # A request without an auth token runs as the user in the client's TLS certificate, who may have no permissions.
+        # So if the first attempt had no token, log in and try again.
         if fault.kind is FaultKind.PERMISSION_DENIED and not attempt.metadata and not earlier_failures:
             will_log_in = pool.login.request_relogin(attempt.metadata)
         decision = Decision(Action.RAISE)
@@ -96,8 +101,9 @@ async def prepare_stream(context: ClientContext, endpoint: Endpoint | None, time
         timeout: the timeout for the whole stream. If it is None, the client's default timeout still applies to logging
             in and connecting.
     """
-    started_at = context.pool.ensure_open().time()  # `ensure_open` returns the event loop
-    timeouts = timeout_from(timeout, context.timeout)  # `timeouts.total` limits a call with all its retries
+    # `ensure_open` returns the event loop.
+    started_at = context.pool.ensure_open().time()
+    timeouts = timeout_from(timeout, context.timeout)
     setup_limit_s = context.timeout.total if timeouts.total is None else timeouts.total
     setup_deadline = None if setup_limit_s is None else started_at + setup_limit_s
     async with context.pool.shutdown:
@@ -128,7 +134,8 @@ async def call_endpoint(
     pool.counters.calls += 1
     try:
         async with pool.shutdown:
-            if method.path != STATUS.path:  # a login may need a quorum, and the status must not
+            # A status request skips the login, because it must work without a quorum, and a login may need one.
+            if method.path != STATUS.path:
                 await pool.login.ensure_logged_in(deadline)
             while True:
                 with Attempt(pool, endpoint) as attempt:

@@ -29,7 +29,8 @@ from raftkv.common.backoff import Backoff
 from raftkv.common.pickles import loads_older_pickles
 from raftkv.common.randomness import RANDOM
 
-UNCLASSIFIED_ATTEMPTS_MAX = 3  # for errors of no known kind; enough to try each node of a typical cluster once
+# The maximum number of attempts after errors of no known kind. It is enough to try each node of a typical cluster once.
+UNCLASSIFIED_ATTEMPTS_MAX = 3
 
 
 @loads_older_pickles
@@ -42,8 +43,8 @@ class Retry:
         client.put("color", "green")
     ```
 
-    Watches, waits for locks and lease renewals pause in the same way, but ignore `attempts_max`. A renewal shortens a
-    pause that would endanger its lease.
+    Watches, waits for locks and lease renewals use the same backoff, but ignore `attempts_max`. A lease renewal retries
+    sooner if the full pause would put its lease at risk of expiring.
     """
 
     backoff_initial_s: float = 0.025
@@ -55,7 +56,7 @@ class Retry:
     attempts_max: int | None = None
     """The maximum number of attempts. None retries until the timeout expires."""
     wait_for_quota: bool | None = None
-    """Whether a write that exceeds a quota waits for room before it raises `QuotaExceeded`.
+    """Whether a write that exceeds a quota waits for capacity to become free before it raises `QuotaExceeded`.
 
     None: if the first attempt exceeds the quota, wait as long as the node asks and try once more. The wait slows down
     a caller that retries in a loop. That protects the cluster, because every attempt costs a log entry.
@@ -80,9 +81,12 @@ class Action(enum.Enum):
     """What to do about a failed attempt."""
 
     RETRY = enum.auto()
-    RAISE = enum.auto()  # the request was not executed, and is not retried
-    TIME_IS_UP = enum.auto()  # the request was not executed, and there is no time for another attempt
-    OUTCOME_UNKNOWN = enum.auto()  # the request may have been executed
+    # The request was not executed, and is not retried.
+    RAISE = enum.auto()
+    # The request was not executed, and there is no time for another attempt.
+    TIME_IS_UP = enum.auto()
+    # The request may have been executed.
+    OUTCOME_UNKNOWN = enum.auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,12 +101,16 @@ class Decision:
 class Recovery(enum.Enum):
     """What to do about a call that a node has rejected on the session stream."""
 
-    # The call is sent again after the pause, with the same sequence number.
+    # The call is sent again after the backoff, with the same sequence number.
     RETRY = enum.auto()
-    RETRY_WITH_NEW_SEQUENCE = enum.auto()  # after the pause
-    RETRY_IN_NEW_SESSION = enum.auto()  # at once
-    RETRY_WITH_NEW_TOKEN = enum.auto()  # on the next stream
-    READ_ELSEWHERE = enum.auto()  # as a unary call
+    # The call is sent again after the backoff, with a new sequence number.
+    RETRY_WITH_NEW_SEQUENCE = enum.auto()
+    # The call is sent again at once, in another session.
+    RETRY_IN_NEW_SESSION = enum.auto()
+    # The call is sent again on the next stream, which has a new auth token.
+    RETRY_WITH_NEW_TOKEN = enum.auto()
+    # The read is repeated as a unary call, which can go to another node.
+    READ_ELSEWHERE = enum.auto()
     GIVE_UP = enum.auto()
 
 
@@ -121,7 +129,7 @@ _DEFAULT: Final = Retry()
 
 
 class Retries:
-    """The failed attempts of one call or stream, and the pause that follows each."""
+    """Counts the failed attempts of one call or stream, and computes the pause before each retry."""
 
     __slots__ = ("_backoff_count", "_pool", "_token_rejections", "count", "policy", "tried")
 
@@ -133,7 +141,8 @@ class Retries:
     def reset(self) -> None:
         """Forget the failures, because an attempt has succeeded."""
         self.count = self._backoff_count = self._token_rejections = 0
-        self.tried: tuple[Endpoint, ...] = ()  # since the last backoff
+        # The endpoints that have failed since the last backoff.
+        self.tried: tuple[Endpoint, ...] = ()
 
     @property
     def allows_another(self) -> bool:
@@ -141,7 +150,11 @@ class Retries:
         return self.policy is not None and self.count + 1 != self.policy.attempts_max
 
     def pause_s(self, fault: Fault, endpoint: Endpoint | None) -> float:
-        """Count a failure, and return the pause before the next attempt. Without `endpoint`, there is no failover."""
+        """Count a failure at `endpoint`, and return the pause before the next attempt.
+
+        The pause is 0 if the call can fail over to another endpoint at once. If `endpoint` is None, the call always
+        backs off.
+        """
         self.count += 1
         if endpoint is not None and endpoint not in self.tried:
             self.tried += (endpoint,)
@@ -156,7 +169,11 @@ class Retries:
         return max(pause_s, fault.retry_after_s)
 
     def stream_pause_s(self, fault: Fault, endpoint: Endpoint) -> float:
-        """Like `pause_s`, but a stream that has worked is reopened at once."""
+        """Count a failure of a stream, and return the pause before the stream is reopened.
+
+        This is like `pause_s`, except that the first failure since `reset` causes no pause unless the node has asked
+        for one.
+        """
         if fault.kind is FaultKind.TOKEN_REJECTED:
             return self.decide_login(remaining_s=None).delay_s
         if self.count or fault.retry_after_s:
@@ -168,15 +185,15 @@ class Retries:
     def decide(
         self, fault: Fault, endpoint: Endpoint | None, *, is_mutation: bool, remaining_s: float | None
     ) -> Decision:
-        """Count a failure of a call, and decide what to do about it."""
+        """Count a failed attempt of a call, and decide whether and when to retry the call."""
         pause_s = self.pause_s(fault, endpoint)
         return decide_retry(fault, self.policy, self.count, pause_s, is_mutation=is_mutation, remaining_s=remaining_s)
 
     def decide_login(self, remaining_s: float | None) -> Decision:
         """Decide when to resend a request whose auth token was rejected.
 
-        The policy does not apply, because the node has not processed the request. Even a fresh token can be rejected,
-        because etcd may invalidate tokens on every permission change.
+        The `Retry` settings do not apply, because the node has not processed the request. Even a fresh token can be
+        rejected, because etcd may invalidate tokens on every permission change.
         """
         earlier, self._token_rejections = self._token_rejections, self._token_rejections + 1
         return _after(backoff_s(_DEFAULT, earlier - 1, RANDOM.random()) if earlier else 0.0, remaining_s)
@@ -193,13 +210,15 @@ def may_have_executed(fault: Fault, *, is_mutation: bool, perhaps_done: bool = F
     if not is_mutation:
         return False
     if in_session:
-        # The cluster has refused this attempt, and has forgotten the earlier ones along with the session.
+        # The cluster has rejected this attempt, and has forgotten the results of earlier attempts along with the
+        # session. So only those earlier attempts may have been executed.
         if fault.code == "SESSION_EXPIRED":
             return perhaps_done
-        # The cluster has discarded its record of this sequence number.
+        # The cluster has discarded its record of this sequence number, so it cannot tell whether the write was
+        # executed.
         if fault.code == "STALE_SEQUENCE":
             return True
-        # The cluster caches one result for each sequence number, and this refusal is that result. So no earlier
+        # The cluster caches one result for each sequence number, and this rejection is that result. So no earlier
         # attempt has had any effect.
         if fault.not_executed and fault.kind.is_session_result:
             return False
@@ -209,7 +228,10 @@ def may_have_executed(fault: Fault, *, is_mutation: bool, perhaps_done: bool = F
 def decide_retry(
     fault: Fault, policy: Retry | None, attempts: int, pause_s: float, *, is_mutation: bool, remaining_s: float | None
 ) -> Decision:
-    """Decide whether to retry after `pause_s`. `attempts` includes the failed one, and no `policy` means no retries."""
+    """Decide whether to retry a failed unary call after a pause of `pause_s`.
+
+    `attempts` includes the failed attempt. If `policy` is None, the call is never retried.
+    """
     if may_have_executed(fault, is_mutation=is_mutation):
         return _OUTCOME_UNKNOWN
     if policy is None or is_permanent(fault, policy, attempts):
@@ -241,25 +263,28 @@ def decide_rejection(
         attempts: the number of attempts, including the rejected one.
         pause_s: the pause that would precede a retry. It does not matter if the fault `is_permanent`.
         perhaps_done: whether an earlier attempt may have been executed.
-        will_log_in: whether the node has rejected the token, and the client can get another.
-        is_node_healthy: whether nothing else speaks against the node.
+        will_log_in: whether the node has rejected the auth token, and the client can get a new token.
+        is_node_healthy: whether the client considers the node healthy, apart from this rejection.
     """
-    # The node has not processed the request, so the policy does not apply and nothing new is known.
+    # The node has rejected the auth token without processing the request. So the retry policy does not apply, and
+    # `perhaps_done` is unchanged.
     if will_log_in:
         return RejectionDecision(Recovery.RETRY_WITH_NEW_TOKEN, perhaps_done)
     perhaps_done = may_have_executed(fault, is_mutation=is_mutation, perhaps_done=perhaps_done, in_session=True)
     if fault.code == "SESSION_EXPIRED":
-        # A new session would not recognize a write that was executed in the expired one.
+        # Give up if the write may have been executed in the expired session, because a new session would not recognize
+        # the retry as a duplicate.
         recovery = Recovery.GIVE_UP if perhaps_done else Recovery.RETRY_IN_NEW_SESSION
     elif is_permanent(fault, policy, attempts) or is_last_attempt(policy, attempts):
         recovery = Recovery.GIVE_UP
     elif fault.kind is FaultKind.QUOTA_EXCEEDED and not perhaps_done:
         # A retry just before the deadline could time out, which would turn a rejection into an unknown outcome.
         is_out_of_time = remaining_s is not None and 1.5 * pause_s >= remaining_s
-        # With its old number, a retry would just get the cached rejection.
+        # A retry needs a new sequence number, because with the old one it would just get the cached rejection.
         recovery = Recovery.GIVE_UP if is_out_of_time else Recovery.RETRY_WITH_NEW_SEQUENCE
     elif not is_mutation and fault.code == "OUT_OF_SERVICE" and attempts > 1 and is_node_healthy:
-        # A node that is out of service as a whole soon says so through its health, which moves the stream.
+        # A node that is entirely out of service soon reports that through its health service, which moves the stream.
+        # This node still looks healthy after a retry, so send only this read to another node.
         recovery = Recovery.READ_ELSEWHERE
     else:
         recovery = Recovery.RETRY
@@ -269,7 +294,10 @@ def decide_rejection(
 def retry_delay_s(
     fault: Fault, policy: Retry, attempts: int, jitter: float, *, is_mutation: bool, remaining_s: float
 ) -> float | None:
-    """Return the pause before the next attempt of work that has no endpoints to fail over to, or None to give up."""
+    """Return the pause before the next attempt, or None to give up.
+
+    This is for work that has no endpoints to fail over to, such as the user's code that a recipe retries.
+    """
     pause_s = max(backoff_s(policy, attempts - 1, jitter), fault.retry_after_s)
     decision = decide_retry(fault, policy, attempts, pause_s, is_mutation=is_mutation, remaining_s=remaining_s)
     return decision.delay_s if decision.action is Action.RETRY else None
@@ -280,14 +308,16 @@ def _after(pause_s: float, remaining_s: float | None) -> Decision:
 
 
 def is_permanent(fault: Fault, policy: Retry, attempts: int) -> bool:
-    """Return whether the error must be raised even if the call has time left. `attempts` includes the failed one."""
+    """Return whether the error must be raised even if the call has time left. `attempts` includes
+    the failed attempt.
+    """
     if fault.kind is not FaultKind.QUOTA_EXCEEDED:
-        return fault.kind.is_final  # True if a retry would fail in the same way
+        return fault.kind.is_final
     return attempts > 1 if policy.wait_for_quota is None else not policy.wait_for_quota
 
 
 def is_last_attempt(policy: Retry, attempts: int) -> bool:
-    """Return whether the policy allows no more than `attempts` attempts."""
+    """Return whether the policy forbids another attempt after `attempts` attempts."""
     return policy.attempts_max is not None and attempts >= policy.attempts_max
 
 

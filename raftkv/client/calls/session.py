@@ -32,11 +32,15 @@ STREAM_METHODS: Final[dict[Method[Any, Any], session_pb2.SessionMethod.ValueType
 }
 """The methods that the client can batch on one gRPC stream, each with its code in a `SessionRequest`. All except RANGE
 need a sequence number."""
-WINDOW: Final = 64  # mutations of one session that may be in flight
+# The maximum number of mutations that one session may have in flight.
+WINDOW: Final = 64
 TTL_MS: Final = 10 * 60 * 1000
 """An unused session expires after this time. The next mutation then opens a new session."""
-SESSIONS_MAX: Final = 8  # per client; when this many sessions all have a full window, further mutations wait
-OPEN_TIMEOUT_MS: Final = 5_000  # for a request to open a session
+# The maximum number of sessions of one client. If that many sessions all have a full window of mutations in flight,
+# further mutations wait.
+SESSIONS_MAX: Final = 8
+# The timeout of a request to open a session.
+OPEN_TIMEOUT_MS: Final = 5_000
 
 
 class ServerSession:
@@ -46,10 +50,12 @@ class ServerSession:
 
     def __init__(self, id: int) -> None:
         self.id: Final = id
-        self.next_seq = 1  # the number that the next mutation gets
+        # The sequence number that the next mutation gets.
+        self.next_seq = 1
         self.first_incomplete = 1
         """The cluster may discard the cached responses for all lower sequence numbers."""
-        self.expired = False  # the cluster no longer knows this session
+        # True once the cluster no longer knows this session.
+        self.expired = False
         self._in_flight_seqs: set[int] = set()
 
     @property

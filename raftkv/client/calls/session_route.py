@@ -1,7 +1,8 @@
-"""`SessionRoute`: decides on which connection a session stream runs, and when it moves.
+"""`SessionRoute` chooses the connection for a session stream, and decides when the stream moves to another one.
 
-The stream shares its endpoint's connection, so a change of leader needs no dial. Only if large messages travel there
-does it take a second connection, the *bypass*: a put must not wait behind a list, nor a renewal behind a large put.
+The stream normally shares its endpoint's connection with other calls, so it can follow a new leader without connecting
+first. It takes a secondary connection to the same node, the *bypass*, only if the shared connection carries large
+messages. A put must not wait behind a large range response, and a lease renewal must not wait behind a large put.
 """
 
 from __future__ import annotations
@@ -17,7 +18,11 @@ from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S, SETTLED_S
 
 
 class SessionRoute:
-    """The route of one pipeline. `endpoint` is `home` or its bypass."""
+    """Chooses the connection for the streams of one pipeline.
+
+    `home` is the endpoint of the chosen node. `endpoint` is the connection in use, which is either `home` or the
+    secondary connection to the same node (`home.bypass`).
+    """
 
     home: Endpoint
     endpoint: Endpoint | None = None
@@ -25,15 +30,18 @@ class SessionRoute:
     def __init__(self, pool: Pool, purpose: RoutingPurpose) -> None:
         self._pool: Final = pool
         self._purpose: Final = purpose
-        self._accepts_leader: Final = purpose is RoutingPurpose.SESSION  # with any `routing`
-        # New streams avoid an ejected node until the given time.
+        # The `SESSION` pipeline may always stay on a healthy leader, whatever the client's `routing` setting is.
+        self._accepts_leader: Final = purpose is RoutingPurpose.SESSION
+        # The nodes that new streams should avoid, each with the time until which it is avoided.
         self._ejected: dict[Endpoint, float] = {}
 
     async def choose(self, tried: Collection[Endpoint], *, sends_bulk: bool) -> Endpoint:
-        """Return the connection for a new stream."""
+        """Choose a node for a new stream, and return the connection to use. Avoid the nodes in `tried` if possible."""
         pool = self._pool
         if self.endpoint is not None and (self.endpoint.suspect or self.home.ignores_probe) and self.home.is_ready():
-            # The path may lose only large packets, which no probe would show. A single hiccup is forgiven.
+            # The previous stream's node is still connected, but has failed to respond. The network may be dropping only
+            # large packets, which no health probe would reveal. So avoid that node for a while, unless this is an
+            # isolated failure of its shared connection.
             now = self.home.clock()
             is_likely = self.endpoint is not self.home or now < self._ejected.get(self.home, -math.inf) + SETTLED_S
             self._ejected[self.home] = now + SETTLED_S * is_likely
@@ -49,11 +57,15 @@ class SessionRoute:
 
     @property
     def is_shared(self) -> bool:
-        """Whether the stream shares a connection that could have a bypass."""
+        """Whether the stream runs on its node's shared connection, and a secondary connection could be opened now."""
         return self.endpoint is self.home and self.home.may_open_bypass()
 
     def has_better(self) -> bool:
-        """Return whether the stream should move. If it is crowded out, prepare the bypass."""
+        """Return whether the stream should move to a better connection.
+
+        If the stream's shared connection carries large messages or has no free HTTP/2 stream, also start to open a
+        secondary connection.
+        """
         view = self._pool.view
         home = self.home
         if self.endpoint is home:
@@ -62,7 +74,9 @@ class SessionRoute:
             if home.serving_bypass():
                 return True
         if self._accepts_leader and home.member_id == view.leader_id and not any(home.unhealthy_flags()):
-            return False  # a shortcut, because this runs before each message
+            # The stream is on a healthy leader. Skip the slower checks below, because this method runs before each
+            # message.
+            return False
         return view.has_better_node(home) or (
             view.should_move(self._purpose, home) and not self._is_ejected(view.leader())
         )

@@ -1,4 +1,7 @@
-"""One call to a cluster, for a process that makes no other. It needs much less of the SDK than `AsyncClient` does."""
+"""Makes a single call to a cluster, for a process that makes no other calls.
+
+This module imports much less of the SDK than `AsyncClient` does.
+"""
 
 from __future__ import annotations
 

@@ -69,7 +69,8 @@ class CallTracer:
             span.set_status(api.StatusCode.ERROR)
             raise
         else:
-            if steps := response.header.steps:  # etcd and older nodes report none
+            # etcd and older raftkv nodes report no steps.
+            if steps := response.header.steps:
                 arrived_ns = start_ns + 1000 * estimate_request_delay_us(steps, (time.time_ns() - start_ns) // 1000)
                 server_span = self._add_span(span, steps[0], arrived_ns)
                 for step in steps[1:]:

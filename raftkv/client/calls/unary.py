@@ -66,7 +66,8 @@ async def invoke(
     try:
         while True:
             if pool.login.is_required and not is_login:
-                await pool.pick(purpose, deadline=deadline, connect_s=timeout.connect)  # a login would wait longer
+                # Wait for a connection first, because the wait for the login does not observe `timeout.connect`.
+                await pool.pick(purpose, deadline=deadline, connect_s=timeout.connect)
                 await pool.login.ensure_logged_in(deadline)
             while is_mutation and view.must_hold_writes():
                 if not await pool.wait_for_change(deadline):
@@ -79,15 +80,19 @@ async def invoke(
             )
             timeout_s = None if deadline is None else max(0.001, deadline - loop.time())
             metadata: tuple[tuple[str, str], ...] = trace_metadata
-            if not is_mutation:  # ending the attempt of a write early would leave its outcome unknown
+            # Only a read gets a timeout for each attempt. Ending a write's attempt early would leave its outcome
+            # unknown.
+            if not is_mutation:
                 timeout_s = _read_timeout_s(pool, endpoint, timeout, timeout_s, retries)
             elif view.is_etcd and purpose is RoutingPurpose.WRITE:
                 metadata += REQUIRE_LEADER
                 if isinstance(timeout, RepeatableTimeout) and timeout.attempt is not None:
                     timeout_s = min(timeout.attempt + 2 * endpoint.round_trip_s, timeout_s or float("inf"))
-            with Attempt(pool, endpoint, () if is_login else None) as attempt:  # etcd would refuse an expired token
+            # A login is sent without an auth token, because etcd would reject the login if the token has expired.
+            with Attempt(pool, endpoint, () if is_login else None) as attempt:
                 call = endpoint.unary(method)(request, timeout=timeout_s, metadata=attempt.metadata + metadata)
-                # A read leaves a dead connection. In grpc.aio, however, a long response looks like silence.
+                # Register the read, so that it is cancelled and retried if the connection seems dead. With grpc.aio, do
+                # so only for a login, because a long response that is still arriving looks like a silent connection.
                 if not is_mutation and (endpoint.uses_builtin_rpc or is_login) and retries.allows_another:
                     (endpoint.open_streams if may_move else endpoint.pinned_reads)[call] = True
                     if not may_move and timeout.attempt is not None:
@@ -102,7 +107,9 @@ async def invoke(
                     is_moved = endpoint.has_cancelled(call)
                     if cancellation_count() > cancellations or not (pool.closed or is_moved):
                         raise
-                    # It may be this very read that keeps each node from answering. A login must pass any minority.
+                    # From now on, the read stays with a node that is merely silent, because this very read may be what
+                    # keeps each node from responding. A login keeps moving until it has passed any minority of failed
+                    # nodes.
                     may_move = is_login and retries.count < len(view.nodes) // 2
                     delay_s = _retry_delay_s(pool, attempt, method, None, is_mutation, deadline, retries)
                 else:
@@ -119,7 +126,8 @@ async def invoke(
                 pool.ensure_open()
     except RaftkvError as error:
         count_failure(pool, error, timeout.total)
-        error.attempts = error.attempts or retries.count  # an error from a wait between attempts has no count yet
+        # An error that was raised during a wait between attempts has no count of attempts yet.
+        error.attempts = error.attempts or retries.count
         raise
 
 
@@ -128,7 +136,8 @@ def _read_timeout_s(
 ) -> float | None:
     if timeout.attempt is None:
         return remaining_s
-    # A client's first read starts as soon as one node has connected, when the others are about to.
+    # A client's first read starts as soon as one node has connected. So for a first attempt, the endpoints that are
+    # still connecting also count as targets for a failover.
     can_fail_over = pool.view.any_ready((*retries.tried, endpoint)) or (
         not retries.count
         and any(
@@ -137,7 +146,8 @@ def _read_timeout_s(
         )
     )
     attempt_s = timeout.attempt + endpoint.round_trip_s
-    if endpoint.lateness.timeout.seconds > ADAPTIVE_TIMEOUT_MIN_S:  # a node that is steadily slow is not frozen
+    # A node that is steadily slow is not frozen, so allow it at least the timeout learned from its recent responses.
+    if endpoint.lateness.timeout.seconds > ADAPTIVE_TIMEOUT_MIN_S:
         attempt_s = max(attempt_s, endpoint.lateness.timeout.seconds)
     return attempt_timeout_s(retries.count, attempt_s=attempt_s, remaining_s=remaining_s, can_fail_over=can_fail_over)
 
@@ -151,18 +161,22 @@ def _retry_delay_s(
     deadline: float | None,
     retries: Retries,
 ) -> float:
-    """Record a failed attempt. Return the delay before the next one, or raise the call's error."""
+    """Record a failed attempt. Return the delay before the next attempt, or raise the call's error."""
     endpoint = attempt.endpoint
     address = attempt.endpoint.address
     if pool.closed:
         perhaps_done = may_have_executed(NO_ANSWER, is_mutation=is_mutation)
         raise closed_in_flight_error(perhaps_done=perhaps_done, endpoint=address, attempts=retries.count + 1) from None
     fault = STREAM_ENDED if error is None else fault_from_rpc_error(error)
-    if endpoint.lateness.is_late or not fault.kind.blames_endpoint:  # after a short timeout, a probe is still due
+    # If the attempt got no response but ended before it counted as late, leave `lateness` waiting, so that the node is
+    # still probed.
+    if endpoint.lateness.is_late or not fault.kind.blames_endpoint:
         endpoint.lateness.answered(awaits_more=endpoint.unary_calls_in_flight > 1, in_vain=endpoint.suspect)
     remaining_s = None if deadline is None else deadline - asyncio.get_running_loop().time()
     will_log_in = attempt.failed(fault)
-    if method.path == AUTHENTICATE.path:  # the calls that wait for this login report the delay if they time out
+    # Remember the delay that an overloaded node has asked for. The calls that wait for this login report it if they
+    # time out.
+    if method.path == AUTHENTICATE.path:
         pool.login.retry_after_s = fault.retry_after_s if fault.kind is FaultKind.OVERLOADED else 0.0
     if will_log_in and fault.not_executed and method.path != AUTHENTICATE.path:
         decision = retries.decide_login(remaining_s)
