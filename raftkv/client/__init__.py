@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 logging.getLogger("raftkv").addHandler(_LastResort())
 
-if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+# Hide `__getattr__` from type checkers, which would otherwise accept every misspelt name.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
         if name == "__all__" or (name.isidentifier() and not name.startswith("_")):

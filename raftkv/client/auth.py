@@ -12,10 +12,10 @@ from raftkv._pb import auth_pb2
 from raftkv.client import methods
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.credentials import check_nonempty_text
-from raftkv.client.connections.routing import RoutingPurpose  # the kind of a call, which decides where it is sent
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError
-from raftkv.client.keys import Text  # str or bytes
-from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client.keys import Text
+from raftkv.client.options import DEFAULT, TimeoutArg
 
 Access: TypeAlias = Literal["read", "write", "readwrite"]
 
@@ -46,7 +46,7 @@ class User:
 
 @dataclass(frozen=True, slots=True)
 class Permission:
-    """A role's access to the keys in `[key, end)`. Both bounds include the namespace, if there is one."""
+    """A role's access to the keys in `[key, end)`. Both bounds include the client's namespace prefix, if any."""
 
     access: Access
     key: bytes
@@ -88,7 +88,7 @@ class Auth:
     __slots__ = ("_context",)
 
     def __init__(self, context: ClientContext) -> None:
-        self._context = context  # the client's settings and connection pool
+        self._context = context
 
     async def enable(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Enable authentication.

@@ -46,7 +46,7 @@ def call_and_log_errors(callback: Callable[[], None]) -> None:
 
 
 def call_logged(text: str, subject: object, callback: Callable[..., object], *arguments: object) -> None:
-    """Call `callback` with `arguments`. If it raises, log `text % subject`."""
+    """Call `callback` with `arguments`. If it raises, log the exception with the message `text % subject`."""
     try:
         if inspect.iscoroutine(result := callback(*arguments)):
             result.close()

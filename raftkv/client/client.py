@@ -48,7 +48,7 @@ from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import ConfigError
 from raftkv.client.history import HistoryCalls
-from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
+from raftkv.client.keys import Namespace, Text, to_bytes
 from raftkv.client.kv import KV
 from raftkv.client.maintenance import Maintenance
 from raftkv.client.methods import Method, RequestT, ResponseT
@@ -77,8 +77,9 @@ DEFAULT_TIMEOUT: Final = Timeout()
 DEFAULT_RETRY: Final = Retry()
 DEFAULT_BREAKER: Final = BreakerConfig()
 
-# The event loop's thread would import these on first use. A child that is forked during such an import inherits half a
-# module and a lock that nobody releases, so the constructor imports them.
+# The constructor imports these modules, which the event loop's thread would otherwise import on first use. A child
+# process that is forked during such an import inherits a half-initialized module, and an import lock that nobody
+# releases.
 _LAZY_MODULES: Final = ("encodings.idna", "raftkv.common.stored_cluster", "tempfile")
 
 _T = TypeVar("_T")
@@ -135,7 +136,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         timeout: seconds for a call with all its retries, or a `Timeout`; None waits forever.
         retry: how long to wait between attempts; None makes only one attempt.
         namespace: a prefix that is added to all keys and removed again from responses.
-        consistency: for reads: "linearizable" (the default); "serializable" (fast, perhaps stale); or
+        consistency: how fresh reads must be: "linearizable" (the default); "serializable" (fast, perhaps stale); or
             "read-your-writes" (fast, and never older than what this client has written or read).
         routing: "leader" sends all requests to the leader, and "any" sends each request to any member. "auto", the
             default, sends linearizable reads and exactly-once writes to the leader, and the rest to a follower. With
@@ -143,25 +144,27 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         breaker: the settings for each endpoint's circuit breaker.
         event_hooks: callbacks by event: `attempt_failed` (one attempt of a call failed), `breaker` (a circuit breaker
             changed its state), `leader` (a new leader became known), `connection` (the client's `state` changed).
-        transport: "grpcio" sends all calls through grpc.aio. It is slower, does not reload TLS files, and can keep a
-            closed client's connections open until the next garbage collection. "auto", the default, uses the SDK's own
-            gRPC, unless `channel_options` or `interceptors` are given.
-        channel_options: options of grpc.aio's channels; they override the SDK's. A timeout in a service config fails
-            calls at once; use `timeout`.
-        interceptors: interceptors of grpc.aio, for instance for tracing. On raftkv, writes and single-key reads share
-            a stream, so unary interceptors do not see them.
+        transport: the gRPC implementation. "auto", the default, uses the SDK's own, unless `channel_options` or
+            `interceptors` are given. "grpcio" sends all calls through grpc.aio, which is slower, does not reload TLS
+            files, and can keep a closed client's connections open until the next garbage collection.
+        channel_options: options for grpc.aio's channels, which override the SDK's options. Use `timeout` rather than a
+            timeout in a gRPC service config, which makes calls fail at once.
+        interceptors: interceptors of grpc.aio, for instance for tracing. On raftkv, writes and single-key reads share a
+            stream, so unary interceptors do not see them.
         keepalive_s: at this interval, the client pings each connection that was silent for the whole interval. It
             replaces the connection unless the ping is answered within 5 s, so an idle client drops a frozen node after
-            up to two intervals plus 5 s. At least 5, and no less than the nodes' `--grpc-keepalive-min-time`.
+            up to two intervals plus 5 s. The value must be at least 5, and no less than the nodes'
+            `--grpc-keepalive-min-time`.
         lost_after_s: after this many seconds without any connection, the client's state is LOST.
         tls: which servers to trust, and the certificate to present; None uses no encryption.
         user, password: the client logs in automatically, and logs in again whenever its token is rejected. It is safe
             to pass credentials while authentication is off.
         trace_ratio: None disables OpenTelemetry tracing, and a number from 0 to 1 enables it. A call outside any trace
             is traced with this probability. A call inside a sampled trace is always traced.
-        discover: "replacements" moves on to all current members once the member behind an endpoint was removed. "all"
-            uses all members from the start. "none" never contacts an address that is not in `endpoints`. If an etcd
-            requires a login, a member at a new address is followed only over TLS.
+        discover: which members the client uses besides `endpoints`. With "replacements", it uses all current members
+            once the member behind one of its endpoints has been removed from the cluster. With "all", it uses all
+            members from the start. With "none", it never contacts an address that is not in `endpoints`. If an etcd
+            cluster requires a login, the client uses a newly discovered address only over TLS.
 
     Raises:
         ConfigError: an argument is wrong; the error names it. Nothing was sent.
@@ -189,7 +192,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         keepalive_s: float = 10.0,
         transport: Transport = "auto",
     ) -> None:
-        grpc_library.load()  # now, or it would delay the first retry after a failure
+        # Import grpcio now, because a later import would delay the first retry after a failure.
+        grpc_library.load()
         for module in _LAZY_MODULES:
             import_module(module)
         url: dict[str, Any] = {}
@@ -207,13 +211,16 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         retry = _or_default("retry", retry, DEFAULT_RETRY) if retry else None
         breaker = _or_default("breaker", breaker, DEFAULT_BREAKER)
         credentials = credentials_from(user, password)
-        if endpoints is None:  # never send the environment's credentials to explicitly given endpoints
+        # Never send the environment's credentials to explicitly given endpoints.
+        if endpoints is None:
             tls = tls or tls_from_environment()
             if credentials is None and all(env_credentials := user_and_password_from_environment()):
                 credentials = credentials_from(*env_credentials)
         self._credentials = credentials
-        self._root: AsyncClient | None = None  # a clone (see `with_options`) stores its original here
-        self._close_delays: dict[asyncio.Task[Any], float] = {}  # task -> its timeout; see `delay_close`
+        # The original client, if this client is a clone that `with_options` has made.
+        self._root: AsyncClient | None = None
+        # The tasks for which `close` waits, each with its timeout in seconds. See `delay_close`.
+        self._close_delays: dict[asyncio.Task[Any], float] = {}
         self._before_close: dict[Callable[[], Awaitable[object]], None] = {}  # an ordered set
         settings = PoolSettings(
             routing=routing,
@@ -257,7 +264,9 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
 
     @classmethod
     def from_url(cls, url: str, **settings: Any) -> Self:
-        """Make a client from `raftkv://h1:2379,h2:2379/shop/?timeout=2&routing=leader&consistency=serializable`.
+        """Create a client from a URL.
+
+        An example is `raftkv://h1:2379,h2:2379/shop/?timeout=2&routing=leader&consistency=serializable`.
 
         Args:
             url: must name at least one host. A percent-encoded `user:password@` may precede the hosts. The path is the
@@ -277,7 +286,9 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         namespace: Text | None = None,
         consistency: Consistency | None = None,
     ) -> Self:
-        """Return a clone with different settings. The clone shares the connections, and closing it does nothing.
+        """Return a clone of this client with different settings.
+
+        The clone shares this client's connections, and closing the clone does nothing.
 
         Args:
             timeout, retry, consistency: see the constructor. Omitted settings are inherited from this client.
@@ -323,7 +334,9 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         for name in ("event_hooks", "interceptors"):
             if settings[name]:
                 raise TypeError(f"a client with {name} cannot be pickled; create a client in the process that uses it")
-        for name in ("keepalive_s", "transport"):  # 0.7.0 lacks these, and can load a client that does not use them
+        # raftkv 0.7.0 lacks these two arguments. Omit them if they have their default values, so that 0.7.0 can still
+        # unpickle the client.
+        for name in ("keepalive_s", "transport"):
             if settings[name] == getattr(PoolSettings(), name):
                 del settings[name]
         return settings
@@ -376,14 +389,15 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
 
     @property
     def default_timeout(self) -> Timeout:
-        """The timeouts of a call that has none of its own."""
+        """The timeouts that apply to a call without a `timeout` argument."""
         return self._context.timeout
 
     def stats(self) -> ClientStats:
         """Return statistics, such as the number of calls since the client was created. Clones share them."""
         return self._context.pool.stats()
 
-    @cancel_on_caller_deadline  # the time limit of a surrounding `deadline(...)` block also applies
+    # The decorator also applies the time limit of a surrounding `deadline(...)` block.
+    @cancel_on_caller_deadline
     async def connect(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Connect and log in now instead of with the first call.
 
@@ -403,8 +417,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
     ) -> ResponseT:
         """Call an RPC of `raftkv.client.methods` with protobuf messages, with the same retries as any other call.
 
-        Meant for requests that methods such as `get` and `put` do not cover. Keys are sent as they are, without the
-        client's namespace.
+        Use this for requests that methods such as `get` and `put` do not cover. Keys are sent as they are, without the
+        client's namespace prefix.
 
         Args:
             method: the RPC.
@@ -427,7 +441,7 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         Args:
             timeout: seconds for the whole stream; the default is no limit.
         """
-        call = await prepare_stream(self._context, endpoint=None, timeout=timeout)  # uses any connected endpoint
+        call = await prepare_stream(self._context, endpoint=None, timeout=timeout)
         async with aclosing(call.responses(method, request)) as responses:
             async for response in responses:
                 yield response
@@ -454,7 +468,11 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
             await self._context.pool.close(grace_s)
 
     def before_close(self, callback: Callable[[], Awaitable[object]]) -> Callable[[], object]:
-        """Make `close` await `callback()` first, while calls still work. Return a function that removes it."""
+        """Register a callback that `close` awaits first, while the client can still make calls.
+
+        Returns:
+            A function that removes the callback.
+        """
         callbacks = self.root._before_close
         callbacks[callback] = None
         return lambda: callbacks.pop(callback, None)
@@ -465,7 +483,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
             try:
                 await callback()
             except Exception:
-                await self._run_before_close()  # another callback may have writes to flush
+                # Run the remaining callbacks before raising, because they may have writes to flush.
+                await self._run_before_close()
                 raise
 
     def delay_close(self, task: asyncio.Task[Any], timeout: Duration) -> None:
@@ -496,7 +515,7 @@ def is_closing(client: AsyncClient) -> bool:
 
 
 def is_shutting_down(client: AsyncClient) -> bool:
-    """Return whether the program has recently cancelled all tasks, including those of `client`."""
+    """Return whether the program has recently cancelled all asyncio tasks, including those of `client`."""
     return client._context.pool.shutdown.is_under_way()
 
 
@@ -520,7 +539,11 @@ def settings_from_url(url: str) -> dict[str, Any]:
 
 
 def _or_default(field: str, value: _T, default: _T) -> _T:
-    """Return `value`, or warn if it is not of the class of `default`. Only a failed attempt would reveal that."""
+    """Return the setting `value`. If it is a plain value such as a number or a dict, warn and return `default` instead.
+
+    The setting should be an instance of the class of `default`. Without this check, the mistake would go unnoticed
+    until an attempt fails.
+    """
     if not isinstance(value, int | float | str | dict | type | None):
         return value
     text = f"raftkv: {field}={value!r} is ignored, because it is not a `raftkv.{type(default).__name__}(...)`"

@@ -14,10 +14,12 @@ from raftkv.host_process import real_time
 
 # The clock id for `time.clock_gettime`. It is None on Windows, where `time.monotonic` continues during a suspend.
 CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-RATE_ERROR: Final = 0.01  # the server's clock may run faster than the client's by this fraction
-# For safety, the client gives up on a lease before it expires. The margin is the larger of these two:
+# The server's clock may run faster than the client's by this fraction.
+RATE_ERROR: Final = 0.01
+# For safety, the client treats a lease as lost some time before the lease expires. That margin is the larger of
+# `MARGIN_MIN_S` and `MARGIN_FRACTION` times the lease's TTL.
 MARGIN_MIN_S: Final = 0.2
-MARGIN_FRACTION: Final = 0.05  # a fraction of the lease's TTL
+MARGIN_FRACTION: Final = 0.05
 
 
 def now() -> float:

@@ -21,7 +21,7 @@ from raftkv.client.methods import (
     MOVE_LEADER,
     STATUS,
 )
-from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client.options import DEFAULT, TimeoutArg
 from raftkv.client.results import EndpointStatus, Member, Status
 
 
@@ -39,7 +39,7 @@ class Cluster:
     __slots__ = ("_context",)
 
     def __init__(self, context: ClientContext) -> None:
-        self._context = context  # the client's settings and connection pool
+        self._context = context
 
     async def members(
         self, *, linearizable: bool = True, endpoint: str | None = None, timeout: TimeoutArg = DEFAULT
@@ -168,7 +168,7 @@ class Cluster:
             db_size_in_use=response.dbSizeInUse,
             is_learner=response.isLearner,
             errors=tuple(response.errors),
-            exposure=response.exposure,  # a warning if the node is on the network without TLS or authentication
+            exposure=response.exposure,
         )
         return EndpointStatus(endpoint.address, status)
 
@@ -193,12 +193,14 @@ class Cluster:
         except ValueError as error:
             raise InvalidRequest(f"target: {error}", code="INVALID_ARGUMENT") from None
         await self._context.call(MOVE_LEADER, request, RoutingPurpose.LEADER, timeout)
-        self._context.pool.monitor.find_leader()  # refreshes the client's cached leader in the background
+        # Refresh the client's cached leader in the background.
+        self._context.pool.monitor.find_leader()
 
     async def _id_of(self, member: int | str, timeout: TimeoutArg) -> int:
         if isinstance(member, str):
             return await self._id_of_name(member, timeout)
-        member = getattr(member, "id", member)  # a `Member`
+        # Accept a `Member` object in place of its id.
+        member = getattr(member, "id", member)
         if not 0 <= member < 1 << 64:
             raise InvalidRequest(f"{member} is not a valid 64-bit member id", code="INVALID_ARGUMENT")
         return member
@@ -220,8 +222,8 @@ def _members_from_pb(members: Iterable[cluster_pb2.Member]) -> tuple[Member, ...
             tuple(member.peerURLs),
             tuple(member.clientURLs),
             member.isLearner,
-            member.standing,  # why the member's votes are not counted; empty if they are counted
-            member.joining,  # whether this is a learner that is promoted automatically once it has caught up
+            member.standing,
+            member.joining,
         )
         for member in members
     )
@@ -234,7 +236,8 @@ def _urls(peer: str | Sequence[str]) -> list[str]:
 
 def version_text(status: maintenance_pb2.StatusResponse) -> str:
     """Return the version that a node runs, for a person to read."""
-    if not status.raftkv_version:  # etcd, or raftkv before 0.3.0
+    # Neither etcd nor raftkv before 0.3.0 reports `raftkv_version`.
+    if not status.raftkv_version:
         return f"etcd API {status.version}"
-    # Three releases call themselves 0.1.0, but only the last of them has this field.
+    # Three releases call themselves 0.1.0, but only the last of them, which is 0.3.0, reports `raftkv_version`.
     return "raftkv 0.3.0" if status.raftkv_version == "0.1.0" else f"raftkv {status.raftkv_version}"

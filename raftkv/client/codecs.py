@@ -1,4 +1,4 @@
-"""Codecs turn values into bytes and back. `Json` does so for typed values."""
+"""Codecs convert values to bytes and back. This module provides `Json`, which can check values against a type."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Decoder(Protocol[T_co]):
-    """Anything with `loads`, such as `Json(Order)` or the module `json`."""
+    """Any object with a `loads` method, such as `Json(Order)` or the module `json`."""
 
     def loads(self, data: bytes, /) -> T_co:
         """Decode a stored value."""
@@ -41,8 +41,9 @@ class Json(Generic[T]):
     Args:
         type: what `loads` returns, for example `Order` or `list[Order]`. Without it, `loads` returns plain JSON values.
 
-    With a `type`, `dumps` also reads back what it writes. So the type's validators run on a write, and a difference,
-    such as a subclass in a field of its base class, gives a warning too.
+    If you give a `type`, `dumps` also decodes what it has encoded, so the type's validators run on each write. `dumps`
+    then warns if the decoded value differs from the original. That happens, for example, if a field holds an instance
+    of a subclass of its declared class.
     """
 
     @overload
@@ -51,19 +52,24 @@ class Json(Generic[T]):
     def __init__(self: Json[Any], type: Any = ...) -> None: ...
     def __init__(self, type: Any = Any) -> None:
         self._type = type
-        import_module("msgspec")  # now, because a fork could interrupt the import in a blocking client's thread
+        # Import msgspec now. Otherwise a blocking client's thread would import it, and a fork could interrupt that
+        # import.
+        import_module("msgspec")
 
     def dumps(self, value: T, /) -> bytes:
         """Encode a value.
 
         Raises:
             TypeError: JSON cannot hold a value of this type.
-            ValueError: the value has a pydantic secret that would become asterisks, or infinity in a typed field.
+            ValueError: the value contains a pydantic secret, which would be stored as asterisks, or it has infinity in
+                a field that is declared as a float.
         """
-        models: list[object] = []  # only they can hold a secret
+        # Collect the pydantic models in the value, because only a model can hold a secret.
+        models: list[object] = []
         data = _encode(value, models.append)
         found: list[Loss] = []
-        # Most values need no walk. Of several keys that are the same in JSON, a reader keeps one.
+        # Search the value for lost data only if it may have a secret, a float that was stored as null, or dict keys
+        # that are equal in JSON. A reader keeps only one of several equal keys, so such data shrinks when it is read.
         if models or b"null" in data or _shrinks_when_read(data):
             found += losses(value, self._type, _encode)
         if refused := next((loss for loss in found if loss.is_refused), None):
@@ -78,7 +84,11 @@ class Json(Generic[T]):
         return data
 
     def loads(self, data: bytes, /) -> T:
-        """Decode a value. Raise ValueError, which names the field, if it is not JSON or does not fit the type."""
+        """Decode a stored value.
+
+        Raises:
+            ValueError: the data is not JSON, or does not fit the type. The message names the field that does not fit.
+        """
         import msgspec
 
         try:
@@ -92,14 +102,15 @@ class Json(Generic[T]):
 
 
 def to_plain(value: object) -> Any:
-    """Convert a value that `Json` can store to lists, dicts and scalars. The order of a set does not matter."""
+    """Convert a value that `Json` can store to lists, dicts and scalars. Sets are sorted, so their order is stable."""
     import msgspec
 
     return msgspec.to_builtins(value, enc_hook=_from_model, order="deterministic")
 
 
 def _encode(value: object, on_model: Callable[[object], None] = lambda _: None) -> bytes:
-    import msgspec  # imported on first use, to keep the start of commands fast
+    # msgspec is imported on first use, so that commands start quickly.
+    import msgspec
 
     def from_model(model: object) -> Any:
         on_model(model)
@@ -113,12 +124,14 @@ def _shrinks_when_read(data: bytes) -> bool:
 
     try:
         return len(msgspec.json.encode(msgspec.json.decode(data))) < len(data)
-    except msgspec.DecodeError:  # a number that is too large
+    except msgspec.DecodeError:
+        # The data contains a number that is too large to decode.
         return False
 
 
 def _from_model(value: Any) -> Any:
-    if isinstance(value, UngrantedId):  # msgspec encodes no subclass of int
+    # msgspec cannot encode a subclass of int, such as `UngrantedId`.
+    if isinstance(value, UngrantedId):
         return 0
     if not hasattr(value, "model_dump"):
         raise TypeError(f"a {type(value).__name__} cannot be stored as JSON")
@@ -130,4 +143,5 @@ def _to_model(kind: Any, value: object) -> Any:
 
     if not hasattr(kind, "model_validate_json"):
         raise TypeError(f"a {kind!r} cannot be read from JSON")
-    return kind.model_validate_json(msgspec.json.encode(value))  # strict models accept dates as text only in JSON
+    # Validate JSON rather than Python objects, because a strict model accepts a date as text only in JSON.
+    return kind.model_validate_json(msgspec.json.encode(value))

@@ -70,7 +70,8 @@ def no_deadline() -> Iterator[None]:
     try:
         yield
     finally:
-        with contextlib.suppress(ValueError):  # the garbage collector may close a coroutine in a different context
+        # `reset` raises ValueError if the garbage collector closes a coroutine in a different context.
+        with contextlib.suppress(ValueError):
             current_scope.reset(token)
 
 
@@ -132,7 +133,10 @@ async def next_within_deadline(iterator: AsyncIterator[Any]) -> Any:
 
 
 def cleanup_limit_s() -> float:
-    """Return how long cleanup may wait: half of the time until an `async with deadline` cancels it, or infinity."""
+    """Return how many seconds a cleanup may wait without being cancelled by an enclosing `async with deadline` block.
+
+    The result is half of the time until that deadline, or infinity if no such block will cancel the caller.
+    """
     loop = asyncio.get_running_loop()
     scope = current_scope.get()
     end = math.inf
@@ -143,7 +147,8 @@ def cleanup_limit_s() -> float:
             end = min(end, scope.end)
         scope = scope.outer
     remaining_s = end - time.monotonic()
-    return remaining_s / 2 if remaining_s > 0 else math.inf  # a block cancels only once
+    # If the deadline has already passed, there is no limit, because a `deadline` block cancels its body only once.
+    return remaining_s / 2 if remaining_s > 0 else math.inf
 
 
 def _remaining_s(scope: DeadlineScope | None, loop: asyncio.AbstractEventLoop) -> float:

@@ -85,7 +85,8 @@ class RequestTooLarge(InvalidRequest):
     """The request, or the response it asks for, exceeds a size limit."""
 
     def __str__(self) -> str:
-        # `message` keeps the server's exact text, because programs written for etcd match it.
+        # Add the advice only here. `message` must keep the server's exact text, because programs written for etcd match
+        # on that text.
         if self.message.startswith(("grpc: received message larger than max", "etcdserver: request is too large")):
             return f"{super().__str__()}; send a smaller request, or raise --max-request-bytes on the nodes"
         return super().__str__()
@@ -106,10 +107,10 @@ class Compacted(InvalidRequest):
 
 
 class QuotaExceeded(InvalidRequest):
-    """The write would exceed the quota of a prefix. Delete keys there, or ask for a higher quota.
+    """The write would exceed the quota of a prefix. Delete keys under that prefix, or ask for a higher quota.
 
-    Room may become free soon. So by default, the client waits as long as the node asks and tries once more before
-    it raises this error. To change that, create the client with `retry=Retry(wait_for_quota=...)`.
+    Part of the quota may become free soon. So by default, the client waits as long as the node asks and tries once more
+    before it raises this error. To change that, create the client with `retry=Retry(wait_for_quota=...)`.
 
     Attributes:
         retry_after_s: how long to wait before trying again, or 0.0 if the server did not say.
@@ -130,7 +131,8 @@ class PermissionDenied(AuthError):
     """No role of the user allows the request.
 
     Attributes:
-        keys: the request's first keys, with the namespace. The cluster does not say which of them it has refused.
+        keys: the first few keys of the request, including the client's namespace prefix. The cluster does not say which
+            key the user may not access.
     """
 
     keys: tuple[bytes, ...] = ()
@@ -221,8 +223,9 @@ class OutcomeUnknown(RaftkvError):
 
     If `code` is `RESULT_NOT_KEPT`, the write was executed exactly once, and only its result is lost.
 
-    The write may also be executed later, so a read does not settle the outcome. Make the write conditional
-    (`if_revision`, `txn`) and repeat it with the same condition: at most one of the copies then takes effect.
+    The write may also be executed later, so reading the key does not prove that the write has failed. Make the write
+    conditional (`if_revision`, `txn`) and repeat it with the same condition. At most one of the two writes then takes
+    effect.
     """
 
 

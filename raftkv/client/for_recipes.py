@@ -1,4 +1,4 @@
-"""All that the recipes may import from the SDK besides its public names. This module is not public."""
+"""The internal names of the SDK that `raftkv.recipes` may import. This module is not public."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from raftkv.client.slips import must_use
 from raftkv.client.txn import GuardArg, guards_of
 
 __all__ = [  # noqa: RUF022 - by subject
-    # Arguments and values
+    # Helpers that check and convert arguments and values.
     "Decoder",
     "Default",
     "GuardArg",
@@ -50,7 +50,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "must_use",
     "to_bytes",
     "to_plain",
-    # Locks and leases
+    # Helpers for recipes that hold locks and leases.
     "KEY_GONE",
     "KEY_GONE_REASON",
     "Acquisition",
@@ -67,7 +67,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "is_shutting_down",
     "keep_while_blocked",
     "lock_queue",
-    # The caller's deadline
+    # Helpers that enforce the caller's `deadline` block.
     "DeadlineScope",
     "TimeIsUp",
     "cancel_on_caller_deadline",
@@ -75,14 +75,14 @@ __all__ = [  # noqa: RUF022 - by subject
     "deadline_error",
     "enforce_deadline",
     "no_deadline",
-    # Retries, breakers and their listeners
+    # Helpers for retries, circuit breakers and their listeners.
     "Breaker",
     "Fault",
     "FaultKind",
     "call_logged",
     "repeatable_timeout",
     "retry_delay_s",
-    # Blocking twins
+    # Helpers for the blocking versions of the recipes.
     "Block",
     "BlockingBaseLock",
     "LoopThread",

@@ -1,11 +1,13 @@
 """Reads the past changes of one key, from the newest to the oldest.
 
-etcd's API has no such call. While the key exists, each version leads to the one before it with a single read. Where it
-does not exist, only a watch can tell whether and when it was deleted. A watch makes etcd search the changes of all
-keys, so it starts a short way back, and goes further only if the caller wants more.
+etcd's API has no such call. While the key exists, a single read just before each version's revision finds the previous
+version. At a revision where the key does not exist, only a watch can tell whether and when the key was deleted. This
+module calls such a watch a *search*. A watch makes etcd scan the changes of all keys, so the first search covers only a
+few revisions, and earlier revisions are searched only if the caller wants more changes.
 
-A search ends with a later change of the key, or with a progress report. The reports of an old etcd may overtake events,
-so there a search without a later change watches all keys: every revision changes at least one.
+A search ends when the watch delivers a later change of the key, or a progress notification. An old etcd may send a
+progress notification ahead of earlier events. So on such an etcd, a search that expects no later change watches all
+keys instead. That watch is certain to reach its end, because every revision changes at least one key.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ from raftkv.client.options import DEFAULT, Timeout, TimeoutArg, timeout_from
 from raftkv.client.results import Event, KeyHistory, RangeResult, WatchBatch
 from raftkv.common import time_limits
 
-FIRST_WRITE_REVISION: Final = 2  # an empty store is at revision 1
+# The revision of a cluster's first write. An empty cluster is at revision 1.
+FIRST_WRITE_REVISION: Final = 2
 FIRST_SEARCH_REVISIONS: Final = 4096
 SEARCH_GROWTH: Final = 16
 PROGRESS_INTERVAL_S: Final = 0.02
@@ -46,21 +49,21 @@ class HistoryCalls(KV, WatchCalls):
         serializable: bool | None = None,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyHistory:
-        """Read the puts and deletions of one key, the newest first, as far back as compaction has left them.
+        """Return the puts and deletions of one key, the newest first, as far back as they have not been compacted.
 
         On raftkv, the cost depends mainly on the changes of that key. To find deletions, etcd searches the changes of
         all keys. On etcd before 3.4.31 and 3.5.13, the search for a missing key also downloads those changes, and
         needs permission to read all keys.
 
         Args:
-            key: it need not exist now.
+            key: the key, which need not exist now.
             limit: the maximum number of changes; 0 is no limit.
             revision: leave out the changes after this revision; 0 is the latest one.
-            since_created: stop at the put that created the key. This saves the search for deletions, which needs a
-                leader, and on etcd takes longer the more revisions the cluster keeps.
+            since_created: stop at the put that created the key. This avoids the search for earlier deletions. That
+                search needs a leader, and on etcd it takes longer the more revisions the cluster keeps.
             keys_only: leave the values out.
             serializable: as in `get`.
-            timeout: for each read and each search.
+            timeout: seconds for each read, and for each search for deletions.
 
         Raises:
             Compacted, FutureRevision: `revision` cannot be read.
@@ -75,13 +78,16 @@ class HistoryCalls(KV, WatchCalls):
         past = _Past(self, key, keys_only, serializable, timeout_from(timeout, self._context.timeout))
         revision = revision or newest.revision
         events: list[Event] = []
-        position = revision  # all changes after it are in `events`
+        # All changes after the revision `position` are already in `events`.
+        position = revision
         oldest = FIRST_WRITE_REVISION
         span = FIRST_SEARCH_REVISIONS
         while position >= oldest:
             try:
                 found = newest if position == revision else await past.read(position)
-                if limit and len(events) >= limit:  # after the read, so that `more` never leads to a compacted revision
+                # Check the limit only after the read has succeeded. Otherwise `more=True` could send the caller to a
+                # compacted revision.
+                if limit and len(events) >= limit:
                     return KeyHistory(tuple(events), revision, more=True)
                 if found:
                     (item,) = found
@@ -92,7 +98,9 @@ class HistoryCalls(KV, WatchCalls):
                     wanted = limit - len(events) if limit else None
                     changes = await past.search(start, position, wanted, has_later_change=bool(events))
                     events += changes
-                    # The version before the oldest change is readable even if the revision of its put is compacted.
+                    # If the search has reached the limit, or the key existed before the oldest change found, continue
+                    # just before that change. A read there finds the previous version, even if the revision of its put
+                    # has been compacted.
                     if changes and (len(changes) == wanted or changes[-1].item.version != 1):
                         start = changes[-1].revision
                     position = start - 1
@@ -108,7 +116,7 @@ class HistoryCalls(KV, WatchCalls):
 
 @dataclass(frozen=True)
 class _Past:
-    """The requests of one `history` call."""
+    """Makes the reads and watches of one `history` call."""
 
     client: HistoryCalls
     key: Text
@@ -128,10 +136,15 @@ class _Past:
         except FutureRevision:
             if self.serializable is False:
                 raise
-            return await replace(self, serializable=False).read(revision)  # makes a lagging node catch up
+            # This node lags behind `revision`. A linearizable read makes the node catch up.
+            return await replace(self, serializable=False).read(revision)
 
     async def oldest_readable(self, low: int, high: int) -> int:
-        """Find the compaction's revision by bisection, because etcd's error does not name it."""
+        """Return the oldest revision from `low` to `high` that has not been compacted.
+
+        This takes a binary search, because etcd's error for a compacted revision does not report the oldest readable
+        one.
+        """
         while low < high:
             middle = (low + high) // 2
             try:
@@ -142,9 +155,11 @@ class _Past:
         return low
 
     async def search(self, first: int, last: int, limit: int | None, *, has_later_change: bool) -> Sequence[Event]:
-        """Return the latest `limit` changes from revision `first` to `last`, the newest first."""
+        """Return the key's last `limit` changes between the revisions `first` and `last`, the newest first."""
         if not has_later_change and await self._is_old_etcd():
-            if first == last:  # the oldest revision; such an etcd has dropped its deletions, and may send nothing
+            # Only the oldest readable revision is left to search. An old etcd has dropped the deletions of that
+            # revision, so a watch might never receive anything.
+            if first == last:
                 return ()
             try:
                 return await self._collect(self._watch_all_keys(first), last, limit)
@@ -158,7 +173,8 @@ class _Past:
         pool = self.client._context.pool
         try:
             async with time_limits.timeout(self.timeout.total):
-                # A new client's first read may overtake the status that names the cluster and the server's version.
+                # Wait for a node's status, which reveals the kind and version of the server. A new client's first read
+                # may finish before that status arrives.
                 while not (pool.view.is_raftkv or pool.view.cluster_id):
                     pool.ensure_open()
                     await asyncio.sleep(PROGRESS_INTERVAL_S)
@@ -200,7 +216,7 @@ class _Past:
 
 
 class _FilteredStream(WatchStream):
-    """Delivers the events of one key, and those of the others only as progress."""
+    """A watch stream that delivers only the events of `wanted_key`. Events of other keys only advance its revision."""
 
     wanted_key: bytes
 
@@ -211,6 +227,7 @@ class _FilteredStream(WatchStream):
 
 
 async def _ask_for_progress(watch: Watch) -> None:
-    while True:  # a node ignores the request until the watch has caught up
+    # Repeat the request, because a node ignores progress requests until the watch has caught up.
+    while True:
         watch.request_progress()
         await asyncio.sleep(PROGRESS_INTERVAL_S)

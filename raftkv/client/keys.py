@@ -16,7 +16,8 @@ Text: TypeAlias = str | bytes
 """Keys and values: bytes, or text that is encoded as UTF-8."""
 
 _HINTS: Final = {"value": "; `raftkv.Json().dumps` encodes other values"}
-# The descriptors of the slots. A field that is added to `KeyValue` makes this line fail until it is set too.
+# The setters of the slots of `KeyValue`, which bypass its slow constructor. If a field is added to `KeyValue`, this
+# unpacking fails, as a reminder to set the new field in `unprefixed_item` too.
 _set_key, _set_value, _set_create_revision, _set_mod_revision, _set_version, _set_lease = (
     vars(KeyValue)[field.name].__set__ for field in fields(KeyValue)
 )
@@ -28,11 +29,14 @@ class _HasId(Protocol):
 
 
 LeaseArg: TypeAlias = int | _HasId
-"""A lease's id, or an object such as `Lease` that has one."""
+"""A lease's id, or an object with an `id` attribute, such as a `Lease`."""
 
 
 def lease_id_of(lease: LeaseArg) -> int:
-    """Return the id of `lease`. Raise ConfigError for a lease that is not granted, whose id 0 would mean no lease."""
+    """Return the id of `lease`.
+
+    Raise ConfigError for a lease object that has not been granted yet, because its id 0 would mean "no lease".
+    """
     if not hasattr(lease, "id"):
         if lease and not hasattr(lease, "__index__"):
             hint = "; to write under a lock, pass it in `guards`" if hasattr(lease, "guard") else ""
@@ -45,14 +49,14 @@ def lease_id_of(lease: LeaseArg) -> int:
 
 
 def key_list(keys: Iterable[Text]) -> list[Text]:
-    """Return `keys` as a list. Raise TypeError for a single key, which would count as its characters."""
+    """Return `keys` as a list. Raise TypeError for a single key, each of whose characters would be taken for a key."""
     if isinstance(keys, str | bytes):
         raise TypeError(f"keys must be a collection of keys, not one {type(keys).__name__}")
     return list(keys)
 
 
 def to_bytes(value: Text, field: str, hint: str = "") -> bytes:
-    """Convert `value` to bytes. `field` is the name used in error messages, and `hint` ends a TypeError's.
+    """Convert `value` to bytes. Error messages call the value `field`, and `hint` is appended to a TypeError's message.
 
     Raises:
         TypeError: the value is neither str nor bytes.
@@ -119,7 +123,8 @@ class Namespace:
 
     def unprefixed_item(self, kv: common_pb2.KeyValue) -> KeyValue:
         """Convert a key-value pair from the server, removing the namespace prefix."""
-        # With the constructor of the frozen dataclass, decoding a list of keys would take nearly twice as long.
+        # Bypass the constructor of the frozen dataclass, with which decoding a list of keys would take nearly twice as
+        # long.
         item = object.__new__(KeyValue)
         _set_key(item, kv.key[len(self.prefix) :] if self.prefix else kv.key)
         _set_value(item, kv.value)

@@ -6,7 +6,10 @@ import logging
 
 
 class LastResort(logging.Handler):
-    """Like having no handler, except that warnings are not printed: an ordinary failover causes some."""
+    """A log handler that prints errors to stderr if the program has no other handler.
+
+    Python's own fallback would also print warnings, but an ordinary failover causes some warnings.
+    """
 
     def __init__(self) -> None:
         super().__init__(logging.ERROR)

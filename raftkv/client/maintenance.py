@@ -12,12 +12,12 @@ from pathlib import Path
 from raftkv._pb import maintenance_pb2
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.one_node import call_endpoint, prepare_stream
-from raftkv.client.connections.routing import RoutingPurpose  # determines how a request is routed and retried
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import RaftkvError
 from raftkv.client.keys import encoding_error
 from raftkv.client.methods import ALARM, DEFRAGMENT, HASH_KV, SNAPSHOT
 from raftkv.client.new_file import NewFile
-from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT` selects the client's timeout
+from raftkv.client.options import DEFAULT, TimeoutArg
 from raftkv.client.results import Alarm, HashKV, LostWrites, SavedSnapshot
 from raftkv.client.snapshot_check import DIGEST_BYTES as DIGEST_BYTES
 from raftkv.client.snapshot_check import SnapshotCheck
@@ -63,7 +63,8 @@ class Maintenance:
         """
         try:
             request = maintenance_pb2.HashKVRequest(revision=revision)
-        except ValueError as error:  # `revision` does not fit into its protobuf field
+        except ValueError as error:
+            # `revision` does not fit into its protobuf field.
             raise encoding_error(error) from None
         results = []
         for target in self._context.pool.select(endpoint):
@@ -111,10 +112,10 @@ class Maintenance:
     async def disarm(
         self, alarms: Iterable[Alarm] | None = None, *, timeout: TimeoutArg = DEFAULT
     ) -> tuple[Alarm, ...]:
-        """Deactivate `alarms`, or by default all that are active.
+        """Deactivate the given `alarms`, or by default all active alarms.
 
         Returns:
-            Those alarms.
+            The alarms that were deactivated.
 
         Same as etcd v3 `Alarm` with DEACTIVATE, for each alarm.
         """
@@ -143,7 +144,8 @@ class Maintenance:
             endpoint: the node to read from. None uses any connected node.
             timeout: seconds for the whole snapshot. The default, None, means no limit. Logging in and connecting are
                 then still limited by the timeout that the client was created with.
-            compact: leave out the history, which a restore discards. etcd and nodes before 0.6.0 ignore this.
+            compact: leave out the earlier versions of keys, which a restore discards anyway. etcd, and raftkv nodes
+                before 0.6.0, ignore this option.
 
         Raises:
             SnapshotDamaged: the stream ended early, a checksum does not match, or the snapshot has no state. Discard
@@ -161,7 +163,8 @@ class Maintenance:
     ) -> AsyncGenerator[maintenance_pb2.SnapshotResponse, None]:
         """Yield the responses of the Snapshot RPC. Each has a chunk of data and the number of bytes still to come."""
         target = None if endpoint is None else self._context.pool.select(endpoint)[0]
-        stream = await prepare_stream(self._context, target, timeout)  # logs in, and picks a node if `target` is None
+        # `prepare_stream` logs in, and picks a node if `target` is None.
+        stream = await prepare_stream(self._context, target, timeout)
         check = SnapshotCheck()
         request = maintenance_pb2.SnapshotRequest(will_confirm=will_confirm, compact=compact)
         async with contextlib.aclosing(stream.responses(SNAPSHOT, request)) as parts:
@@ -189,8 +192,10 @@ class Maintenance:
             SnapshotDamaged, Unavailable: as in `snapshot`; no file is left.
         """
         final_path = Path(path)
-        file = await asyncio.to_thread(NewFile, final_path)  # writes to a temporary name until `finish`
-        digest = hashlib.sha256()  # of the whole file, including the checksum at its end
+        # The file has a temporary name until `finish` is called.
+        file = await asyncio.to_thread(NewFile, final_path)
+        # This digest covers the whole file, including the checksum at its end.
+        digest = hashlib.sha256()
         size_bytes = 0
         try:
             async for blob in self.snapshot(endpoint=endpoint, timeout=timeout, compact=compact):

@@ -29,7 +29,7 @@ from raftkv._pb import (
 
 
 class ResponseWithHeader(Protocol):
-    """Any response to a unary or server-streaming call; all of them have a header."""
+    """Any response to a unary or server-streaming call. All such responses have a header."""
 
     @property
     def header(self) -> common_pb2.ResponseHeader:
@@ -37,7 +37,8 @@ class ResponseWithHeader(Protocol):
 
 
 RequestT = TypeVar("RequestT", bound=Message)
-StreamedT = TypeVar("StreamedT", bound=Message)  # a response in a bidirectional stream; it may lack a header
+# A response in a bidirectional stream. Such a response may lack a header.
+StreamedT = TypeVar("StreamedT", bound=Message)
 ResponseT = TypeVar("ResponseT", bound=ResponseWithHeader)
 
 

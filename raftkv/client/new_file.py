@@ -4,10 +4,10 @@ The data for FILE is first written to `FILE.part`. That file is locked with `flo
 the file and renames it to FILE. `discard` deletes the file.
 
 If the writing process is killed, the system releases the lock, and the next writer of FILE reuses `FILE.part`. The user
-has not named that file, so it is reused only if it begins like one of ours.
+did not ask to overwrite `FILE.part`, so it is reused only if its first bytes look like a file that raftkv writes.
 
-Windows has neither `flock` nor modes. There, an open file cannot be deleted or renamed, which serves as the lock, and
-the file has the permissions of its directory.
+Windows has neither `flock` nor file modes. On Windows, an open file cannot be deleted or renamed, which serves as the
+lock, and the file has the permissions of its directory.
 """
 
 from __future__ import annotations
@@ -24,8 +24,10 @@ from raftkv.common.file_sync import sync_descriptor, sync_directory
 from raftkv.common.own_files import begins_with
 
 _IS_WINDOWS = sys.platform.startswith("win")
-O_BINARY: int = getattr(os, "O_BINARY", 0)  # without it, Windows writes "\r\n" for "\n"
-# A backup, a snapshot of etcd, a key export, or nothing yet.
+# Without this flag, Windows writes "\r\n" for "\n".
+O_BINARY: int = getattr(os, "O_BINARY", 0)
+# Matches the first bytes of the files that raftkv writes: a raftkv snapshot, an etcd snapshot, a key export, or a file
+# that is still empty.
 _OUR_BEGINNINGS = rb'rkvSNAP1|.{16}\xed\xda\x0c\xed|\{"key(_base64)?":"|\Z'
 
 
@@ -41,8 +43,8 @@ class NewFile:
             replace: whether a file at `path` may be replaced. If `path` is a symbolic link, the file that it
                 points to is replaced.
         Raises:
-            FileExistsError: `path` exists and may not be replaced, or another process is writing it, or
-                a file of the user's has the name of the `.part` file.
+            FileExistsError: `path` exists and may not be replaced, or another process is writing it, or the name of the
+                temporary `.part` file is taken by a file that raftkv did not create.
             OSError: the file cannot be created.
         """
         if os.path.lexists(path) and not replace:
@@ -54,7 +56,8 @@ class NewFile:
             raise FileExistsError(errno.EEXIST, "is not a file, so it cannot be replaced", str(path))
         self._part_path = self._path.with_name(self._path.name + ".part")
         open_part = _open_on_windows if _IS_WINDOWS else _open_locked
-        self._descriptor = open_part(self._part_path)  # -1 once the file is closed
+        # The descriptor of the `.part` file, or -1 once that file is closed.
+        self._descriptor = open_part(self._part_path)
 
     def write(self, data: bytes) -> None:
         """Append all of `data`. Raises OSError, for instance if the disk is full."""
@@ -92,7 +95,8 @@ class NewFile:
             if self._replace:
                 self._part_path.replace(self._path)
             else:
-                self._part_path.rename(self._path)  # never overwrites there
+                # On Windows, `rename` never overwrites an existing file.
+                self._part_path.rename(self._path)
         except BaseException as error:
             self._delete_closed_part()
             if isinstance(error, FileExistsError):
@@ -100,7 +104,8 @@ class NewFile:
             raise
 
     def _delete_closed_part(self) -> None:
-        with contextlib.suppress(FileNotFoundError, PermissionError):  # another process has taken the name
+        # Once the `.part` file is closed, another process may delete it, or open its own file with that name.
+        with contextlib.suppress(FileNotFoundError, PermissionError):
             self._part_path.unlink()
 
     def _close(self) -> None:
@@ -116,7 +121,8 @@ def write_all(descriptor: int, data: bytes) -> None:
 
 
 def _check_ours(part: Path) -> None:
-    # A power cut may leave zeros. An unfinished download may begin with them too, but is seldom private.
+    # A power cut may leave our `.part` file filled with zeros. Another program's unfinished download may begin with
+    # zeros too, but unlike our file, it is seldom accessible to its owner alone.
     has_lost_data = begins_with(part, rb"\0+\Z") and (_IS_WINDOWS or not part.stat().st_mode & 0o077)
     if not (has_lost_data or begins_with(part, _OUR_BEGINNINGS)):
         problem = "was not created by raftkv, which needs this name for the unfinished file; move it"
@@ -129,7 +135,8 @@ def _open_on_windows(part: Path) -> int:
         raise FileExistsError(errno.EEXIST, "already exists and is not a file", str(part))
     if os.path.lexists(part):
         _check_ours(part)
-    with contextlib.suppress(FileNotFoundError, PermissionError):  # the latter if it is open
+    # `unlink` raises PermissionError if another process has the file open.
+    with contextlib.suppress(FileNotFoundError, PermissionError):
         part.unlink()
     try:
         return os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL | O_BINARY, 0o600)
@@ -142,7 +149,8 @@ def _open_locked(part: Path) -> int:
 
     Another process may rename or delete the file between `open` and `flock`. In that case, start again.
     """
-    import fcntl  # not on Windows
+    # `fcntl` is imported here because it does not exist on Windows.
+    import fcntl
 
     while True:
         descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, 0o600)
@@ -153,7 +161,8 @@ def _open_locked(part: Path) -> int:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise FileExistsError(errno.EEXIST, "is being written by another process", str(part)) from None
-            with contextlib.suppress(FileNotFoundError):  # another process has just finished or discarded the file
+            # The file is missing if another process has just finished or discarded it.
+            with contextlib.suppress(FileNotFoundError):
                 if os.path.samestat(os.fstat(descriptor), part.lstat()):
                     final_path = part.with_suffix("")
                     if not (final_path.exists() and final_path.samefile(part)):
@@ -177,7 +186,8 @@ def _move_without_overwrite(part: Path, path: Path) -> None:
         os.link(part, path, follow_symlinks=False)
     except FileExistsError:
         raise FileExistsError(errno.EEXIST, "already exists and was not overwritten", str(path)) from None
-    except OSError:  # a file system without links
+    except OSError:
+        # The file system does not support hard links.
         if os.path.lexists(path):
             raise FileExistsError(errno.EEXIST, "already exists and was not overwritten", str(path)) from None
         part.rename(path)

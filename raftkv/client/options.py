@@ -11,7 +11,7 @@ from typing import Final, Literal, TypeAlias
 from raftkv.client.errors import ConfigError
 
 Duration: TypeAlias = float | timedelta
-"""A length of time. A number counts seconds."""
+"""A length of time: a number of seconds, or a `timedelta`."""
 
 # How fresh a read must be. A "serializable" read may be stale. A "read-your-writes" read may be stale too, but is never
 # older than what this client has written or read.
@@ -21,10 +21,12 @@ Consistency: TypeAlias = Literal["linearizable", "serializable", "read-your-writ
 # writes to the leader.
 Routing: TypeAlias = Literal["auto", "leader", "any"]
 
-# Which members a client uses besides its endpoints: all once one of its own was removed, all from the start, or none.
+# Which members a client uses besides its configured endpoints. "replacements" uses all members once the member behind
+# an endpoint has been removed, "all" uses all members from the start, and "none" uses no others.
 Discovery: TypeAlias = Literal["replacements", "all", "none"]
 
-# What carries the calls: grpc.aio, or ("auto") the SDK's own gRPC unless another option needs grpc.aio.
+# The gRPC implementation that a client uses. "grpcio" is grpc.aio. "auto" is the SDK's own implementation, unless
+# another option needs grpc.aio.
 Transport: TypeAlias = Literal["auto", "grpcio"]
 
 TRANSPORTS: Final[tuple[Transport, ...]] = ("auto", "grpcio")
@@ -39,7 +41,8 @@ class Default(enum.Enum):
     DEFAULT = "the client's default"
 
 
-DEFAULT: Final = Default.DEFAULT  # pass this as an argument to use the client's own setting
+DEFAULT: Final = Default.DEFAULT
+"""Pass this as an argument to use the client's own setting."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,8 +63,10 @@ class Timeout:
     """The timeout for one attempt of a read. On timeout, the read switches nodes, because the node may be frozen.
 
     The timeout doubles with each attempt, so that a slow read still succeeds. It applies only if the read can switch to
-    another endpoint that is connected or, for the first attempt, still connecting. It does not apply to your writes.
-    On etcd, the writes that locks, leases and recipes can repeat get twice this time.
+    another endpoint that is connected or, for the first attempt, still connecting.
+
+    It does not apply to your own writes. Locks, leases and recipes make some writes that are safe to repeat. On etcd,
+    the first attempt of such a write gets twice this time.
     """
     connect: float | None = None
     """How long a call waits for a connected endpoint. The wait also counts towards `total`."""
@@ -69,18 +74,24 @@ class Timeout:
     def __post_init__(self) -> None:
         for name in ("total", "attempt", "connect"):
             value = getattr(self, name)
-            # A lock makes four of these objects, so a valid float skips the general check.
+            # Acquiring a lock creates four `Timeout` objects, so a valid float skips the slower `check_seconds`.
             if value is not None and not (type(value) is float and 0 < value < math.inf):
                 object.__setattr__(self, name, check_seconds(f"timeout.{name}", value))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepeatableTimeout(Timeout):
-    """The timeouts of a write that its caller repeats after OutcomeUnknown. On etcd, `attempt` applies to it too."""
+    """The timeouts of a write that its caller repeats after OutcomeUnknown.
+
+    `attempt` normally limits only reads. On etcd, it also limits each attempt of such a write.
+    """
 
 
 TimeoutArg: TypeAlias = Duration | Timeout | Default | None
-"""A call's `timeout`: a total, a `Timeout`, `DEFAULT` for the client's own, or None to wait forever."""
+"""The `timeout` argument of a call.
+
+It is the total time for the call, a `Timeout`, `DEFAULT` to use the client's setting, or None to wait forever.
+"""
 
 
 def to_seconds(value: Duration) -> float:
@@ -122,8 +133,8 @@ def timeout_from(value: TimeoutArg, default: Timeout, field: str = "timeout") ->
 def repeatable_timeout(timeout: Timeout, unknown_count: int) -> RepeatableTimeout:
     """Return the timeouts for a write that can be repeated, after `unknown_count` attempts with an unknown outcome.
 
-    A write that has reached a frozen leader of etcd hangs, even after an election. So one attempt must not get all the
-    time. Its limit doubles, so that a slow write still succeeds.
+    A write that has reached a frozen etcd leader hangs, even after another leader is elected. So a single attempt must
+    not use up the total timeout. The limit doubles with each attempt, so that a slow write still succeeds.
     """
     attempt_s = None if timeout.attempt is None else timeout.attempt * 2.0 ** min(unknown_count + 1, 32)
     return RepeatableTimeout(total=timeout.total, attempt=attempt_s, connect=timeout.connect)

@@ -26,7 +26,7 @@ from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import Watch
 from raftkv.client.errors import (
     AuthError,
-    Closed,  # the client was closed
+    Closed,
     Compacted,
     ConditionFailed,
     ConfigError,
@@ -39,24 +39,24 @@ from raftkv.client.errors import (
     LockLost,
     LockTimeout,
     NoLeader,
-    NoLeaderInTime,  # the cluster had no known leader when the call timed out
-    NotLeading,  # the candidate of an `Election` is not its leader
+    NoLeaderInTime,
+    NotLeading,
     OutcomeUnknown,
     Overloaded,
     PermissionDenied,
     QuotaExceeded,
     RaftkvError,
     RequestTooLarge,
-    SessionExpired,  # the client's session, which deduplicates retried writes, has expired
+    SessionExpired,
     Unauthenticated,
     Unavailable,
 )
 from raftkv.client.keys import LeaseArg, Text
 from raftkv.client.maintenance import SnapshotDamaged
 from raftkv.client.options import (
-    DEFAULT,  # pass this as a call's `timeout` to use the client's timeout
+    DEFAULT,
     Duration,
-    Timeout,  # timeout settings
+    Timeout,
     TimeoutArg,
 )
 from raftkv.client.quotas import Quota
@@ -65,7 +65,7 @@ from raftkv.client.results import (
     CompactResult,
     DeleteResult,
     EndpointStatus,
-    Event,  # a change reported by a watch
+    Event,
     HashKV,
     KeyHistory,
     KeyValue,
@@ -74,7 +74,7 @@ from raftkv.client.results import (
     PutResult,
     RangeResult,
     SavedSnapshot,
-    Status,  # the status of one node
+    Status,
     TxnResult,
     WatchBatch,
 )
@@ -83,9 +83,9 @@ from raftkv.client.txn import (
     Comparison,
     Delete,
     Get,
-    Guard,  # makes a write fail unless a given lock is still held
+    Guard,
     Guards,
-    Key,  # builds the conditions of a transaction
+    Key,
     Op,
     Put,
     Txn,

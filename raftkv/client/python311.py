@@ -1,13 +1,15 @@
-"""Remedies for the cancellations that Python 3.11 drops. Delete this module and its uses with that version.
+"""Workarounds for task cancellations that Python 3.11 drops. Delete this module when support for 3.11 ends.
 
-On Python 3.11, `asyncio.wait_for` ignores a cancellation that arrives in the same turn of the event loop as its result.
-That is common after a pause of the process, and in a busy task when its program ends. The task then runs on, and looks
-exactly like a task that is cleaning up. So both remedies first leave time for an ordinary cleanup:
+On Python 3.11, `asyncio.wait_for` ignores a cancellation that arrives in the same iteration of the event loop as its
+result. That is common after the process was paused, and in a busy task when its program ends. The task then keeps
+running, and looks exactly like a task that is cleaning up. So both workarounds first leave time for an ordinary
+cleanup:
 
-- `RepeatedCancellation` stops the body of a block that has lost its lock. `defers_repeats` protects our own cleanups.
+- `RepeatedCancellation` cancels the body of an `async with` block again after the block has lost its lock.
+  `defers_repeats` protects the SDK's own cleanups from these repeated cancellations.
 - `Survivors` tells a client to close itself, so that `Closed` ends a task that keeps its program from exiting.
 
-On later versions of Python, they do nothing.
+On later versions of Python, the workarounds do nothing.
 """
 
 from __future__ import annotations
@@ -42,11 +44,15 @@ _repeating: Final[weakref.WeakSet[RepeatedCancellation]] = weakref.WeakSet()
 
 
 class RepeatedCancellation:
-    """Calls `cancel` with a message every `REPEAT_AFTER_S` seconds, until it returns False or `stop` is called.
+    """Cancels a task again and again after it has lost a lock, in case Python 3.11 has dropped the first cancellation.
 
-    Nested blocks are often lost together, and the call for one of them would interrupt the cleanup that the call for
-    another has begun. So while several blocks are lost, a call is left out if `other_requests`, which counts the task's
-    cancellations by anybody else, has risen during the interval.
+    This object calls `cancel` with a message every `REPEAT_AFTER_S` seconds, until `cancel` returns False or `stop` is
+    called.
+
+    Nested `async with` blocks often lose their locks together. The cancellation for one block would then interrupt the
+    cleanup that the cancellation for another block has started. So while several blocks have lost their locks, a call
+    of `cancel` is skipped if anybody else has cancelled the task during the interval. `other_requests` returns the
+    number of those cancellations.
     """
 
     def __init__(self, cancel: Callable[[str], bool], other_requests: Callable[[], int]) -> None:
@@ -58,7 +64,7 @@ class RepeatedCancellation:
             self._schedule()
 
     def stop(self) -> None:
-        """Make no more calls."""
+        """Stop repeating the cancellation."""
         _repeating.discard(self)
         if self._timer is not None:
             self._timer.cancel()
@@ -75,10 +81,10 @@ class RepeatedCancellation:
 
 
 def defers_repeats(cleanup: CleanupT) -> CleanupT:
-    """Decorate a cleanup so that a `RepeatedCancellation` takes effect only after the cleanup has finished.
+    """Decorate a cleanup function so that a `RepeatedCancellation` takes effect only after the cleanup has finished.
 
-    Use this for a cleanup that users may await inside a lock's block, and that cannot finish in the background. Any
-    other cancellation still interrupts the cleanup.
+    Use this for a cleanup that users may await inside the `async with` block of a lock, and that cannot finish in the
+    background. Any other cancellation still interrupts the cleanup.
     """
 
     @functools.wraps(cleanup)
@@ -106,11 +112,12 @@ async def _wait_despite_repeats(task: asyncio.Task[None]) -> None:
 
 
 class Survivors:
-    """Follows the tasks from before a shutdown, to find those that run on although they were cancelled.
+    """Finds the tasks that keep running after a *shutdown*, which is when the program cancels all its tasks.
 
-    A task is *spared* if it has done the cancelling, or was once seen without a cancellation. It stays spared, because
-    a failed TaskGroup may later make it look cancelled. The other tasks are the *survivors*. They are overdue once no
-    spared task has been left for `SURVIVAL_MAX_S` seconds.
+    This class tracks the tasks that existed when the shutdown began. A task is *spared* if it has cancelled the others,
+    or if it was once seen without a pending cancellation. It stays spared, because a failed TaskGroup may later make it
+    look cancelled. The other tasks are the *survivors*. They are *overdue* if they still run `SURVIVAL_MAX_S` seconds
+    after the last spared task has ended.
     """
 
     def __init__(self, on_overdue: Callable[[], None]) -> None:
@@ -118,7 +125,8 @@ class Survivors:
         self._future: _ObservedFuture | None = None
         self._survivors: set[asyncio.Task[Any]] = set()
         self._spared: set[asyncio.Task[Any]] = set()
-        # These two map a task to an earlier result of its `cancelling`.
+        # The next two dicts map each task to its `Task.cancelling()` count, as of its last SDK call and as of the last
+        # `review`.
         self._counts_at_call: Final[weakref.WeakKeyDictionary[asyncio.Task[Any], int]] = weakref.WeakKeyDictionary()
         self._counts_at_review: dict[asyncio.Task[Any], int] = {}
         self._reviewed_at = -math.inf
@@ -127,19 +135,22 @@ class Survivors:
 
     @property
     def are_alone(self) -> bool:
-        """Whether there are survivors, and no spared task is left."""
+        """Whether cancelled tasks are still running, and every task that the shutdown did not cancel has ended."""
         return self._alone_since is not None
 
     def note_caller(self) -> None:
-        """Note the cancellations that the current task has had before any shutdown."""
+        """Record how often the current task has been cancelled so far, so that a later shutdown is not
+        blamed for that.
+        """
         task = None if self._future is None else asyncio.current_task(self._future.get_loop())
         if task is not None and (task.cancelling() or task in self._counts_at_call):
             self._counts_at_call[task] = task.cancelling()
 
     def new_future(self) -> asyncio.Future[None]:
-        """Return a future for a task to await. The shutdown begins at the moment when that task is cancelled.
+        """Return a future for a task to await. The cancellation of that task marks the start of a shutdown.
 
-        The task itself would learn of that a turn too late, after a survivor's next `wait_for` has started a new task.
+        The future notices the cancellation at once. The task itself would notice it one iteration of the event loop
+        later, when another cancelled task may already have started a new task in its next `wait_for`.
         """
         if not DROPS_CANCELLATIONS:
             return asyncio.Future()
@@ -147,12 +158,18 @@ class Survivors:
         return self._future
 
     def begin(self) -> None:
-        """Note the present tasks if the future has missed the shutdown, for example because nothing awaited it yet."""
+        """Start tracking all current tasks, if the future from `new_future` has missed the start of the shutdown.
+
+        That future misses a shutdown if, for example, no task was awaiting it yet.
+        """
         if self._future is not None and not self._future.done():
             self._follow(asyncio.all_tasks(self._future.get_loop()))
 
     def review(self, now: float) -> None:
-        """Log an error and call `on_overdue` if the survivors have just become overdue."""
+        """Check which cancelled tasks are still running.
+
+        If they have just become overdue, log an error and call `on_overdue`.
+        """
         if self.are_overdue or now < self._reviewed_at + REVIEW_INTERVAL_S:
             return
         self._reviewed_at = now
@@ -174,7 +191,7 @@ class Survivors:
             self._on_overdue()
 
     def forget(self) -> None:
-        """Let go of the tasks, because the shutdown is over."""
+        """Stop tracking the tasks, because the shutdown is over."""
         self._follow(set())
 
     def _follow(self, tasks: set[asyncio.Task[Any]]) -> None:
@@ -186,15 +203,16 @@ class Survivors:
     def _on_cancel(self, loop: asyncio.AbstractEventLoop) -> None:
         self._follow(asyncio.all_tasks(loop))
         if not loop.is_running():
-            # This is the end of `asyncio.run`, which spares no task.
+            # The loop is stopped, so this is the end of `asyncio.run`, which cancels every task.
             self._counts_at_call.clear()
         elif (cancelling_task := asyncio.current_task(loop)) is not None:
             self._spared.add(cancelling_task)
 
     def _has_main_just_ended(self) -> bool:
-        """Return whether a spared task has ended, and all others were cancelled, since the last review.
+        """Return whether an uncancelled task has ended and all others were cancelled, since the last `review`.
 
-        During a shutdown, an idle client has no task that would notice such a second shutdown.
+        That indicates a second shutdown, which follows the end of the program's main task. During the first shutdown,
+        an idle client has no task of its own that would notice the second one.
         """
         counts = self._counts_at_review
         has_ended = any(task.done() and task in counts for task in self._spared)
@@ -202,7 +220,7 @@ class Survivors:
 
 
 class _ObservedFuture(asyncio.Future[None]):
-    """A future that reports its cancellation at once, whereas a done callback runs in the next turn of the loop."""
+    """A future that reports its cancellation at once. A done callback would run only in the next loop iteration."""
 
     def __init__(self, on_cancel: Callable[[asyncio.AbstractEventLoop], None]) -> None:
         super().__init__()

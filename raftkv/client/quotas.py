@@ -9,11 +9,12 @@ from raftkv._pb import quota_pb2
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError
-from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
+from raftkv.client.keys import Text, to_bytes
 from raftkv.client.methods import QUOTA_DELETE, QUOTA_LIST, QUOTA_SET
-from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client.options import DEFAULT, TimeoutArg
 
-LIMIT_MAX: Final = (1 << 63) - 1  # the largest valid `max_keys` or `max_bytes`
+# The largest valid value of `max_keys` and `max_bytes`.
+LIMIT_MAX: Final = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +51,7 @@ class Quotas:
     __slots__ = ("_context",)
 
     def __init__(self, context: ClientContext) -> None:
-        self._context = context  # the client's settings and connections
+        self._context = context
 
     async def set(
         self, prefix: Text, *, max_keys: int | None = None, max_bytes: int | None = None, timeout: TimeoutArg = DEFAULT
@@ -89,10 +90,10 @@ class Quotas:
         return tuple(self._quota_from_pb(quota) for quota in response.quotas if quota.prefix.startswith(namespace))
 
     async def _limits(self, key: Text, *, unless_roomy: bool = False) -> bool:
-        """Return whether a quota applies to `key`. Nodes before 0.5.0 reveal only those that the user can list.
+        """Return whether a quota applies to `key`. Nodes before 0.5.0 reveal only the quotas that the user may list.
 
         Args:
-            unless_roomy: ignore the quotas that are less than half full. Nodes before 0.6.0 cannot tell.
+            unless_roomy: ignore the quotas that are less than half full. This has no effect with nodes before 0.6.0.
         """
         request = quota_pb2.QuotaListRequest(key=self._with_namespace(key))
         response = await self._context.call(QUOTA_LIST, request, RoutingPurpose.READ, DEFAULT)

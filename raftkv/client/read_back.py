@@ -1,4 +1,7 @@
-"""Finds the parts of a value that JSON loses. Messages name fields and types but no values, which may be secret."""
+"""Finds the parts of a value that are lost when it is stored as JSON.
+
+The resulting messages name fields and types, but never values, because a value may be secret.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +17,15 @@ from decimal import Decimal
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-_MASK: Final = b"*" * 10  # how pydantic stores a secret
+# The asterisks that pydantic writes in place of a secret.
+_MASK: Final = b"*" * 10
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 _EXACT: Final = _SCALARS - {float}
 _ARRAYS: Final = (list, tuple, set, frozenset, deque)
 
 
 class Loss(NamedTuple):
-    """A part of a value that is not stored as it is."""
+    """A part of a value that would be lost or changed by storing it as JSON."""
 
     path: str
     problem: str
@@ -29,23 +33,32 @@ class Loss(NamedTuple):
     is_refused: bool = False
 
     def warn(self) -> None:
-        """Warn without keys and indexes, because Python remembers each text that it has shown."""
+        """Issue a RuntimeWarning about this loss.
+
+        The warning omits the dict keys and list indexes in `path`, because Python keeps every distinct warning text in
+        memory.
+        """
         path = re.sub(r"\[.*\]", "[...]", self.path, flags=re.DOTALL)
         warnings.warn(f"raftkv: {path} {self.problem}", RuntimeWarning, stacklevel=4)
 
 
 def losses(value: Any, kind: Any, encode: Callable[[Any], bytes]) -> list[Loss]:
-    """Return what no reader of the JSON can get back. `kind` is the annotation that governs `value`."""
+    """Return the parts of `value` that cannot be recovered from its JSON. `kind` is the type annotation of `value`."""
     return _Search(encode).find(value, "value", lambda: kind)
 
 
 class _Search:
     def __init__(self, encode: Callable[[Any], bytes]) -> None:
         self._encode = encode
-        self._skipped: set[int] = set()  # being searched, or without a loss; a serializer may hide a cycle
+        # The ids of the objects that are being searched, or are known to have no loss. Skipping them prevents endless
+        # recursion, because a model's serializer may hide a reference cycle from the encoder.
+        self._skipped: set[int] = set()
 
     def find(self, value: Any, path: str, kind: Callable[[], Any]) -> list[Loss]:
-        """`kind` is a function, because looking up an annotation is slow."""
+        """Return the losses in `value`, which is located at `path` in the whole value.
+
+        `kind` returns the type annotation of `value`. It is a function because looking up an annotation is slow.
+        """
         if isinstance(value, float) and not math.isfinite(value):
             is_refused = math.isinf(value) and "float" in repr(kind())
             problem = "which JSON cannot hold" if is_refused else "and is stored as null"
@@ -54,8 +67,10 @@ class _Search:
             return []
         if hasattr(type(value), "get_secret_value"):
             problem = "is a secret, which would be stored as asterisks; give it a serializer, or use a str"
-            shown = self._encode(str(value))  # a subclass may have a mask of its own
-            is_masked = str(value) != value.get_secret_value()  # an empty one is not
+            # A subclass of a secret type may show a different mask than `_MASK`.
+            shown = self._encode(str(value))
+            # An empty secret is not masked, so nothing is lost.
+            is_masked = str(value) != value.get_secret_value()
             return [Loss(path, problem, _MASK if _MASK in shown else shown, is_refused=True)] if is_masked else []
         self._skipped.add(id(value))
         found: list[Loss] = []
@@ -81,14 +96,16 @@ class _Search:
     def _has_equal_keys(self, value: dict[Any, Any]) -> bool:
         try:
             return len(set(map(type, value))) > 1 and len({self._encode({key: 0}) for key in value}) < len(value)
-        except TypeError:  # a key that only pydantic can encode
+        except TypeError:
+            # The dict has a key that only pydantic can encode.
             return False
 
     def _stored_in(self, record: Any, name: str, found: list[Loss]) -> list[Loss]:
-        """Drop the losses that a model avoids with a serializer."""
+        """Return the losses in `found` that remain after a pydantic model has serialized its field `name`."""
         if not hasattr(type(record), "model_dump"):
             return found
-        include = None if getattr(record, "__pydantic_root_model__", False) else {name}  # there, it selects items
+        # In a pydantic root model, `include` would select items instead of fields.
+        include = None if getattr(record, "__pydantic_root_model__", False) else {name}
         try:
             stored = self._encode(record.model_dump(mode="json", include=include, round_trip=True))
         except Exception:  # noqa: BLE001 - the model's serializer needs its other fields
@@ -106,15 +123,20 @@ def _annotation(record_class: type, name: str) -> Any:
 
 
 def changes(written: Any, read: Any, path: str, to_plain: Callable[[Any], Any]) -> Iterator[Loss]:
-    """Yield what `read` lacks of `written`. A tuple may become a list, or text a date."""
-    if written == read or (isinstance(written, float) and not math.isfinite(written)):  # `losses` reports those
+    """Yield the differences between the value `written` and the value `read` that was decoded from its JSON.
+
+    Harmless conversions do not count, such as from a tuple to a list, or from text to a date.
+    """
+    # Infinity and NaN are skipped here, because `losses` reports them.
+    if written == read or (isinstance(written, float) and not math.isfinite(written)):
         return
     fields = _fields(written)
     read_fields = _fields(read)
     if fields is not None and read_fields is not None and type(written) is type(read):
         for name, field in fields.items():
             yield from changes(field, read_fields.get(name), f"{path}.{name}", to_plain)
-    elif isinstance(written, dict) and read_fields is not None:  # a dict stands in for a dataclass or model
+    elif isinstance(written, dict) and read_fields is not None:
+        # The caller has written a dict, and the type has decoded it as a dataclass or a model.
         for key in written.keys() - read_fields.keys() - set(to_plain(read)):
             yield Loss(path, f"has the key {key!r}, which is not a field of {type(read).__name__}")
     elif isinstance(written, dict) and isinstance(read, Mapping):
@@ -133,11 +155,14 @@ def changes(written: Any, read: Any, path: str, to_plain: Callable[[Any], Any]) 
 
 def _is_equivalent(written: Any, read: Any) -> bool:
     if isinstance(written, datetime) and isinstance(read, datetime):
-        # In the hour that repeats when summer time ends, `==` is false for any time in another zone.
+        # Compare the local times and the UTC offsets. During the hour that repeats when summer time ends, `==` is
+        # always false for two times in different time zones.
         return written.replace(tzinfo=None) == read.replace(tzinfo=None) and written.utcoffset() == read.utcoffset()
-    if isinstance(written, _ARRAYS) and isinstance(read, _ARRAYS):  # one of them is a set
+    # One of the two collections may be a set, so ignore the order of the items.
+    if isinstance(written, _ARRAYS) and isinstance(read, _ARRAYS):
         return len(written) == len(read) and all(item in read for item in written)
-    return type(written) in (str, int, float, Decimal) and type(read) not in _SCALARS  # converted as the type demands
+    # The declared type may convert text or a number to a richer class, such as a date. That is not a loss.
+    return type(written) in (str, int, float, Decimal) and type(read) not in _SCALARS
 
 
 def _fields(value: Any) -> dict[str, Any] | None:
@@ -146,7 +171,8 @@ def _fields(value: Any) -> dict[str, Any] | None:
     if hasattr(kind, "model_dump"):
         extra = getattr(value, "__pydantic_extra__", None) or {}
         declared = getattr(kind, "model_fields", None)
-        present = getattr(value, "__dict__", {})  # may also hold the results of cached properties
+        # `__dict__` may also hold the results of cached properties, which are not fields.
+        present = getattr(value, "__dict__", {})
         names = [name for name in declared or present if not (declared and getattr(declared[name], "exclude", False))]
         return {name: present.get(name) for name in names} | extra
     if dataclasses.is_dataclass(kind):

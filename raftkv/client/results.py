@@ -175,9 +175,12 @@ class KeyHistory:
     revision: int
     """The revision as of which the history was read."""
     more: bool = False
-    """Whether `limit` ended the list. For any older changes, ask again with `revision=events[-1].revision - 1`."""
+    """Whether `limit` has cut the list short.
+
+    To get any older changes, call `history` again with `revision=events[-1].revision - 1`.
+    """
     compact_revision: int = 0
-    """If compaction ended the list, the revision before which changes may be missing; otherwise 0."""
+    """If older changes may be missing because of a compaction, the revision of that compaction. Otherwise 0."""
 
     def __iter__(self) -> Iterator[Event]:
         return iter(self.events)
@@ -248,8 +251,10 @@ class Member:
     """Where the member listens for clients."""
     is_learner: bool = False
     standing: str = ""
-    """If the cluster ignores this member's votes and acknowledgements, the reason. Otherwise empty, as it always is
-    with etcd."""
+    """The reason why the cluster ignores this member's votes and acknowledgements.
+
+    It is empty if the cluster counts them, and always empty with etcd.
+    """
     joining: bool = False
     """Whether this member is a learner that is promoted automatically after catching up."""
 
@@ -314,15 +319,21 @@ class HashKV:
 
 @dataclass(frozen=True, slots=True)
 class LostWrites:
-    """Writes that a member had committed and the cluster lacks; see docs/operate/backups.md."""
+    """Writes that a member had committed, but that the cluster no longer has. See docs/operate/backups.md."""
 
     directory: str
-    """Where they are preserved, on that member's machine."""
+    """The directory on the member's machine in which the lost writes are preserved."""
     first_revision: int
     last_revision: int
-    """As that directory counts them. Both are 0 if no revision is known to be lost."""
+    """The last lost revision.
+
+    It and `first_revision` refer to the data in `directory`. Both are 0 if no revision is known to be lost.
+    """
     exact: bool
-    """False if the cluster may have had some of these revisions, or if the directory could not be read."""
+    """Whether the range of lost revisions is exact.
+
+    False if the cluster may have had some of these revisions, or if `directory` could not be read.
+    """
 
 
 @loads_older_pickles
@@ -332,9 +343,9 @@ class Alarm:
 
     member_id: int
     name: str
-    """`NOSPACE`, `CORRUPT` or `LOST_WRITES`."""
+    """The type of the alarm: `NOSPACE`, `CORRUPT` or `LOST_WRITES`."""
     lost_writes: tuple[LostWrites, ...] = ()
-    """For `LOST_WRITES`: each loss since the alarm was last cleared."""
+    """For a `LOST_WRITES` alarm, one entry for each loss of writes since the alarm was last cleared."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Warnings about slips that would otherwise go unnoticed. They point at the caller's line."""
+"""Warnings about mistakes in using the SDK that would otherwise go unnoticed. Each names the user's line of code."""
 
 from __future__ import annotations
 
@@ -14,15 +14,19 @@ _UNUSED: Final = "raftkv: this `{}()` did nothing, because its result was droppe
 
 
 class UngrantedId(int):
-    """The id 0 of a lease before its grant. It remembers where it was read, because another thread may use it."""
+    """The id 0 of a lease that has not been granted yet.
+
+    The object records the line of code that read the id, so that `warn` can name that line even from another thread.
+    """
 
     def __init__(self) -> None:
-        frame = sys._getframe(2)  # the caller of the property that creates this object
+        # Frame 2 is the code that reads the lease's id. Frame 1 is `IdBeforeGrant.__get__`.
+        frame = sys._getframe(2)
         self._place = (frame.f_code.co_filename, frame.f_lineno, frame.f_globals.get("__name__", "<string>"))
         self._registry = frame.f_globals.setdefault("__warningregistry__", {})
 
     def warn(self) -> None:
-        """Warn that a key is being written with this id."""
+        """Warn that a key is being written with the id of a lease that has not been granted."""
         text = (
             "raftkv: this lease has not been granted, so its id is 0 and the key will never expire; "
             "use the lease in a `with` statement, or call its `grant()` first"
@@ -34,18 +38,24 @@ class UngrantedId(int):
 
 
 class IdBeforeGrant:
-    """A class attribute that gives an `UngrantedId` until the instance has an attribute of the same name."""
+    """A descriptor that returns an `UngrantedId` until the instance gets its own attribute of the same name."""
 
     def __get__(self, instance: object, owner: type | None = None) -> int:
         return UngrantedId()
 
 
 def must_use(result: T) -> T:
-    """Return the `result` of a public method. Warn if the application calls that method as a bare statement."""
+    """Return `result`, and warn if the application discards it.
+
+    A public method such as `client.lock` passes its result through this function, because calling that method as a bare
+    statement does nothing.
+    """
     frame = sys._getframe(1)
     method = frame.f_code.co_name
     while (module := frame.f_globals.get("__name__", "<string>")).startswith("raftkv."):
-        if frame.f_code.co_name != method or frame.f_back is None:  # neither the method nor its blocking twin
+        # Do not warn if other code of raftkv has called the method. Only the frames of the method itself and of its
+        # blocking version are skipped.
+        if frame.f_code.co_name != method or frame.f_back is None:
             return result
         frame = frame.f_back
     if _next_instruction(frame) != "POP_TOP":
@@ -54,7 +64,8 @@ def must_use(result: T) -> T:
     registry = frame.f_globals.setdefault("__warningregistry__", {})
 
     def warn() -> None:
-        # A statement such as `locks.extend(map(client.lock, names))` discards another result, and keeps this one.
+        # Warn only if the calling line itself drops `result`. A statement such as
+        # `locks.extend(map(client.lock, names))` also discards a value, but keeps the locks.
         dropper = sys._getframe(1).f_back
         if dropper and (dropper.f_code.co_filename, dropper.f_lineno) == place:
             warnings.warn_explicit(_UNUSED.format(method), RuntimeWarning, *place, module, registry)
@@ -72,7 +83,7 @@ def _next_instruction(frame: FrameType) -> str:
 
 
 def warn_at_caller(text: str) -> None:
-    """Warn at the innermost line outside raftkv, however many wrappers lie in between."""
+    """Issue a RuntimeWarning that names the innermost calling line outside raftkv."""
     frame = sys._getframe(1)
     level = 2
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("raftkv."):

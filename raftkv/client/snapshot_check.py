@@ -1,7 +1,8 @@
-"""Verifies a snapshot while it arrives, with the standard library alone.
+"""Verifies a snapshot while it arrives, using only the standard library.
 
-Every snapshot ends with the SHA-256 of what the node has sent. That shows damage on the way. A raftkv snapshot has
-another SHA-256 just before it, from the time when the node wrote its file. That shows damage on the node's disk.
+Every snapshot ends with the SHA-256 of the bytes that the node has sent, which detects damage in transit. A raftkv
+snapshot has a second SHA-256 just before the final one. The node computed it when it wrote the snapshot file, so it
+detects damage on the node's disk.
 """
 
 from __future__ import annotations
@@ -10,21 +11,22 @@ import hashlib
 from typing import Final
 
 DIGEST_BYTES: Final = 32
-# A raftkv snapshot begins with "rkvSNAP1", the length of its metadata, and the index of its last log entry.
+# The position of the last log entry's index in a raftkv snapshot. It follows "rkvSNAP1" and the length of the metadata.
 _INDEX: Final = slice(12, 20)
 
 
 class SnapshotCheck:
-    """Takes the parts of one snapshot in order."""
+    """Verifies the checksums of one snapshot. Pass the chunks to `add` in order, and then call `fault`."""
 
     def __init__(self) -> None:
         self._size_bytes = 0
         self._digest = hashlib.sha256()
         self._head = b""
-        self._tail = b""  # the last bytes stay unhashed, because they may be the checksums
+        # The last bytes received. They are not hashed yet, because they may be the two checksums.
+        self._tail = b""
 
     def add(self, blob: bytes) -> None:
-        """Take the next part."""
+        """Process the next chunk of the snapshot."""
         self._size_bytes += len(blob)
         self._head += blob[: _INDEX.stop - len(self._head)]
         unhashed = self._tail + blob
@@ -32,14 +34,15 @@ class SnapshotCheck:
         self._tail = unhashed[-2 * DIGEST_BYTES :]
 
     def fault(self) -> str:
-        """After the last part, return why the snapshot cannot be restored, or "" if it can."""
+        """Return why the snapshot cannot be restored, or "" if it can. Call this after the last chunk."""
         inner = self._tail[:-DIGEST_BYTES]
         outer = self._tail[-DIGEST_BYTES:]
         whole = self._digest.copy()
         whole.update(inner)
         if whole.digest() != outer:
             return f"is damaged or incomplete: {self._size_bytes} bytes, checksum does not match"
-        # Either half will do, so that damage to these bytes does not make the snapshot pass for etcd's.
+        # Either half of the magic bytes "rkvSNAP1" identifies a raftkv snapshot. Otherwise, damage to these bytes would
+        # make the snapshot look like one of etcd, and the checks below would be skipped.
         if self._head[:4] == b"rkvS" or self._head[4:8] == b"NAP1":
             if self._digest.digest() != inner:
                 return "was damaged on the node's disk"

@@ -1,4 +1,7 @@
-"""Reads what is wrong out of a node's status: its conditions, and its `errors`, which etcd and older nodes have too."""
+"""Extracts the problems that a node reports in its status response.
+
+A current raftkv node lists them in `conditions`. etcd and older raftkv nodes have only the texts in `errors`.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,16 @@ _ALARM = re.compile(r"(?:memberID:\s*(\d+)\s+)?alarm:\s*(\w+)")
 
 
 class Reported(NamedTuple):
-    """A condition that a node reports."""
+    """A problem that a node reports in its status, such as an alarm."""
 
     condition: Condition
-    member: int  # the member concerned; 0 for an alarm that names none
+    # The id of the affected member, or 0 for an alarm that names no member.
+    member: int
     detail: str = ""
 
 
 def conditions_in(status: StatusResponse) -> list[Reported]:
-    """Return the conditions that a node reports, or else those that its errors stand for."""
+    """Return the conditions in a node's status. If it lists none, derive conditions from the texts in its `errors`."""
     own_id = status.header.member_id
     reported = []
     for each in status.conditions:
@@ -34,7 +38,8 @@ def conditions_in(status: StatusResponse) -> list[Reported]:
     for member, kind in alarms_in(status.errors):
         reported.append(Reported(BY_ALARM.get(kind) or _unknown(kind.lower()), member))
     for error in other_errors(status.errors):
-        known = BY_REASON.get(error.partition(": ")[2])  # after "raftkv: " or "etcdserver: "
+        # Look up the text that follows the prefix "raftkv: " or "etcdserver: ".
+        known = BY_REASON.get(error.partition(": ")[2])
         reported.append(Reported(known, own_id) if known else Reported(_unknown("node_error"), own_id, error))
     return reported
 
@@ -45,7 +50,7 @@ def _unknown(name: str) -> Condition:
 
 
 def alarms_in(errors: Iterable[str]) -> list[tuple[int, str]]:
-    """Return (member id, kind) for each alarm. The id is 0 if the alarm names no member."""
+    """Return (member id, alarm type) for each alarm among a status's `errors`. The id is 0 if no member is named."""
     return [(int(match[1] or 0), match[2]) for match in map(_ALARM.match, errors) if match]
 
 

@@ -7,8 +7,9 @@
 This module also converts transactions to protobuf messages, and responses to results. The conversions take the client's
 `Namespace`, a prefix that is added to the keys in requests and stripped from the keys in responses.
 
-A transaction is written straight into its request by the `_fill` methods, which skip the fields that have their default
-values. Passing messages to constructors would copy them once for each level, which takes twice as long.
+The `_fill` methods write a transaction directly into its protobuf request, and skip the fields that have their default
+values. Passing submessages to protobuf constructors would copy them once for each level of nesting, which takes twice
+as long.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ from typing import Any, Final, Generic, NoReturn, Protocol, Self, TypeAlias, Typ
 from raftkv._pb import kv_pb2
 from raftkv.client.errors import InvalidRequest
 from raftkv.client.keys import LeaseArg, Namespace, Text, lease_id_of, to_bytes
-from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client.options import DEFAULT, TimeoutArg
 from raftkv.client.results import DeleteResult, OpResult, PutResult, RangeResult, TxnResult
 from raftkv.client.slips import UngrantedId
 
 Compare = kv_pb2.Compare
 _OPERATORS: Final = {"==": Compare.EQUAL, "!=": Compare.NOT_EQUAL, "<": Compare.LESS, ">": Compare.GREATER}
-_UNSET: Final = (0, None)  # for numbers; other false values, such as "", must raise TypeError
+# The values that mean "not set" for a numeric argument. Other false values, such as "", must raise TypeError.
+_UNSET: Final = (0, None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,10 +36,14 @@ class Comparison:
     """One condition of a transaction, created by comparing a field of a `Key`."""
 
     key: Text
-    end: Text | None  # the exclusive end of a range that starts at `key`
-    prefix: bool  # whether to compare all keys that start with `key`
-    field: str  # the name of a property of `Key`, such as "version"
-    operator: str  # "==", "!=", "<" or ">"
+    end: Text | None
+    """The exclusive end of a range that starts at `key`."""
+    prefix: bool
+    """Whether to compare all keys that start with `key`."""
+    field: str
+    """The name of a property of `Key`, such as "version"."""
+    operator: str
+    """One of "==", "!=", "<" and ">"."""
     operand: int | bytes
 
     def __bool__(self) -> NoReturn:
@@ -105,7 +111,8 @@ class _Field:
     def __gt__(self, other: int | Text) -> Comparison:
         return self._compare(">", other)
 
-    # The protocol has neither <= nor >=, so they become strict comparisons with the operand's neighbour.
+    # etcd's protocol has neither <= nor >=, so they are expressed as < the next higher value and > the next lower
+    # value.
 
     def __le__(self, other: int | Text) -> Comparison:
         operand = self._compare("<", other).operand
@@ -119,7 +126,8 @@ class _Field:
             return self._key.version > 0
         if not operand[-1]:
             return self._compare(">", operand[:-1])
-        # No value lies just below `operand`. Only one that continues this bound counts wrongly, and text never does.
+        # No byte string lies directly below `operand`, so use a slightly lower bound that ends in 64 bytes of 0xff. The
+        # result is wrong only for a longer value that begins with this bound, which UTF-8 text never does.
         return self._compare(">", operand[:-1] + bytes([operand[-1] - 1]) + b"\xff" * 64)
 
     def __repr__(self) -> str:
@@ -140,8 +148,8 @@ class Key:
     assert result.succeeded
     ```
 
-    The protocol has no `>=` for values. The SDK's substitute is exact unless a value contains 64 consecutive 0xff
-    bytes, which text never does.
+    etcd's protocol has no `>=` for values, so the SDK emulates it with `>`. The result is exact unless a value contains
+    64 consecutive 0xff bytes, which text never does.
     """
 
     key: Text
@@ -201,7 +209,7 @@ class Guard:
         return Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
 
     def __call__(self) -> Self:
-        """Return this guard, so that `run.guard()` works like `lock.guard()`."""
+        """Return this guard, so that `run.guard()` works like `lock.guard()`, although `run.guard` is an attribute."""
         return self
 
 
@@ -211,13 +219,16 @@ class _HasGuard(Protocol):
 
 
 GuardArg: TypeAlias = Guard | _HasGuard
-"""A `Guard`, or what has one: a lock, a leadership, an election, a claim, a scheduled run or an attempt."""
+"""A `Guard`, or an object that provides one through its `guard` attribute.
+
+Such objects are a lock, a leadership, an election, a claim, a scheduled run and an attempt of a recipe.
+"""
 Guards: TypeAlias = GuardArg | Iterable[GuardArg]
 """The argument `guards`: one `GuardArg`, or several."""
 
 
 def guards_of(guards: Any) -> tuple[Guard, ...]:
-    """Return the guards in a `guards` argument. Raise LockLost if it has a lock that is not held."""
+    """Convert a `guards` argument to a tuple of `Guard` objects. Raise LockLost for a lock that is not held."""
     if not guards:
         return ()
     is_several = isinstance(guards, Iterable) and not isinstance(guards, str | bytes)
@@ -225,16 +236,24 @@ def guards_of(guards: Any) -> tuple[Guard, ...]:
 
 
 def guards_to_keep(guards: Any) -> Guards:
-    """Like `guards_of`, for use in later calls, by when an iterator is used up and a lock may be held anew."""
+    """Resolve a `guards` argument now, as `guards_of` does, for a request that is sent later.
+
+    By the time of that request, an iterator might be exhausted, and a lock might have been acquired again with a new
+    token.
+    """
     found = guards_of(guards)
     is_plain = isinstance(guards, Collection) and tuple(guards) == found
-    return cast("Guards", guards) if is_plain else found  # the caller may still add to a list of guards
+    # If the caller has passed a collection of `Guard` objects, keep that collection, because the caller may still add
+    # to it.
+    return cast("Guards", guards) if is_plain else found
 
 
 def _guard_of(given: Any) -> Guard:
-    if hasattr(given, "token"):  # a Guard, or its protobuf message
+    # An object with a `token` is a `Guard`, or the protobuf message of a guard.
+    if hasattr(given, "token"):
         return given  # type: ignore[no-any-return]
-    given = getattr(given, "__self__", given)  # for the method `lock.guard`, not called
+    # If the caller has passed the method `lock.guard` without calling it, use its lock.
+    given = getattr(given, "__self__", given)
     if not callable(guard := getattr(given, "guard", None)):
         raise TypeError(f"guards takes locks, elections, runs and their guards, not {type(given).__name__}")
     return guard()  # type: ignore[no-any-return]
@@ -252,7 +271,8 @@ class Put:
     key: Text
     value: Text = b""
     lease: LeaseArg = 0
-    prev: bool = False  # whether to return the previous key-value pair
+    prev: bool = False
+    """Whether to return the previous key-value pair."""
     ignore_value: bool = False
     ignore_lease: bool = False
 
@@ -325,7 +345,8 @@ class Delete:
     key: Text
     end: Text | None = None
     prefix: bool = False
-    prev: bool = False  # whether to return the deleted key-value pairs
+    prev: bool = False
+    """Whether to return the deleted key-value pairs."""
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.DeleteRangeRequest:
         """Convert to a protobuf message."""
@@ -389,11 +410,13 @@ def _fill_op(message: kv_pb2.RequestOp, op: Op, namespace: Namespace) -> None:
     elif isinstance(op, Delete):
         op._fill(message.request_delete_range, namespace)
     else:
-        message.request_txn.SetInParent()  # it may be empty
+        # Mark the field as set, because the nested transaction may be empty.
+        message.request_txn.SetInParent()
         op._fill(message.request_txn, namespace)
 
 
-_CommitResult = TypeVar("_CommitResult")  # a `TxnResult`, or an awaitable of one
+# The result of `commit`: a `TxnResult`, or an awaitable that returns a `TxnResult`.
+_CommitResult = TypeVar("_CommitResult")
 
 
 class TxnBuilder(Generic[_CommitResult]):
@@ -402,7 +425,8 @@ class TxnBuilder(Generic[_CommitResult]):
     __slots__ = ("_otherwise", "_send", "_then", "_when")
 
     def __init__(self, send: Callable[[Branches, TimeoutArg], _CommitResult]) -> None:
-        self._send = send  # the client's function that executes a transaction
+        # The client's function that executes a transaction.
+        self._send = send
         self._when: tuple[Comparison, ...] = ()
         self._then: tuple[Op, ...] = ()
         self._otherwise: tuple[Op, ...] = ()

@@ -1,4 +1,8 @@
-"""`Update`: the steps of one call of `update`. Each client calls the user's function between them in its own way."""
+"""`Update` implements the steps of the clients' `update` method, which reads, modifies and writes one key.
+
+The asyncio client and the blocking client share these steps. Each calls the user's function between them in its own
+way.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ CONFLICT_BACKOFF: Final = Backoff(0.002, 0.25, jitter=1)
 
 
 class UpdateClient(Protocol):
-    """What `Update` uses of the client."""
+    """The methods and attributes of the client that `Update` uses."""
 
     _context: ClientContext
 
@@ -60,13 +64,15 @@ class Update:
         self._timeout = timeout
         self._timeout_s = timeout_from(timeout, self._context.timeout).total
         self._ttl_s = None if ttl is None else check_ttl(ttl)
-        # The guards are taken now, because a lock may have been acquired again by the time of a retry.
+        # Resolve the guards now. By the time of a retry, a lock may have been lost and acquired again, and its new
+        # guard would let the write succeed.
         self._guards = guards_of(guards)
         self._full_key = self._context.namespace.prefixed_key(key)
         self._max_retries = max_retries
         self._retries = 0
         self._give_up_at = math.inf
-        self._mutex: KeyMutex | None = None  # while this update holds it
+        # The key's mutex while this update holds it, and otherwise None.
+        self._mutex: KeyMutex | None = None
 
     def has_key_of(self, other: Update) -> bool:
         """Return whether `other` is for the same key of the same cluster, even if it belongs to another client."""
@@ -74,7 +80,7 @@ class Update:
         return self._full_key == other._full_key and not addresses.isdisjoint(other._context.pool.addresses)
 
     async def begin(self, *, takes_mutex: bool = True) -> None:
-        """Wait for the client's earlier updates of the key unless `takes_mutex` is False, and read `current`."""
+        """Read the key into `current`. If `takes_mutex` is True, first wait for the client's earlier updates of it."""
         if takes_mutex:
             mutex = self._context.key_mutexes.setdefault(self._full_key, KeyMutex())
             await mutex.acquire(self._timeout_s, f"an update of {self.key!r}")
@@ -84,7 +90,9 @@ class Update:
         await self._read()
 
     async def try_write(self, value: Text) -> KeyValue | None:
-        """Write `value`, call `end`, and return the new item. After a conflict, refresh `current` and return None.
+        """Write `value` if the key is unchanged since it was read. On success, call `end` and return the new item.
+
+        If another write has changed the key, refresh `current` and return None.
 
         Raises:
             ConditionFailed: there was a conflict, and no retry is left.
