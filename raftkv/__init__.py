@@ -114,7 +114,8 @@ __all__ = [
 ]
 
 
-if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+# Hide `__getattr__` from type checkers, which would otherwise accept every misspelt name.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
         if name in __all__:

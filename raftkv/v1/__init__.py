@@ -1,10 +1,11 @@
-"""Lets the stubs that grpcio-tools generates from `proto/` be imported beside this installation.
+"""Lets users import the stubs that they generate from `proto/` with grpcio-tools, even though raftkv is installed.
 
-protoc writes them to `raftkv/v1/` in its output folder, where the installed package `raftkv` would hide them. This
+protoc writes the stubs to `raftkv/v1/` in its output folder, where the installed package `raftkv` would hide them. This
 package therefore looks for its modules in `raftkv/v1/` under each folder of `sys.path`.
 
-The `*_pb2` modules are always the SDK's own. protobuf accepts one definition of a file in a process, so messages that
-were generated from another version of `proto/` would fail to load after the SDK, and would break it if they came first.
+The `*_pb2` modules are always the SDK's own, because protobuf accepts only one definition of each `.proto` file in a
+process. Messages that were generated from another version of `proto/` would fail to load after the SDK, and would break
+the SDK if they were loaded first.
 """
 
 from __future__ import annotations
