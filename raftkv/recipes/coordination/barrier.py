@@ -64,11 +64,12 @@ class Barrier(Named):
             LeaseNotFound, OutcomeUnknown, Unavailable: as in `AsyncClient.put`.
         """
         try:
-            value = to_bytes(owner, "owner")  # "owner" is the parameter's name, for error messages
+            value = to_bytes(owner, "owner")
             await self._client.put(self._key, value, lease=lease, if_absent=True, timeout=timeout)
         except ConditionFailed as error:
             if error.code != "CONDITION_FAILED":
-                raise  # a different failure, such as the subclass LeaseNotFound
+                # This is a different failure, such as the subclass LeaseNotFound.
+                raise
             return False
         return True
 
@@ -84,7 +85,7 @@ class Barrier(Named):
         """Return whether the barrier is closed now."""
         return await self._client.get(self._key, serializable=False, timeout=timeout) is not None
 
-    @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
+    @cancel_on_caller_deadline
     async def wait(self, *, timeout: Duration | None = None) -> None:
         """Wait until the barrier is open. Even a brief opening ends the wait.
 
@@ -108,9 +109,12 @@ class Barrier(Named):
             while read_result.items:
                 closed_at_revision = read_result.items[0].create_revision
                 await wait_for_event(self._client.watch(self._key, start_revision=read_result.revision + 1), is_delete)
-                if is_closing(self._client):  # that may have revoked the barrier's lease, which is no signal to go on
+                # Closing the client may have revoked the barrier's lease, and that must not count as opening the
+                # barrier.
+                if is_closing(self._client):
                     raise Closed("this client is closed")
                 # The wait can also end without a deletion, for example after a compaction. So read the key again.
                 read_result = await self._client.range(self._key, keys_only=True, serializable=False)
                 if read_result.items and read_result.items[0].create_revision != closed_at_revision:
-                    return  # the barrier was opened and then closed again
+                    # The barrier was opened and then closed again.
+                    return

@@ -82,12 +82,12 @@ class Bulkhead(Named):
         return await self._budget.holders()
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
-        """Acquire both semaphores. `acquisition` holds the caller's lease, to which both keys are attached."""
+        """Acquire the service's semaphore and then the budget. Both keys are attached to the lease of `acquisition`."""
         service_semaphore = self._share
         if self._max_waiting is not None:
             # Join the queue of the service's semaphore early, to count its callers. When the loop below acquires that
             # semaphore, it keeps the key that is put here, and with it our place in the queue.
-            queue_prefix = service_semaphore.places  # the prefix of the keys of the holders and waiters
+            queue_prefix = service_semaphore.places
             caller_count = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)
             if caller_count > service_semaphore.permits + self._max_waiting:
                 text = f"{self._service!r} has used up its share of {self._name!r} (max_waiting is {self._max_waiting})"
@@ -109,7 +109,7 @@ class _Share(Semaphore):
 class _Permit(RecipeLock):
     """One permit of a bulkhead, with the interface of a lock."""
 
-    _noun_in_errors = "bulkhead"  # what error messages call this object
+    _noun_in_errors = "bulkhead"
 
     def __init__(self, bulkhead: Bulkhead, owner: Text, timeout: Duration | None) -> None:
         super().__init__(bulkhead._client, bulkhead._name, bulkhead._ttl_s, owner, timeout)

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from numbers import Number
 
 from raftkv.client import (
-    DEFAULT,  # as a timeout: use the client's own setting
+    DEFAULT,
     AsyncClient,
     Branches,
     ConditionFailed,
@@ -72,7 +72,7 @@ class Counter(Named):
         """
         return self._parse_number(await self._client.get(self._key, serializable=False, timeout=timeout))
 
-    @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
+    @cancel_on_caller_deadline
     async def add(
         self,
         amount: int = 1,
@@ -122,7 +122,8 @@ class Counter(Named):
                 if deadline.passed:
                     raise self._contention_error()
                 await pause_after_conflict(conflicts)
-                if conflicts > 1:  # these pauses are longer, so the number may have changed again
+                # The pauses grow longer after repeated conflicts, so read the number again in case it has changed.
+                if conflicts > 1:
                     current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
 
     async def set(self, value: int, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> None:
@@ -146,7 +147,10 @@ class Counter(Named):
         return DeadlineExceeded(f"counter {self._name!r}: timed out due to concurrent updates", code="CONTENDED")
 
     def _whole(self, number: int) -> int:
-        """Convert to an int, because a stored "1.0" would make the counter unreadable."""
+        """Convert `number` to an int, with a warning if that cuts off a fraction.
+
+        A stored value such as "1.0" would make the counter unreadable.
+        """
         whole = int(number)
         if isinstance(number, Number) and whole != number:
             text = f"raftkv counter {self._name!r} holds whole numbers, so a fraction is cut off"

@@ -74,10 +74,12 @@ class DoubleBarrier(RecipeLock):
         super().__init__(client, name, ttl, owner, timeout)
         key_prefix = recipe_key_prefix(name, kind="double-barrier")
         self._parties = check_count("parties", parties, PARTIES_MAX)
-        self._parties_key = key_prefix + b"parties"  # stores the party count, on which all parties must agree
+        # The key that stores the party count, on which all parties must agree.
+        self._parties_key = key_prefix + b"parties"
         self._ready_key = key_prefix + b"ready"
         self._party_prefix = key_prefix + b"party/"
-        self._ready_revision = 0  # the create revision of the `ready` key of our round
+        # The create revision of the `ready` key of our round.
+        self._ready_revision = 0
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Put our key, and wait until all parties have arrived. `acquisition` holds this party's lease and key."""
@@ -100,21 +102,24 @@ class DoubleBarrier(RecipeLock):
             await acquisition.wait_for_key_event(self._ready_key, is_put, after_revision=ready_result.revision)
             ready_result = await self._client.range(self._ready_key, keys_only=True, serializable=False)
         self._ready_revision = ready_result.items[0].create_revision
-        await acquisition.verify_key_exists()  # raises LockLost if our key is gone
+        # This call raises LockLost if our key is gone.
+        await acquisition.verify_key_exists()
 
     async def _put_own_key(self, acquisition: RecipeAcquisition) -> int:
         """Put our key, and return the number of parties including us. The first party deletes the old `ready` key."""
         acquisition.key = self._party_prefix + b"%x" % acquisition.lease.id
         put = Put(acquisition.key, acquisition.value, lease=acquisition.lease.id)
         reads = (Get(acquisition.key, keys_only=True), Get(self._party_prefix, prefix=True, count_only=True))
-        is_first = Key(self._party_prefix, prefix=True).create_revision == 0  # no party key exists
+        # This condition holds if no party has a key yet.
+        is_first = Key(self._party_prefix, prefix=True).create_revision == 0
         result = await acquisition.commit(
             Branches(when=(is_first,), then=(Delete(self._ready_key), put, *reads), otherwise=(put, *reads))
         )
         own_key_result, count_result = result.results[-2:]
         assert isinstance(own_key_result, RangeResult), "a Get must return a RangeResult"
         assert isinstance(count_result, RangeResult), "a Get must return a RangeResult"
-        acquisition.record_fencing_token(own_key_result)  # records our key's create revision
+        # Record the create revision of our key.
+        acquisition.record_fencing_token(own_key_result)
         return count_result.count
 
     async def leave(self) -> None:
@@ -124,13 +129,16 @@ class DoubleBarrier(RecipeLock):
             LockLost: the lease was lost before or while waiting.
             Unavailable: the cluster was unreachable.
         """
-        acquisition = self._current_acquisition()  # raises LockLost if this party has not entered
+        # This call raises LockLost if this party has not entered the barrier.
+        acquisition = self._current_acquisition()
         self._acquisition = None
         try:
-            acquisition.check()  # raises LockLost unless our place in the barrier is certainly still held
+            # This call raises LockLost unless our place in the barrier is certainly still held.
+            acquisition.check()
             await self._leave(acquisition)
         except BaseException:
-            self._abandon(acquisition)  # gives up our place in the background
+            # Give up our place in the background.
+            self._abandon(acquisition)
             raise
 
     async def _leave(self, acquisition: RecipeAcquisition) -> None:
@@ -138,12 +146,15 @@ class DoubleBarrier(RecipeLock):
             oldest = await self._read_party("create")
             newest = await self._read_party("-create")
             if not oldest.items or not newest.items:
-                break  # our own key is gone
+                # Our own key is gone.
+                break
             if oldest.items[0].key != acquisition.key or newest.items[0].key == acquisition.key:
-                break  # our key is not the oldest, or it is the only key left
+                # Our key is not the oldest, or it is the only key left.
+                break
             await acquisition.wait_for_key_event(newest.items[0].key, is_delete, after_revision=newest.revision)
         acquisition.check()
-        await acquisition.release()  # revokes our lease, which deletes our key
+        # Releasing revokes our lease, which deletes our key.
+        await acquisition.release()
         while (oldest := await self._read_party("create")).items:
             # `oldest` might belong to the next round, which we must not wait for. If our `ready` key still exists,
             # the next round has not begun.

@@ -23,7 +23,8 @@ from raftkv.client.for_recipes import Decoder, to_bytes
 from raftkv.recipes.support.sync_async_checks import check_client
 
 T = TypeVar("T")
-RETRY_DELAY_S: Final = 0.5  # delay before retrying a failed read
+# The delay before a failed read is retried.
+RETRY_DELAY_S: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +45,10 @@ class FollowedKeys:
         return self.items.get(to_bytes(key, "key"))
 
     def decode(self, codec: Decoder[T]) -> dict[str, T]:
-        """Return all values as `codec` reads them, by their keys as text: `config.decode(Json(Limits))`."""
+        """Decode all values with `codec`, and return them in a dict whose keys are text.
+
+        An example is `config.decode(Json(Limits))`.
+        """
         return {item.key_text: item.decode(codec) for item in self.items.values()}
 
 
@@ -71,7 +75,10 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
 
 
 async def follow_in_place(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys, None]:
-    """Like `follow`, but all states share their `items`, so the cost of a change does not grow with the keys."""
+    """Yield the same states as `follow`, but update one shared `items` dict in place instead of copying it.
+
+    The cost of a change therefore does not grow with the number of keys.
+    """
     items: dict[bytes, KeyValue] = {}
     read_result = await client.range(key, prefix=prefix, serializable=False)
     yield _state_from_read(items, read_result)
@@ -81,7 +88,8 @@ async def follow_in_place(client: AsyncClient, key: Text, *, prefix: bool = True
             async for batch in watch.batches():
                 for revision, events in groupby(batch, lambda event: event.revision):
                     yield _state_after(items, tuple(events), revision)
-            return  # the watch has ended, because the client was closed
+            # The watch has ended, because the client was closed.
+            return
         except Compacted:
             pass
         finally:
@@ -96,7 +104,7 @@ async def follow_in_place(client: AsyncClient, key: Text, *, prefix: bool = True
 
 
 def _state_from_read(items: dict[bytes, KeyValue], read_result: RangeResult) -> FollowedKeys:
-    """Replace `items` with a full read, and return the state with the differences."""
+    """Replace the contents of `items` with `read_result`, and return a state that lists the differences."""
     changed = tuple(item for item in read_result if items.get(item.key) != item)
     read = {item.key: item for item in read_result}
     deleted = tuple(key for key in items if key not in read)
@@ -117,9 +125,10 @@ def _state_after(items: dict[bytes, KeyValue], events: tuple[Event, ...], revisi
 
 
 async def read_until_success(client: AsyncClient, key: Text, prefix: bool) -> RangeResult:
-    """Read the keys linearizably, however long an outage lasts."""
+    """Read the keys linearizably, and keep retrying for as long as the cluster is unavailable."""
     while True:
         try:
             return await client.range(key, prefix=prefix, serializable=False, timeout=None)
-        except Unavailable:  # even without a timeout, the client may run out of retries
+        except Unavailable:
+            # Even without a timeout, the client may run out of retries.
             await asyncio.sleep(RETRY_DELAY_S)

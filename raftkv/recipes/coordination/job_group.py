@@ -1,4 +1,4 @@
-"""`JobGroup`: what another scheduler needs to run in several processes, and to appear in `Jobs`.
+"""`JobGroup`: lets another scheduler, such as Celery beat, run in several processes and show its jobs in `Jobs`.
 
 The group's keys are below `<name>/.group/`:
 
@@ -6,7 +6,7 @@ The group's keys are below `<name>/.group/`:
     state/<job>         whatever the scheduler remembers about a job
     control/<job>/      the requests of `Jobs`, and the reservations of former leaders
 
-`job_records` describes the controls, and each job's record and history.
+`job_records` describes the keys under `control/`, and each job's `record` key and run records.
 """
 
 from __future__ import annotations
@@ -52,38 +52,49 @@ from raftkv.recipes.support.transactions import commit_with_retries
 
 T = TypeVar("T")
 Ending: TypeAlias = Literal["succeeded", "failed", "interrupted", "missed"]
-# A new leader writes the record of every job. All at once, these writes would crowd out the renewal of its lease.
+# A new leader writes the `record` key of every job. These two limits pace its writes, which would otherwise delay the
+# renewal of its lease.
 PLAN_WRITERS: Final = 2
 WRITES_AT_ONCE: Final = 8
-BATCH: Final = 64  # below etcd's limit for the operations in a transaction
+# The batch size for writes, which stays below etcd's limit on the operations in a transaction.
+BATCH: Final = 64
 
 
 @dataclass(slots=True)
 class _Term:
-    """What a process knows during one leadership."""
+    """The state that this process keeps while it leads the group, from its election to the end of that leadership."""
 
     leadership: Leadership
-    guard: Guard  # taken at the start, so that only the cluster refuses a write
-    revision: int = 0  # of the next three, which come from a watch
+    # The guard is taken once, because `leadership.guard()` raises when the leadership is in doubt. Only the cluster
+    # should reject a write.
+    guard: Guard
+    # The revision that `states`, `requests` and `reservations` reflect. A watch keeps these three up to date.
+    revision: int = 0
     states: dict[str, KeyValue] = field(default_factory=dict)
     requests: dict[str, KeyValue] = field(default_factory=dict)
     reservations: dict[str, set[bytes]] = field(default_factory=dict)
-    changed: set[str] | None = None  # the states that `changed_states` has yet to report; None for all
-    written_revision: int = 0  # they are out of date until they have reached this
+    # The jobs whose changed states `changed_states` has yet to report. None means all jobs.
+    changed: set[str] | None = None
+    # The revision of the last `claim`. `states` is out of date until `revision` has reached this number.
+    written_revision: int = 0
     plans: dict[str, JobPlan] | None = None  # None until `publish`
-    retired: set[str] = field(default_factory=set)  # the jobs that have a state and a record, but no plan
-    outdated: dict[str, None] = field(default_factory=dict)  # the jobs whose records await a writer, in order
+    # The jobs that have a state and a `record` key in the cluster, but are missing from `plans`.
+    retired: set[str] = field(default_factory=set)
+    # The jobs whose `record` keys wait to be updated, in order. The dict serves as an ordered set.
+    outdated: dict[str, None] = field(default_factory=dict)
     writers: int = 0
     turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(WRITES_AT_ONCE))
     recorders: dict[str, Recorder] = field(default_factory=dict)
-    served: dict[str, int] = field(default_factory=dict)  # the revision of each job's last request
+    # For each job, the revision of the last run request that `claim_request` has claimed.
+    served: dict[str, int] = field(default_factory=dict)
     background: BackgroundTasks = field(default_factory=lambda: BackgroundTasks("raftkv job group"))
-    over: asyncio.Event = field(default_factory=asyncio.Event)  # set after its last write
+    # This event is set once the leadership has ended and its last write is finished.
+    over: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 @dataclass(frozen=True, slots=True)
 class _Run:
-    """A run between `begin` and `end`."""
+    """A run of a job for which `JobGroup.begin` has been called, but not yet `JobGroup.end`."""
 
     term: _Term
     job: str
@@ -91,7 +102,8 @@ class _Run:
     position: int
     entry: JobRun
     started_at: float
-    reservation: bytes  # the key, which exists only after `resign`
+    # The key that reserves the job for this run. It is written only if this process resigns during the run.
+    reservation: bytes
 
 
 class JobGroup(Named):
@@ -135,10 +147,13 @@ class JobGroup(Named):
         self._task = LeaderTask(client, self._prefix + b"leader", self._lead, value=owner, ttl=ttl, record=False)
         self._ttl = ttl
         self._is_campaigning = False
-        self._reserves = False  # whether the end of a term reserves the jobs that are running
-        self._lease: Lease | None = None  # of the reservations
+        # If this is True, the leader reserves its running jobs when its leadership ends, as it does in `resign`.
+        self._reserves = False
+        # The lease to which the keys that reserve running jobs are attached.
+        self._lease: Lease | None = None
         self._term: _Term | None = None
-        self._reported: dict[str, KeyValue] = {}  # the states as the caller of `changed_states` knows them
+        # The job states that `changed_states` has reported to its caller so far.
+        self._reported: dict[str, KeyValue] = {}
         self._runs: dict[int, _Run] = {}
         self._late_ends: set[asyncio.Task[None]] = set()
         self._background = BackgroundTasks("raftkv job group")
@@ -162,13 +177,16 @@ class JobGroup(Named):
             await self._background.stop()
             if (lease := self._lease) is not None:
                 self._lease = None
-                with contextlib.suppress(RaftkvError):  # it will expire
+                # If the revocation fails, the lease expires by itself.
+                with contextlib.suppress(RaftkvError):
                     await lease.revoke(timeout=WAIT_MAX_S)
 
     async def resign(self, reason: str) -> None:
-        """Leave the election until `campaign`, and log `reason`. First undo, with `claim`, what has not begun.
+        """Leave the election until `campaign` is called, and log `reason`.
 
-        A job whose run has begun stays `reserved` until `end`, the end of the block, or the death of this process.
+        Before you call this, use `claim` to restore the state of each job that you have claimed but not started. A job
+        whose run has begun stays reserved (see `reserved`) until you call `end`, the group's block ends, or this
+        process dies.
         """
         if self._is_campaigning:
             log = LOG.info if self._term is None else LOG.warning
@@ -176,24 +194,33 @@ class JobGroup(Named):
             await self._leave(reserve=True)
 
     async def campaign(self) -> None:
-        """Join the election again after `resign`, behind the other processes. Does not wait to be elected."""
+        """Join the election again after `resign`, behind the other processes. This does not wait to be elected."""
         if not self._is_campaigning:
             await self.__aenter__()
 
     def reserved(self, job: str) -> int:
-        """Return how many runs of a job former leaders are still finishing. Only the leader knows."""
+        """Return the number of runs of `job` that former leaders are still finishing. Only the leader knows it.
+
+        In any other process, the result is 0.
+        """
         return 0 if self._term is None else len(self._term.reservations.get(job, ()))
 
     def key(self, job: str) -> bytes:
-        """Return the key of a job's state. Any process may read it, or write it with `if_revision`."""
+        """Return the key that holds a job's state. Any process may read the key, or write it with `if_revision`."""
         return self._prefix + b"state/" + to_bytes(job, "job")
 
     async def states(self) -> Mapping[str, KeyValue] | None:
-        """Return the states by job, or None unless this process leads. They come from a watch, and may be behind."""
+        """Return the stored state of each job by job name, or None if this process is not the leader.
+
+        The states come from a watch, so they may lag behind the cluster.
+        """
         return None if (term := await self._caught_up()) is None else dict(term.states)
 
     async def changed_states(self) -> Mapping[str, KeyValue | None] | None:
-        """Like `states`, but return only what differs from this method's earlier results. A deleted state is None."""
+        """Return the job states that have changed since this method last reported them, or None if not the leader.
+
+        The first result contains all states. A job whose state was deleted maps to None.
+        """
         if (term := await self._caught_up()) is None:
             return None
         jobs = term.states.keys() | self._reported.keys() if term.changed is None else term.changed
@@ -212,22 +239,27 @@ class JobGroup(Named):
         return term if (term := self._term) and term.leadership.held else None
 
     async def wait(self, seconds: float) -> None:
-        """Wait at most this long for `wake`, or for a change of `states` or `requested` since the last wait."""
+        """Wait until `wake` is called or the result of `states` or `requested` changes, but for at most `seconds`.
+
+        Return at once if that has already happened since the last wait.
+        """
         await wait_until_set(self._woken, seconds)
         self._woken.clear()
 
     def wake(self) -> None:
-        """End the current `wait`, or else the next one."""
+        """Make the current call of `wait` return. If no call is waiting, the next one returns at once."""
         self._woken.set()
 
     async def claim(self, job: str, revision: int, state: Text | None, *, ttl: Duration | None = None) -> bool:
-        """Replace a job's state if its `mod_revision` is `revision` and this process leads. Return whether it did.
+        """Replace a job's state, if its `mod_revision` still equals `revision` and this process is the leader.
 
-        At most one call for a revision returns True. If a response is lost, this waits until the cluster can tell.
+        Return whether the state was replaced. Of all calls with the same job and revision, at most one returns True. If
+        a response is lost, this method waits until it can learn the outcome from the cluster.
 
         Args:
-            revision: 0 for a job without a state.
-            state: must differ from what any other call writes, because it identifies this one. None deletes the state.
+            revision: the `mod_revision` of the job's current state, or 0 if the job has no state.
+            state: the new state, or None to delete the state. It must differ from the value that any other call writes,
+                because this call recognizes its own write by the value.
             ttl: delete the new state after this many seconds.
 
         Raises:
@@ -246,21 +278,23 @@ class JobGroup(Named):
         try:
             term.written_revision = await with_room(self._client, self._keys(job), lambda: _until_known(write))
         except (ConditionFailed, LockLost):
-            # No copy of the write can succeed from now on, but an earlier one may have.
+            # No attempt of the write can succeed from now on, but an earlier attempt may have succeeded. Read the key
+            # to find out.
             item = await until_answered(lambda: self._client.get(key, serializable=False))
             term.written_revision = item.mod_revision if item else 0
             return item is not None and state is not None and item.value == to_bytes(state, "state")
         return True
 
     def publish(self, plans: Mapping[str, JobPlan], *, complete: bool = False) -> None:
-        """Tell `Jobs` about this process's jobs, in the background.
+        """Publish the list of this scheduler's jobs, so that `Jobs` shows them. The writes happen in the background.
 
-        A job that is left out loses its run records and any request to pause or run it. The exception is a job that
-        only an earlier leader has published, because it may belong to another version of the application. Such a job is
-        shown as retired for as long as it has a state.
+        A job that is missing from `plans` loses its run records and any request to pause or run it. The exception is a
+        job that only an earlier leader has published, because it may belong to another version of the application. Such
+        a job is shown as retired for as long as it has a state.
 
         Args:
-            complete: the plans come from `states`, so there are no jobs that only another version knows.
+            complete: set this if you build `plans` from the result of `states`, so that it includes the jobs of other
+                versions of the application. No missing job is then kept as retired.
         """
         if (term := self._term) is None:
             return
@@ -272,7 +306,10 @@ class JobGroup(Named):
         self._update_soon(term, [*changed, *(before.keys() - plans.keys())])
 
     async def is_paused(self, job: str) -> bool:
-        """Ask the cluster whether `Jobs.pause` applies. The scheduler then claims the job's times and skips them."""
+        """Ask the cluster whether the job was paused with `Jobs.pause`.
+
+        While a job is paused, the scheduler should still `claim` each of its scheduled times, but skip the run.
+        """
         return await self._client.get(self._keys(job).paused, serializable=False) is not None
 
     def requested(self) -> tuple[str, ...]:
@@ -285,32 +322,33 @@ class JobGroup(Named):
         )
 
     async def request(self, job: str) -> None:
-        """Request a run as `Jobs.run_now` does. This undoes `claim_request`."""
+        """Request an extra run of the job, as `Jobs.run_now` does. Use this to undo `claim_request`."""
         await self._client.put(self._keys(job).requested, datetime.now(UTC).isoformat())
 
     async def claim_request(self, job: str) -> bool:
-        """Take a job's request away, and return whether this process must serve it.
+        """Remove the job's pending request from `Jobs.run_now`, and return whether this process must now run the job.
 
         Raises:
-            Unavailable: the request is still there.
+            Unavailable: the request was not removed.
         """
         term = self._term
         item = term.requests.get(job) if term else None
         if term is None or item is None or item.mod_revision == term.served.get(job):
             return False
-        # Only the leader deletes a request, so it does not matter which copy of the transaction has done it.
+        # Only the leader deletes a request, so it does not matter which attempt of this transaction has deleted it.
         delete = Branches((Key(item.key).mod_revision == item.mod_revision,), (Delete(item.key),))
         try:
             await _until_known(lambda: self._client.commit(delete, guards=[term.guard]))
         except LockLost:
             return False
-        if term.served.get(job, 0) >= item.mod_revision:  # a concurrent call has claimed it
+        # A concurrent call may have claimed the same request in the meantime.
+        if term.served.get(job, 0) >= item.mod_revision:
             return False
         term.served[job] = item.mod_revision
         return True
 
     def begin(self, job: str, scheduled: datetime, *, manual: bool = False) -> int:
-        """Record in the background that a run of a published job starts. Return a number for `end`."""
+        """Record in the background that a run of a published job starts. Return a run number to pass to `end`."""
         number = next(self._run_numbers)
         if (term := self._term) is not None and job in (term.plans or ()):
             runner = job_records.runner_text(candidate_value(self._owner))
@@ -339,7 +377,7 @@ class JobGroup(Named):
             self._recorder(begun.term, begun.job).save_soon()
 
     def note(self, job: str, entry: JobRun) -> None:
-        """Add a finished run record, such as a `missed` run, to a published job, in the background."""
+        """Add the record of a finished run, such as a `missed` run, to a published job, in the background."""
         if (term := self._term) is not None and job in (term.plans or ()):
             recorder = self._recorder(term, job)
             recorder.add(entry)
@@ -359,7 +397,9 @@ class JobGroup(Named):
     async def _lead(self, leadership: Leadership) -> None:
         term = _Term(leadership, leadership.guard())
         try:
-            while True:  # a watch may end as the process exits, while claims still have to be undone
+            # Follow the keys again if the watch ends. That can happen as the process exits, while the scheduler still
+            # has to undo claims.
+            while True:
                 async with contextlib.aclosing(follow_in_place(self._client, self._prefix)) as changes:
                     seen = await anext(changes)
                     term.states = {}
@@ -404,7 +444,7 @@ class JobGroup(Named):
                     _set(term.reservations, job, (others if item is None else others | {key}) or None)
 
     def _recorder(self, term: _Term, job: str) -> Recorder:
-        """Return a job's recorder, with its latest plan."""
+        """Return the job's `Recorder`, creating it if necessary, and give it the job's latest plan."""
         if job not in term.recorders:
             runner = candidate_value(self._owner)
             term.recorders[job] = Recorder(self._client, self._keys(job), term.guard, runner, turns=term.turns)
@@ -425,7 +465,8 @@ class JobGroup(Named):
                 if job in (term.plans or ()):
                     await self._recorder(term, job).save()
                 else:
-                    with contextlib.suppress(RaftkvError):  # the next leader tries again
+                    # If the cleanup of the job fails, the next leader tries again.
+                    with contextlib.suppress(RaftkvError):
                         await self._retire_or_forget(term, job)
         finally:
             term.writers -= 1
@@ -435,7 +476,8 @@ class JobGroup(Named):
             pages = self._client.pages(self._folder, keys_only=True, serializable=False)
             return {job[0] async for page in pages for item in page if (job := job_records.job_of_key(item.key))}
 
-        with contextlib.suppress(RaftkvError):  # the next leader tries again
+        # If the search fails, the next leader tries again.
+        with contextlib.suppress(RaftkvError):
             segments = (name[len(self._folder) :].decode(errors="replace") for name in await until_answered(search))
             jobs = {_job_of(segment) for segment in segments if segment and "/" not in segment}
             jobs.difference_update(term.plans or ())
@@ -446,7 +488,9 @@ class JobGroup(Named):
         keys = self._keys(job)
         if (recorder := term.recorders.pop(job, None)) is not None:
             try:
-                await recorder.save()  # a write that is still on its way would bring the job back
+                # Wait for the recorder's pending write, which could otherwise recreate the job's keys after their
+                # deletion.
+                await recorder.save()
             finally:
                 await recorder.close()
         item = await until_answered(lambda: self._client.get(keys.record, serializable=False))
@@ -461,7 +505,10 @@ class JobGroup(Named):
         await until_answered(lambda: self._client.commit(change, guards=[term.guard]))
 
     async def _save(self, term: _Term) -> None:
-        """Finish the writes of a term that ends. A long backlog of plans is left to the next leader."""
+        """Finish the pending writes of a leadership that is ending.
+
+        At most `BATCH` of the outdated plans are written. The others are left to the next leader.
+        """
         for job in itertools.islice(term.outdated, BATCH):
             if job in (term.plans or ()):
                 self._recorder(term, job).save_soon()
@@ -482,19 +529,24 @@ class JobGroup(Named):
             LOG.warning("raftkv job group %r: its running jobs may overlap with their next runs: %s", self._name, error)
 
     async def _end_late(self, run: _Run, entry: JobRun) -> None:
-        """Without a guard, replace the entry only if it is still the one that `begin` has written."""
+        """Record the end of a run that has outlasted its leadership, and delete the run's reservation.
+
+        The leadership's guard no longer holds, so the run record is replaced only if it still has the value that
+        `begin` has written.
+        """
         await run.term.over.wait()
         encode = partial(job_records.encode, fence=run.term.guard.token)
         if (key := run.recorder.key_of(run.position)) is not None:
             amend = Branches((Key(key).value == encode(run.entry),), (Put(key, encode(entry)),))
-            with contextlib.suppress(RaftkvError):  # such as a full quota, which must not keep the job reserved
+            # A failure of this write, for example because a quota is full, must not keep the job reserved.
+            with contextlib.suppress(RaftkvError):
                 await until_answered(lambda: self._client.commit(amend))
         with contextlib.suppress(RaftkvError):
             await until_answered(lambda: self._client.delete(run.reservation))
 
 
 def _job_of(segment: str) -> str:
-    """The inverse of the escapes in `JobGroup._keys`."""
+    """Return the job name that `JobGroup._keys` has escaped as the key segment `segment`."""
     return "" if segment == "%" else unquote(segment)
 
 
@@ -506,7 +558,7 @@ def _set(mapping: dict[str, T], key: str, value: T | None) -> None:
 
 
 async def _until_known(write: Callable[[], Awaitable[T]]) -> T:
-    """Call a conditional write, and repeat it only if it may have been executed."""
+    """Call the conditional write `write`. If it raises `OutcomeUnknown`, repeat it until the cluster responds."""
     try:
         return await write()
     except OutcomeUnknown:

@@ -1,4 +1,4 @@
-"""`Recorder`: writes the history of a job while this process leads it. `job_records` describes the keys."""
+"""`Recorder`: writes a job's run records while this process is the job's leader. `job_records` describes the keys."""
 
 from __future__ import annotations
 
@@ -33,15 +33,17 @@ from raftkv.recipes.support.transactions import commit_with_retries, overwrite
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
-WAIT_MAX_S: Final = 2.0  # how long a write of the history may hold up the job
+# The longest time for which a job waits for its run records to be written.
+WAIT_MAX_S: Final = 2.0
 RETRY_AFTER_OUTAGE_S: Final = 0.5
 RETRY_AFTER_REFUSAL_S: Final = 10.0
 
 
 async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
-    """Delete some of a job's records for a write that a quota has refused. Return False if none are left.
+    """Delete some of a job's records to free space for a write that a quota has rejected.
 
-    The older entries go first, then the newest one, and the `record` last.
+    The first call deletes the older run records, the next call the newest run record, and the last call the `record`
+    key. Return False if nothing is left to delete, or if the cluster rejects the deletion.
     """
     try:
         runs = (await client.range(keys.runs, prefix=True, keys_only=True, serializable=False)).items
@@ -53,7 +55,8 @@ async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
             return False
         await client.commit(Branches(then=(delete,)))
     except (Unavailable, OutcomeUnknown):
-        return True  # the caller's next attempt will tell
+        # It is not known whether space was freed, so let the caller try its write again.
+        return True
     except RaftkvError:
         return False
     LOG.warning("raftkv job %r: part of its history was deleted, because a quota is full", keys.name)
@@ -61,7 +64,7 @@ async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
 
 
 async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
-    """Repeat `call` for as long as an outage lasts."""
+    """Return the result of `call`, and retry it for as long as it raises `Unavailable` or `OutcomeUnknown`."""
     while True:
         try:
             return await call()
@@ -70,7 +73,10 @@ async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
 
 
 async def with_room(client: AsyncClient, keys: JobKeys, write: Callable[[], Awaitable[T]]) -> T:
-    """Call `write`, and repeat it for as long as a quota refuses it and `make_room` helps."""
+    """Return the result of `write`. After `QuotaExceeded`, delete some of the job's records and try again.
+
+    Raise the error once `make_room` cannot delete any more.
+    """
     while True:
         try:
             return await write()
@@ -80,14 +86,14 @@ async def with_room(client: AsyncClient, keys: JobKeys, write: Callable[[], Awai
 
 
 class Recorder:
-    """The history of one job during one leadership. Use it in the client's event loop, and `close` it.
+    """Writes the run records of one job during one leadership. Use it in the client's event loop, and `close` it.
 
     No method raises an error of the cluster. What cannot be written at once is written in the background.
 
     Args:
-        turns: limits how many of the recorders that share it write at once.
+        turns: a semaphore that several recorders share. It limits how many of them write at the same time.
     Attributes:
-        record: change it with `update`.
+        record: the value for the job's `record` key. Change it with `update`.
     """
 
     def __init__(
@@ -106,40 +112,47 @@ class Recorder:
         self._turns = turns or contextlib.nullcontext()
         self._runner = job_records.runner_text(runner)
         self._written_record: Record | None = None
-        self._unwritten: dict[int, JobRun] = {}  # by their position among the entries of this leadership
+        # The run records that have yet to be written, by their position among the run records of this leadership.
+        self._unwritten: dict[int, JobRun] = {}
         self._entries = 0
-        self._first_number: int | None = None  # the number in the key of position 0; None until it has been read
-        self._stored = 0  # about how many entries the cluster has
+        # The number in the key of this leadership's first run record. It is None until the existing keys have been
+        # read.
+        self._first_number: int | None = None
+        # The approximate number of this job's run records that the cluster stores.
+        self._stored = 0
         self._keep = RUNS_MAX
-        self._running: tuple[JobRun, float] | None = None  # with the loop's time at its start
-        self._is_run_open = False  # between `start` and `end`
+        # The run that was started last, and the event loop's time at its start.
+        self._running: tuple[JobRun, float] | None = None
+        # This is True from a call of `start` until the matching call of `end`.
+        self._is_run_open = False
         self._is_refused = False
-        self._settled = asyncio.Event()  # set while there is no point in waiting for the writer
+        # `save` waits for this event. It is set when the writer task has ended, or when the cluster rejects its writes.
+        self._settled = asyncio.Event()
         self._writer: asyncio.Task[None] | None = None
         self._background = BackgroundTasks(f"raftkv job history {keys.name!r}")
 
     @property
     def is_writing(self) -> bool:
-        """Whether a `save` has yet to finish."""
+        """Whether the background task that writes the run records is still running."""
         return self._writer is not None and not self._writer.done()
 
     def key_of(self, position: int) -> bytes | None:
-        """Return the key of an entry, or None if no entry has been written."""
+        """Return the key of the run record at `position`, or None if the keys have not been numbered by a write yet."""
         return None if self._first_number is None else self._keys.run(self._first_number + position)
 
     def add(self, run: JobRun) -> int:
-        """Append an entry, and return its position. The next `save` writes it."""
+        """Append a run record, and return its position. The next `save` writes the run record."""
         self._unwritten[self._entries] = run
         self._unwritten.pop(self._entries - RUNS_MAX, None)
         self._entries += 1
         return self._entries - 1
 
     def amend(self, position: int, run: JobRun) -> None:
-        """Replace an entry. The next `save` writes it."""
+        """Replace the run record at `position`. The next `save` writes the new run record."""
         self._unwritten[position] = run
 
     async def update(self, done: datetime) -> None:
-        """Note that the scheduled times up to `done` need no entry."""
+        """Store in the `record` key that the scheduled times up to `done` need no further run record."""
         self.record = replace(self.record, done=done)
         await self.save()
 
@@ -160,26 +173,27 @@ class Recorder:
             self._unwritten[self._entries - 1] = replace(run, outcome=outcome, error=error, duration_s=duration_s)
 
     def removal_of_running(self) -> list[Op]:
-        """Return the operations that delete the entry of the run that was started last, unless it has ended."""
+        """Return the operations that delete the run record of the run in progress, or [] if there is none to delete."""
         key = self.key_of(self._entries - 1)
         return [Delete(key)] if self._is_run_open and key is not None and not self._is_refused else []
 
     def save_soon(self) -> None:
-        """Write what has changed in the background."""
+        """Start writing the pending changes in the background."""
         if not self.is_writing:
             if not self._is_refused:
                 self._settled.clear()
             self._writer = self._background.start(self._write_until_done())
-            self._writer.add_done_callback(lambda _: None if self.is_writing else self._settled.set())  # if cancelled
+            # The callback wakes the callers of `save` even if the writer task is cancelled.
+            self._writer.add_done_callback(lambda _: None if self.is_writing else self._settled.set())
 
     async def save(self) -> bool:
-        """Write what has changed, and wait a short while for that. Return whether everything has been written."""
+        """Write the pending changes, and wait for up to `WAIT_MAX_S`. Return whether all run records were written."""
         self.save_soon()
         await wait_until_set(self._settled, WAIT_MAX_S)
         return not self._unwritten
 
     async def close(self) -> None:
-        """Give up on what has not been written."""
+        """Stop the background writer, and drop the changes that it has not written."""
         await self._background.stop()
 
     async def _write_until_done(self) -> None:
@@ -198,7 +212,8 @@ class Recorder:
                 self._is_refused = True
                 self._settled.set()
                 if isinstance(error, QuotaExceeded) and self._keep > 1:
-                    self._keep = max(1, min(self._keep, self._stored) // 2)  # leaves room for the election's keys
+                    # Keep half as many run records, which also leaves space in the quota for the election's keys.
+                    self._keep = max(1, min(self._keep, self._stored) // 2)
                 else:
                     await asyncio.sleep(RETRY_AFTER_REFUSAL_S)
         self._settled.set()
@@ -221,7 +236,8 @@ class Recorder:
             for position, run in runs.items()
             if position >= oldest
         ]
-        # A late copy would turn a finished run into a running one again.
+        # The write goes through `overwrite`, because a delayed duplicate of it would mark a finished run as running
+        # again.
         commit = partial(commit_with_retries, self._client, guards=[self._guard])
         await overwrite(self._client, [Key(keys.record), Key(keys.runs, prefix=True)], ops, commit)
         self._written_record = record

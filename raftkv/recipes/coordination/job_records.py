@@ -1,4 +1,4 @@
-"""What the cluster remembers about a job: its keys, their format, and what they say about the job. No I/O.
+"""The keys in which the cluster stores a job, their format, and their interpretation. This module does no I/O.
 
 A scheduled job keeps everything below `<name>/.schedule/`:
 
@@ -9,14 +9,14 @@ A scheduled job keeps everything below `<name>/.schedule/`:
     control/paused      exists while the job is paused; holds the time of the request
     control/requested   exists while a run on request is waiting; holds the time of the request
 
-Only the first two decide whether a scheduled time has been done, and earlier releases know only those.
+Only `leader/` and `done` decide whether a scheduled time has been done, and earlier releases know only those keys.
 
-The election of a leader-only job is `<name>/<lease>`. etcd's clients would take a permanent key there for a leader that
-never resigns, so its `record` and `runs/` are next to it, below `<name>.raftkv-job/`.
+The election of a leader-only job is `<name>/<lease>`. etcd's clients would mistake a permanent key under `<name>/` for
+a leader that never resigns, so the job's `record` and `runs/` are below `<name>.raftkv-job/` instead.
 
 A job of a `JobGroup` is named `<group>/<job>`, and its `record` has a `plan`. It has only `record` and `runs/` of its
-own. Its election is `<group>/.group/leader`, and its `control/` is `<group>/.group/control/<job>/`. There, the
-keys `running/<fence>.<number>` reserve the job for the runs that a former leader is still finishing.
+own. Its election is `<group>/.group/leader`, and its `control/` is `<group>/.group/control/<job>/`. Under that prefix,
+the keys `running/<fence>.<number>` reserve the job for the runs that a former leader is still finishing.
 
 Readers ignore JSON members that they do not know.
 """
@@ -41,11 +41,14 @@ Outcome: TypeAlias = Literal["running", "succeeded", "failed", "interrupted", "m
 INFIXES: Final[dict[Kind, bytes]] = {"scheduled": b"/.schedule/", "leader": b".raftkv-job/"}
 RUNS_MAX: Final = 50
 ERROR_BYTES_MAX: Final = 600
-OVERDUE_AFTER: Final = timedelta(seconds=60)  # allows for a failover, and for clocks that differ
-ZONES_APART: Final = timedelta(hours=24)  # no time zone differs from UTC by more
-RECOVERED_AFTER: Final = timedelta(seconds=60)  # a leader-only job that has run this long is over its last failure
+# A job counts as overdue once its next run is this late. The margin allows for a failover and for clocks that differ.
+OVERDUE_AFTER: Final = timedelta(seconds=60)
+# An upper bound on the difference between any time zone and UTC.
+ZONES_APART: Final = timedelta(hours=24)
+# Once the current run of a leader-only job has lasted this long, the job's last failure no longer needs attention.
+RECOVERED_AFTER: Final = timedelta(seconds=60)
 DAMAGE: Final = (ValueError, TypeError, KeyError, OverflowError, RecursionError)
-"""What the decoders raise."""
+"""The exceptions that the `decode_` functions raise if a stored value is damaged."""
 
 
 class JobFailed(Exception):
@@ -61,56 +64,78 @@ class JobRun:
     """The record of one run of a job, or of consecutive missed runs. All times are in UTC."""
 
     outcome: Outcome
-    """`interrupted`: the process died, stopped or lost leadership. `missed`: the time passed without a run.
-    `unknown`: the time was marked as done by a process that kept no record, or the record is damaged."""
+    """How the run has ended, or `running`. The less obvious values are:
+
+    - `interrupted`: the process died, stopped or lost leadership during the run.
+    - `missed`: the scheduled time passed without a run.
+    - `unknown`: the time was marked as done by a process that kept no run record, or the run record is damaged.
+    """
     scheduled: datetime | None = None
     """The scheduled time, or the time of the request if `manual`. None for a leader-only job."""
     started: datetime | None = None
     runner: str = ""
-    """The process that ran it: its `owner` or `value`, by default `HOST:PID`."""
+    """The name of the process that ran the job: its task's `owner` or `value` argument, by default `HOST:PID`."""
     duration_s: float | None = None
-    """None if the run has not ended, or if nobody could record its end."""
+    """The run's duration in seconds. None if the run has not ended, or if no process could record its end."""
     error: str = ""
-    """`Type: message`, shortened, or why the time was missed. It may contain any character."""
+    """The run's error as a shortened `Type: message`, or the reason for a missed run. It may contain any character."""
     manual: bool = False
-    """Whether `run_now` requested it."""
+    """Whether the run was requested with `Jobs.run_now`."""
     count: int = 1
     """How many consecutive times were missed, up to and including `scheduled`. Counting stops at 1000."""
     by_change: bool = False
-    """Whether a change of the schedule has cancelled this `missed` time, which may lie ahead. It needs no attention."""
+    """Whether this `missed` run was skipped because the schedule has changed.
+
+    Its scheduled time may be in the future. Such a run needs no attention.
+    """
 
 
 @loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A `ScheduledTask`, `LeaderTask` or job of a `JobGroup`, as the cluster knew it at `as_of`. Times are in UTC."""
+    """The state of a `ScheduledTask`, a `LeaderTask` or a job of a `JobGroup` at the time `as_of`. Times are in UTC."""
 
     name: bytes
     kind: Kind
     as_of: datetime
-    """When it was read, by the reader's clock."""
+    """The time at which this state was read from the cluster, by the reader's clock."""
     schedule: str = ""
-    """For display, such as "every 60 s". Empty for a leader-only job, and if only earlier releases have run the job."""
+    """The schedule as text for display, such as "every 60 s".
+
+    It is empty for a leader-only job, and for a job that only earlier releases of raftkv have run.
+    """
     runner: str | None = None
-    """The process that leads, or None. A process of an earlier release has no name, unless it was given one."""
+    """The name of the process that leads the job, or None if there is no such process.
+
+    For a process of an earlier release of raftkv, the name is empty unless that process was given one.
+    """
     standby: tuple[str, ...] = ()
-    """The other processes, in the order in which they would take over."""
+    """The names of the processes that stand by, in the order in which they would take over from the leader."""
     next_time: datetime | None = None
-    """The first scheduled time that is not done; in the past if the job is late. None if paused or unknown."""
+    """The first scheduled time that is not done yet, or None if the job is paused or the time is unknown.
+
+    The time is in the past if the job is late.
+    """
     paused: bool = False
     requested: bool = False
     """Whether a run that `run_now` requested is waiting."""
     running: JobRun | None = None
     history: tuple[JobRun, ...] = ()
-    """The latest entries, newest first, without `running`. In a `JobGroup`, earlier runs may be in progress too."""
+    """The latest run records, newest first, except for the run in `running`.
+
+    For a job of a `JobGroup`, some of these runs may still be in progress too.
+    """
     fault: str = ""
-    """What is wrong with the job's keys, or what they cannot tell, if anything."""
+    """A description of what is wrong with the job's keys, or of what cannot be determined from them, or else ""."""
     retired: bool = False
-    """Whether the leader of its `JobGroup` lacks the job. Another version of the application may still have it."""
+    """Whether the job belongs to a `JobGroup` whose current leader does not have this job.
+
+    Another version of the application may still have the job.
+    """
 
     @property
     def name_text(self) -> str:
-        """The name for display. Bytes that are not UTF-8 become escapes."""
+        """The job's name as text for display. Bytes that are not valid UTF-8 are shown as backslash escapes."""
         return self.name.decode(errors="backslashreplace")
 
     @property
@@ -133,7 +158,9 @@ class Job:
         if self.kind == "scheduled":
             went_wrong = last is not None and last.outcome in ("failed", "interrupted", "missed")
             needs_process = not self.paused
-        else:  # being interrupted is how such a job ordinarily moves to another process
+        else:
+            # An interrupted run needs no attention, because that is how a leader-only job normally moves to another
+            # process.
             since = self.running.started if self.running else None
             recovered = since is not None and self.as_of - since > RECOVERED_AFTER
             went_wrong = last is not None and last.outcome == "failed" and not recovered
@@ -154,10 +181,10 @@ class Job:
 
 @dataclass(frozen=True, slots=True)
 class JobPlan:
-    """What another scheduler intends for one of its jobs. See `JobGroup.publish`."""
+    """The schedule and status of one job of another scheduler, which `JobGroup.publish` passes on to `Jobs`."""
 
     schedule: str
-    """For display."""
+    """The schedule as text for display, such as "every hour"."""
     next_time: datetime | None = None
     paused: bool = False
     """Whether the scheduler itself has paused the job, which `Jobs.resume` cannot undo."""
@@ -167,24 +194,24 @@ class JobPlan:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """What a leader says about the job."""
+    """The value of a job's `record` key, in which the leader describes the job."""
 
     fence: int
     """The leader's fencing token."""
     schedule: timetables.Settings | None = None
     done: datetime | None = None
-    """The scheduled times up to this one need no further entry in the history."""
+    """The scheduled times up to this time need no further run record."""
     plan: JobPlan | None = None
-    """Only for a job of a `JobGroup`."""
+    """The plan that the job's scheduler has published. Only a job of a `JobGroup` has a plan."""
     retired: bool | None = None
-    """See `Job.retired`."""
+    """Whether the leader of the job's `JobGroup` does not have this job; see `Job.retired`."""
     skip_until: datetime | None = None
     kept: datetime | None = None
-    """These two are the `owing.Ledger` that the last change of `schedule` has left."""
+    """`skip_until` and `kept` are the fields of the `owing.Ledger` after the last change of `schedule`."""
 
 
 class JobKeys:
-    """The keys of one job."""
+    """The names of the keys and key prefixes under which one job is stored."""
 
     def __init__(self, name: Text, kind: Kind, *, grouped: bool = False) -> None:
         self.name: Final = to_bytes(name, "name")
@@ -202,17 +229,20 @@ class JobKeys:
         self.reservations: Final = self.control + b"running/"
 
     def run(self, number: int) -> bytes:
-        """Return the key of an entry in the history."""
+        """Return the key of the run record with this number."""
         return self.runs + b"%012d" % number
 
     def number_of(self, key: bytes) -> int | None:
-        """The inverse of `run`. Return None for any other key, which must not pass for the newest entry."""
+        """Return the number of the run record with this key, or None if `key` is not the key of a run record.
+
+        A stray key under `runs/` must not be mistaken for the newest run record.
+        """
         digits = key[len(self.runs) :]
         return int(digits) if key.startswith(self.runs) and len(digits) == 12 and digits.isdigit() else None
 
 
 def job_of_key(key: bytes) -> tuple[bytes, Kind] | None:
-    """Return the name and kind of the job whose existence `key` proves, if any."""
+    """Return the name and kind of the job if `key` is a job's `record` or `done` key, and otherwise None."""
     if key.endswith((b"/.schedule/done", b"/.schedule/record")):
         return key.rpartition(INFIXES["scheduled"])[0], "scheduled"
     if key.endswith(INFIXES["leader"] + b"record"):
@@ -221,7 +251,7 @@ def job_of_key(key: bytes) -> tuple[bytes, Kind] | None:
 
 
 def error_text(error: BaseException) -> str:
-    """Return `Type: message`, shortened."""
+    """Return the error as `Type: message`, shortened if it is long. A `JobFailed` gives only its message."""
     try:
         message = str(error)
     except Exception:  # noqa: BLE001 - the user's `__str__`
@@ -239,12 +269,12 @@ def shortened(text: str, bytes_max: int = ERROR_BYTES_MAX) -> str:
 
 
 def runner_text(value: bytes) -> str:
-    """Return a candidate's value for display."""
+    """Return the value of an election candidate's key as shortened text for display."""
     return shortened(value.decode(errors="backslashreplace"), 200)
 
 
 def encode(what: Record | JobRun, **more: object) -> bytes:
-    """Return the value of a `record` key or of an entry in `runs/`."""
+    """Encode `what` as JSON, for a `record` key or a key under `runs/`. `more` holds additional JSON members."""
     members = {name: value for name, value in asdict(what).items() if value not in (None, "")} | more
     if not members.get("by_change"):
         members.pop("by_change", None)
@@ -257,7 +287,7 @@ def decode_time(text: str | bytes) -> datetime:
 
 
 def decode_settings(stored: object) -> timetables.Settings:
-    """Convert the JSON object of a timetable."""
+    """Convert the stored JSON object of a schedule to `timetables.Settings`."""
     types = {"every": float, "offset": float, "cron": str, "timezone": str}
     return timetables.Settings(**_members(_checked(stored, dict), types))
 
@@ -283,7 +313,10 @@ def plan_in(record: KeyValue | None) -> JobPlan | None:
 
 
 def decode_run(item: KeyValue) -> tuple[JobRun, int]:
-    """Parse an entry in `runs/`. Return the run and its leader's fencing token. Damage gives the outcome `unknown`."""
+    """Parse a key under `runs/`, and return the run and its leader's fencing token.
+
+    If the value is damaged, return a run with the outcome `unknown`.
+    """
     types = {"outcome": str, "scheduled": datetime, "started": datetime, "runner": str, "duration_s": float}
     try:
         members = _checked(json.loads(item.value), dict)
@@ -308,19 +341,20 @@ def _members(stored: dict[str, Any], types: dict[str, type]) -> dict[str, Any]:
         if kind is datetime:
             members[name] = decode_time(value)
         elif kind is float:
-            members[name] = timedelta(seconds=value).total_seconds()  # refuses NaN and infinity
+            # The conversion through `timedelta` rejects NaN and infinity.
+            members[name] = timedelta(seconds=value).total_seconds()
         else:
             members[name] = shortened(_checked(value, str)) if kind is str else _checked(value, kind)
     return members
 
 
 def entry_for(not_run: owing.NotRun) -> JobRun:
-    """Return the entry for times that are not run."""
+    """Return the `missed` run record for consecutive scheduled times that are not run."""
     return JobRun("missed", not_run.scheduled, error=not_run.reason, count=not_run.number, by_change=not_run.by_change)
 
 
 def unrecorded_run(done: datetime | None, record: Record | None, runs: Sequence[JobRun]) -> JobRun | None:
-    """Return an entry for the time `done`, if the history does not account for it."""
+    """Return an `unknown` run record for the scheduled time `done`, unless `record` or `runs` covers that time."""
     known = [record.done if record else None, *(run.scheduled for run in runs if not (run.manual or run.by_change))]
     if done is None or any(time is not None and time >= done for time in known):
         return None
@@ -330,7 +364,10 @@ def unrecorded_run(done: datetime | None, record: Record | None, runs: Sequence[
 def grouped_job_from(
     keys: JobKeys, plan: JobPlan, items: Sequence[KeyValue], candidates: Sequence[KeyValue], now: datetime
 ) -> Job:
-    """Like `job_from` for a job of a `JobGroup`, whose runs may overlap. `items` includes the keys of `control/`."""
+    """Build the `Job` for a job of a `JobGroup` from its stored keys. Unlike in `job_from`, runs may overlap.
+
+    `items` includes the keys under `control/`.
+    """
     present = {item.key: item for item in items}
     alive = {b"%d" % leader.create_revision for leader in candidates[:1]}
     alive |= {key[len(keys.reservations) :].partition(b".")[0] for key in present if key.startswith(keys.reservations)}
@@ -360,7 +397,10 @@ def grouped_job_from(
 
 
 def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyValue], now: datetime) -> Job | None:
-    """Interpret the keys below `keys.prefix`. `candidates` are those of the election, oldest first."""
+    """Build a `Job` from `items`, the keys below `keys.prefix`. Return None if the job does not exist.
+
+    `candidates` are the keys of the job's election, oldest first.
+    """
     by_key = {item.key: item for item in items}
     if keys.record not in by_key and keys.done not in by_key:
         return None
@@ -380,7 +420,8 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
     stored = [decode_run(item) for item in items if keys.number_of(item.key) is not None]
     is_running = bool(stored) and stored[-1][0].outcome == "running" and stored[-1][1] == leader_fence
     running = stored.pop()[0] if is_running else None
-    # A process that has lost leadership cannot write, so its last run still says "running".
+    # Report any other run that still says "running" as interrupted. Its process has lost the leadership, and so could
+    # not record the run's end.
     runs = [replace(run, outcome="interrupted") if run.outcome == "running" else run for run, _ in stored]
     paused = by_key.get(keys.paused)
     if (record is None or record.fence != leader_fence) and (unrecorded := unrecorded_run(done, record, runs)):
@@ -393,7 +434,9 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
         times = [run.scheduled for run in (*runs, running) if run and run.scheduled and not run.manual]
         recorded = max([record.done or done, *times])
         if running and running.scheduled and not running.manual:
-            done = max(done, running.scheduled)  # `at_least_once` marks it only afterwards
+            # Count the current run as done. With `at_least_once`, the key `done` is written only after the run has
+            # ended.
+            done = max(done, running.scheduled)
         try:
             if record.schedule.has_private_zone:
                 in_utc = replace(record.schedule, timezone=None).timetable()
@@ -404,7 +447,8 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
                 next_time = owing.Ledger(done, record.skip_until, record.kept).next(times_around)
                 if recorded < done and now - times_around(recorded).next > OVERDUE_AFTER:
                     faults.append(f"its runs since {recorded:%Y-%m-%d %H:%M:%S} UTC were not recorded")
-        except (ConfigError, StopIteration, *DAMAGE) as error:  # such as a time zone that this machine lacks
+        except (ConfigError, StopIteration, *DAMAGE) as error:
+            # For example, this machine may lack the job's time zone.
             faults.append(f"this machine cannot tell whether it is overdue: {error}")
     elif keys.kind == "scheduled" and not (faults or paused or (record and record.schedule)):
         faults.append("its schedule is not recorded, so it may be overdue")

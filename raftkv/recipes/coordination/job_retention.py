@@ -1,4 +1,7 @@
-"""What becomes of the records of a `LeaderTask` that has ended. A program may use each name only once."""
+"""Expires or deletes the run records of a `LeaderTask` that has ended.
+
+A program may use a new name for each task, so the records would otherwise pile up.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,22 @@ from raftkv.recipes.coordination.job_records import JobKeys
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 
 KEEP_DEFAULT_S: Final = 7 * 86_400.0
-ENDED_MAX: Final = 1000  # for each client
+# Each client leaves behind the records of at most this many ended tasks.
+ENDED_MAX: Final = 1000
 
-# root client -> full prefix of an ended task -> the revision at which it ended; oldest first
+# For each root client, this maps the full key prefix of each ended task to the revision at which the task ended. The
+# oldest task comes first.
 _ended: Final = weakref.WeakKeyDictionary[AsyncClient, OrderedDict[bytes, int]]()
 
 
 class Retention:
-    """Lets a task's records expire after `keep`.
+    """Makes the records of a task that has ended expire after `keep` seconds.
 
-    Under a quota it deletes them, as the user's keys need the room. It keeps a failure if over half of that is free.
+    If a quota applies and no other process stands by, the records are deleted at once, because the user's keys need the
+    space. The exception is a task whose last run has failed, as long as the quota is less than half full.
 
     Attributes:
-        fence: the token of this process's last leadership, or 0. Set it when the task leads.
+        fence: the fencing token of this process's last leadership, or 0. Set it when the task becomes the leader.
     """
 
     def __init__(self, client: AsyncClient, keys: JobKeys, keep: Duration | None) -> None:
@@ -38,14 +44,19 @@ class Retention:
         self._leases = RetentionLeases(client, keep)
 
     async def task_has_ended(self) -> None:
-        """Call this after the task has resigned for good. Like the history itself, it is given up after a while."""
+        """Make the task's records expire, or delete them. Call this after the task has resigned for the last time.
+
+        Like the writes of the run records, this gives up after a few seconds.
+        """
         if not self.fence or self._leases.keep_s is None:
             return
         fence, self.fence = self.fence, 0
         retiring = in_background(asyncio.wait_for(self._retire(fence), 2 * WAIT_MAX_S))
         try:
             await asyncio.wait([retiring])
-        except asyncio.CancelledError:  # typically by the end of a block that has only waited for the work
+        except asyncio.CancelledError:
+            # Let `_retire` finish first. The cancellation typically comes from the end of an `async with` block that
+            # has only waited for the work to finish.
             await asyncio.wait([retiring])
             raise
         if not retiring.cancelled() and (error := retiring.exception()) and not isinstance(error, Closed):
@@ -61,7 +72,8 @@ class Retention:
         own = tuple(item for item in own if item.key == keys.record or keys.number_of(item.key) is not None)
         with contextlib.suppress(*job_records.DAMAGE):
             if any(item.key == keys.record and job_records.decode_record(item.value).fence > fence for item in own):
-                return  # a successor has taken over
+                # A later leader has taken over the job, so leave its records alone.
+                return
         candidates = await lock_queue(client, queue, (item for items in queued for item in items))
         has_standby = any(item.create_revision != fence for item in candidates)
         unchanged = (Key(keys.prefix, prefix=True).mod_revision <= result.revision,)
@@ -84,7 +96,8 @@ class Retention:
             return False
         try:
             return await self._client.quotas._limits(self._keys.record, unless_roomy=has_failed)
-        except RaftkvError:  # 0.1.0 has no quotas, and a proxy may not pass the call on
+        except RaftkvError:
+            # The request can fail because raftkv 0.1.0 has no quotas, or because a proxy does not forward it.
             return False
 
     async def _remember(self, revision: int) -> None:

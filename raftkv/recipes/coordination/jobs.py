@@ -68,13 +68,15 @@ class Jobs:
     def __init__(self, client: AsyncClient) -> None:
         check_client(client, AsyncClient)
         self._client = client
-        self._search: tuple[Text, float, set[tuple[bytes, Kind]]] | None = None  # prefix, valid until, result
+        # The cached result of `_find`: the prefix, the event loop's time until which the result is valid, and the jobs.
+        self._search: tuple[Text, float, set[tuple[bytes, Kind]]] | None = None
 
     async def list(self, prefix: Text = "") -> tuple[Job, ...]:
         """Return the jobs whose names begin with `prefix`, sorted by name.
 
-        A job needs no access outside its own prefix, so there is no index: this reads the names of all keys that begin
-        with `prefix`. If there are more than 2000, this object reuses the search, and may see a new job a minute late.
+        There is no index of jobs, because a job must work without access to keys outside its own prefix. This method
+        therefore reads the names of all keys that begin with `prefix`. If there are more than 2000 such keys, this
+        object reuses the result of that search for a minute, so a new job may appear up to a minute late.
         """
         found = sorted(await self._find(prefix))
         jobs: list[Job | None] = []
@@ -83,19 +85,21 @@ class Jobs:
         return tuple(job for job in jobs if job is not None)
 
     async def get(self, name: Text) -> Job | None:
-        """Return the job, or None if the cluster knows none of this name."""
+        """Return the job with this name, or None if it does not exist."""
         for kind in INFIXES:
             if job := await self._read(to_bytes(name, "name"), kind):
                 return job
         return None
 
     async def run_now(self, name: Text) -> Job:
-        """Ask the job's runner for one extra run, even if the job is paused. Does not wait for the run.
+        """Ask the process that leads the job for one extra run, even if the job is paused.
 
-        A run in progress ends first. Requests that are waiting together cause one run.
+        This method does not wait for the run. The extra run starts after any run in progress has ended. Several
+        requests that are pending at the same time cause only one run.
 
         Raises:
-            ConditionFailed: no process would run it (code NO_RUNNER), or its runner is too old (code OLD_RUNNER).
+            ConditionFailed: no process is left to run the job (code NO_RUNNER), or the leading process uses a release
+                of raftkv that would ignore the request (code OLD_RUNNER).
         """
         job, keys = await self._controllable(name)
         if job.runner is None:
@@ -107,7 +111,7 @@ class Jobs:
         """Skip the job's scheduled times until `resume`, without recording them. A run in progress continues.
 
         Raises:
-            ConditionFailed: the job's runner is too old to obey (code OLD_RUNNER).
+            ConditionFailed: the leading process uses a release of raftkv that would ignore the pause (code OLD_RUNNER).
         """
         _, keys = await self._controllable(name)
         put = Branches((Key(keys.paused).version == 0,), (Put(keys.paused, datetime.now(UTC).isoformat()),))
@@ -116,10 +120,10 @@ class Jobs:
         return await self._existing(name)
 
     async def resume(self, name: Text) -> Job:
-        """Run the job again from its next scheduled time.
+        """Resume a paused job, so that it runs again from its next scheduled time.
 
-        While a job is paused, its leader marks each scheduled time as skipped. If no process was free to do so, the job
-        catches up with one run for the latest time, as it does after an outage.
+        While a job is paused, its leader marks each scheduled time as skipped. If no process was available to mark the
+        times, the job catches up with one run for the latest time, as it does after an outage.
         """
         job, keys = await self._scheduled(name)
         if (plan := await self._plan(job)) and plan.paused:
@@ -129,16 +133,20 @@ class Jobs:
         return await self._existing(name)
 
     async def remove(self, name: Text) -> None:
-        """Forget a retired job. If a process starts it again, it begins as a new job.
+        """Delete the stored keys of a job that is no longer in use.
+
+        If a process starts the job again, it begins as a new job.
 
         Raises:
             ConditionFailed: a process still runs the job or stands by (code JOB_IN_USE).
         """
         job = await self._existing(name)
         keys = JobKeys(job.name, job.kind, grouped=await self._plan(job) is not None)
-        # Without `done`, a process that has joined meanwhile could repeat a time.
+        # Delete a scheduled job only while its election is empty. Without the key `done`, a process that has joined
+        # meanwhile could repeat a scheduled time.
         unused = (Key(keys.election + b"/", prefix=True).version == 0,) if job.kind == "scheduled" else ()
-        unused = () if job.retired else unused  # the group goes on, and keeps the job's state
+        # A retired job needs no empty election, because its `JobGroup` keeps running and keeps the job's state.
+        unused = () if job.retired else unused
         delete = Branches(unused, (Delete(keys.prefix, prefix=True), Delete(keys.control, prefix=True)))
         if job.runner is not None or not await self._delete(Key(keys.prefix, prefix=True), delete):
             raise ConditionFailed(f"the job {job.name_text!r} still has a process; stop it first", code="JOB_IN_USE")
@@ -163,9 +171,11 @@ class Jobs:
         try:
             keys = JobKeys(name, kind, grouped=grouped)
         except ConfigError:
-            return None  # no job of this kind can have this name
+            # No job of this kind can have this name.
+            return None
         queue = keys.election + b"/"
-        # As for locks, the gap leaves out the recipes of the same name, which may have many keys.
+        # As for locks, the two reads of the election skip the keys that begin with `queue` and a dot. Those belong to
+        # recipes of the same name, which may have many keys.
         reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
         if kind == "leader" and await self._client.get(keys.record, serializable=False) is None:
             return None
@@ -175,7 +185,8 @@ class Jobs:
         plan = plan_in(next((item for item in own if item.key == keys.record), None)) if kind == "scheduled" else None
         if plan is None:
             return job_from(keys, own, candidates, datetime.now(UTC))
-        if not grouped:  # its election and its controls are elsewhere
+        # The job belongs to a `JobGroup`, so read it again with the group's election and control keys.
+        if not grouped:
             return await self._read(name, kind, grouped=True)
         return grouped_job_from(keys, plan, (*own, *controls), candidates, datetime.now(UTC))
 

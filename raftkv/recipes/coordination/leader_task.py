@@ -46,7 +46,8 @@ T = TypeVar("T")
 R = TypeVar("R")
 # The pauses between campaigns.
 BACKOFF: Final = Backoff(0.1, 5.0, jitter=0.5)
-BACKOFF_RESET_S: Final = 10.0  # holding leadership for longer than this resets the backoff
+# Holding the leadership for longer than this resets the backoff.
+BACKOFF_RESET_S: Final = 10.0
 LEAVE_TIMEOUT_S: Final = 2.0
 LOG: Final = logging.getLogger("raftkv")
 WORK_INTERRUPTED_LOG_FORMAT: Final = (
@@ -56,7 +57,9 @@ WORK_FAILED_LOG_FORMAT: Final = "raftkv leader task %r: the work has failed, and
 
 
 class CampaignPolicy:
-    """Decides whether and when a task campaigns again, and logs why it neither leads nor stands by. Does not wait.
+    """Decides whether a task campaigns again after a failure, and after what pause. It does not wait itself.
+
+    It also logs the errors that keep the task from leading or standing by.
 
     Args:
         pause_s: a fixed pause in place of `BACKOFF`.
@@ -66,8 +69,10 @@ class CampaignPolicy:
         self._name = name
         self._clock = clock
         self._pause_s = pause_s
-        self._failures = 0  # failed campaigns and lost leaderships since the backoff was last reset
-        self._leading_since: float | None = None  # None while this process is a candidate
+        # The number of failed campaigns and lost leaderships since the backoff was last reset.
+        self._failures = 0
+        # The time at which this process was elected, or None while it is a candidate.
+        self._leading_since: float | None = None
         self._failed_at = self._reported_at = -math.inf
 
     def elected(self) -> None:
@@ -75,19 +80,26 @@ class CampaignPolicy:
         self._leading_since = self._clock()
 
     def lost(self, loss: LockLost, *, is_ending: bool) -> None:
-        """Note that the campaign or the leadership is over. `is_ending` says that the task ends anyway."""
+        """Log the loss of the leadership, and any error of the work that `loss` has replaced.
+
+        If `is_ending` is set, the task is ending anyway, so the loss itself is not logged.
+        """
         if isinstance(loss.__cause__, Exception) and not isinstance(loss.__cause__, RaftkvError):
-            log_failure(loss.__cause__, WORK_FAILED_LOG_FORMAT, self._name)  # `loss` has replaced the work's error
+            # `loss` has replaced the work's own error, which no caller will receive.
+            log_failure(loss.__cause__, WORK_FAILED_LOG_FORMAT, self._name)
         if self._leading_since is not None and not is_ending:
             text = "raftkv leader task %r: leadership has ended, and this process campaigns again: %s"
             LOG.warning(text, self._name, loss)
 
     def needs_room(self, error: RaftkvError) -> bool:
-        """Return whether a quota has refused the campaign. The task tries again if it can make room."""
+        """Return whether a quota has rejected the campaign. The task tries again if it can free space in the quota."""
         return self._leading_since is None and isinstance(error, QuotaExceeded)
 
     def tolerates(self, error: RaftkvError) -> bool:
-        """Return whether the task campaigns again after `error`. An outage that lasts is an error once a minute."""
+        """Return whether the task campaigns again after `error`, which it does only after an outage.
+
+        A lasting outage is logged as an error once a minute.
+        """
         if not is_outage(error):
             return False
         if self._leading_since is not None:
@@ -95,7 +107,8 @@ class CampaignPolicy:
             return True
         now = self._clock()
         text = "raftkv leader task %r: cannot reach the cluster, and runs nothing meanwhile: %s"
-        if now - self._failed_at > REPEAT_AFTER_S:  # it may be only a failover
+        # The first failure after a quiet minute is only a warning, because its cause may be just a failover.
+        if now - self._failed_at > REPEAT_AFTER_S:
             LOG.warning(text, self._name, error)
         elif now - self._reported_at > REPEAT_AFTER_S:
             self._reported_at = now
@@ -104,7 +117,7 @@ class CampaignPolicy:
         return True
 
     def next_campaign(self) -> float:
-        """Return the seconds to wait before it."""
+        """Count a failure, and return the seconds to wait before the next campaign."""
         if self._leading_since is not None and self._clock() - self._leading_since > BACKOFF_RESET_S:
             self._failures = 0
         self._leading_since = None
@@ -113,14 +126,15 @@ class CampaignPolicy:
 
 
 def candidate_value(value: Text) -> bytes:
-    """Return what a candidate publishes: `value`, or `HOST:PID` if that is empty."""
+    """Return the value for a candidate's key in the election: `value`, or `HOST:PID` if `value` is empty."""
     return to_bytes(value, "value") or f"{socket.gethostname()}:{os.getpid()}".encode()
 
 
 def log_failure(error: BaseException, text: str, *arguments: object) -> None:
     """Log an error of the user's code that no caller receives."""
     if isinstance(error, JobFailed):
-        LOG.error("%s: %s", text % arguments, JobFailed(error_text(error)))  # `raftkv cron` looks for the class
+        # Pass a `JobFailed` as an argument, because `raftkv cron` recognizes these log records by that class.
+        LOG.error("%s: %s", text % arguments, JobFailed(error_text(error)))
     else:
         LOG.error(text, *arguments, exc_info=error)
 
@@ -131,9 +145,9 @@ async def record_end(
     """Record how a call of the user's function has ended.
 
     Args:
-        error: what it raised.
-        was_notified: whether it has learned that it should stop.
-        held: whether this process still leads, as far as it knows.
+        error: the exception that the function raised, or None if it returned.
+        was_notified: whether the function was notified that it should stop.
+        held: whether this process is still the leader, as far as it knows.
     """
     if error is None:
         recorder.end("interrupted" if was_notified else "succeeded")
@@ -143,7 +157,8 @@ async def record_end(
         is_failure = isinstance(error, Exception) and not isinstance(error, LockLost)
         recorder.end("failed" if is_failure else "interrupted", error_text(error))
     if held and await recorder.save() and isinstance(error, LockLost) and not was_notified:
-        # The guarded write has succeeded, so this was no failover: the work has lost a lock of its own.
+        # The guarded write of the run record has succeeded, so this process still leads. The LockLost therefore
+        # concerns another lock that the work held, and counts as a failure.
         log_failure(error, WORK_FAILED_LOG_FORMAT, name)
         recorder.end("failed", error_text(error))
         await recorder.save()
@@ -152,7 +167,10 @@ async def record_end(
 async def record_end_of_leadership(
     recorder: Recorder, name: Text, error: BaseException | None, *, was_notified: bool, held: bool
 ) -> None:
-    """Like `record_end` for a `LeaderTask`, to which an outage is no failure. Closes `recorder`."""
+    """Record how a `LeaderTask`'s work has ended, and close `recorder`.
+
+    Unlike `record_end`, this records an error from a cluster outage as `interrupted`, and not as `failed`.
+    """
     try:
         if isinstance(error, RaftkvError) and is_outage(error):
             recorder.end("interrupted", error_text(error))
@@ -160,7 +178,8 @@ async def record_end_of_leadership(
                 await recorder.save()
         else:
             await record_end(recorder, name, error, was_notified=was_notified, held=held)
-    except asyncio.CancelledError:  # it takes the place of `error`, which no caller will receive
+    except asyncio.CancelledError:
+        # The cancellation replaces `error`, which no caller will receive, so log `error` here.
         if isinstance(error, Exception) and not isinstance(error, LockLost):
             log_failure(error, WORK_FAILED_LOG_FORMAT, name)
         raise
@@ -169,7 +188,7 @@ async def record_end_of_leadership(
 
 
 async def is_closed(client: AsyncClient, name: Text) -> bool:
-    """Return whether `client` is closed. The work may have raised Closed for another client."""
+    """Return whether `client` is closed. A `Closed` error from the work may have come from another client."""
     try:
         await client.get(name, timeout=LEAVE_TIMEOUT_S)
     except RaftkvError as error:
@@ -178,12 +197,12 @@ async def is_closed(client: AsyncClient, name: Text) -> bool:
 
 
 def lease_in(key: bytes) -> int:
-    """Return the id of the lease that a candidate's key names."""
+    """Return the lease id with which an election candidate's key ends."""
     return int(key.rpartition(b"/")[2], 16)
 
 
 def lease_of(candidate: Lock | None) -> int:
-    """Return the id of a candidate's lease, or 0."""
+    """Return the id of a candidate's lease, or 0 if there is no candidate or it has no key."""
     try:
         return 0 if candidate is None else lease_in(candidate.key)
     except LockLost:
@@ -191,12 +210,16 @@ def lease_of(candidate: Lock | None) -> int:
 
 
 async def leave_before_death(client: AsyncClient, lease: int) -> None:
-    """After SIGTERM, wait until the candidate with this lease has left, which it otherwise does in the background."""
+    """If the process has received SIGTERM, revoke a candidate's lease and wait for the response.
+
+    A candidate normally leaves the election in the background, which might not finish before the process dies.
+    """
     if lease and sigterm.received():
         try:
             await client.revoke_lease(lease, timeout=LEAVE_TIMEOUT_S)
         except RaftkvError as error:
-            if is_outage(error):  # the process dies without closing its client
+            # Report the failure here, because the process will die without closing its client.
+            if is_outage(error):
                 LOG.error(
                     "raftkv: the release of lease %x was not confirmed, so it stays until its TTL: %s", lease, error
                 )
@@ -258,14 +281,16 @@ class LeaderTask(Named, Generic[T]):
         self._client = client
         self._keys = JobKeys(name, "leader") if record else None
         self._retention = None if self._keys is None else Retention(client, self._keys, keep)
-        self._expendable = self._keys  # the records that make room if a quota refuses a campaign
+        # The keys of the job whose records may be deleted to free space if a quota rejects a campaign.
+        self._expendable = self._keys
         self._work = work
         self._candidate: Leadership | None = None
         self._value = value
         self._leadership: Leadership | None = None
         self._times_led = 0
         self._background: BackgroundTasks | None = None
-        self._user_context = Context()  # in which the task was started
+        # The context variables with which the user started the task.
+        self._user_context = Context()
 
     async def __aenter__(self) -> Self:
         if self._background is not None:
@@ -312,7 +337,8 @@ class LeaderTask(Named, Generic[T]):
         This process campaigns again if `work` raises LockLost or NotLeading, if `work` or a campaign cannot reach the
         cluster, or if something that `work` awaits is cancelled. Cancelling `run` cancels `work` and resigns.
 
-        Before it campaigns again, it pauses for up to 0.1 s, doubling to 5 s until a leadership has lasted 10 s.
+        Before it campaigns again, this process pauses for up to 0.1 s. The pause doubles each time, up to 5 s, and is
+        reset once a leadership has lasted 10 s.
 
         Raises:
             Exception: any other error raised by `work`. This process resigns first.
@@ -336,21 +362,24 @@ class LeaderTask(Named, Generic[T]):
             try:
                 return await campaign()
             finally:
-                if not isinstance(sys.exception(), GeneratorExit):  # the loop is gone
+                # GeneratorExit means that the event loop is gone, so nothing can be awaited.
+                if not isinstance(sys.exception(), GeneratorExit):
                     await leave_before_death(self._client, lease)
                     if self._retention is not None:
                         await self._retention.task_has_ended()
 
     async def _campaign_until_done(self) -> T:
         policy = CampaignPolicy(self._name, asyncio.get_running_loop().time)
-        # The caller's task may have handled a cancellation or a failed TaskGroup, which is no request to stop.
+        # Count only new cancellation requests. The caller's task may still carry one from a cancellation or a failed
+        # TaskGroup that it has handled, and that is no request to stop.
         earlier_cancellations = cancellation_count()
 
         def is_cancelled() -> bool:
             return cancellation_count() > earlier_cancellations
 
         while True:
-            results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
+            # This list is empty until `work` has returned. It is a list because the result of `work` may be None.
+            results: list[T] = []
             try:
                 self._candidate = self._election.campaign(candidate_value(self._value))
                 async with self._candidate as leadership:
@@ -360,12 +389,14 @@ class LeaderTask(Named, Generic[T]):
                     await self._lead(leadership, results, is_cancelled)
             except LockLost as loss:
                 policy.lost(loss, is_ending=bool(results) or is_cancelled())
-                # A loss during the cleanup of `work` may have replaced a cancellation.
+                # If the leadership was lost while a cancelled `work` was cleaning up, LockLost may have replaced the
+                # CancelledError.
                 if is_cancelled() and not results:
                     raise asyncio.CancelledError from loss
             except RaftkvError as error:
                 has_room = policy.needs_room(error) and await self._make_room()
-                # An error in the cleanup of `work` may have replaced a cancellation.
+                # If a cancelled `work` raised this error while cleaning up, the error has replaced the CancelledError,
+                # and the task must still end.
                 if not results and (is_cancelled() or not (has_room or policy.tolerates(error))):
                     raise
             except asyncio.CancelledError as error:
@@ -375,7 +406,8 @@ class LeaderTask(Named, Generic[T]):
             finally:
                 self._leadership = None
             if results:
-                return results[0]  # a failure to resign is ignored, because the lease will expire anyway
+                # A failure to resign is ignored, because the lease will expire anyway.
+                return results[0]
             await asyncio.sleep(policy.next_campaign())
 
     async def _make_room(self) -> bool:
@@ -398,7 +430,8 @@ class LeaderTask(Named, Generic[T]):
             error = raised
             raise
         finally:
-            if not isinstance(error, GeneratorExit):  # the loop is gone
+            # GeneratorExit means that the event loop is gone, so nothing can be awaited.
+            if not isinstance(error, GeneratorExit):
                 was_notified = is_cancelled()
                 await record_end_of_leadership(
                     recorder, self._name, error, was_notified=was_notified, held=leadership.held

@@ -61,8 +61,8 @@ class LiveSettings(Named, Generic[T]):
 
     Args:
         client: a raftkv or etcd client. Closing it stops the updates.
-        key: while it does not exist, it reads as `{}`, which gives the defaults of `type`. That is invalid if a
-            field has no default.
+        key: the key that holds the settings. A missing key is read as `{}`, which gives the defaults of `type`. If a
+            field of `type` has no default, a missing key counts as an invalid value.
         type: a dataclass, a pydantic model, or another type that `raftkv.Json` can read.
         fallback: what `get` returns, instead of raising, until valid settings have been read.
 
@@ -85,21 +85,30 @@ class LiveSettings(Named, Generic[T]):
         self._codec = Json(type)
         self._latest: tuple[T] | None = None if fallback is None else (fallback,)
         self._error: Exception | None = None
-        self._item: KeyValue | None = None  # what was loaded last, valid or not
-        self._revision = 0  # the settings reflect all writes up to this one
+        # The stored item that was loaded last, even if its value was invalid.
+        self._item: KeyValue | None = None
+        # The settings reflect all writes up to this revision.
+        self._revision = 0
         self._is_ahead_of_watch = False
-        self._call_user_code: UserCodeCaller = call_in_loop  # for the type's validators
-        # The blocking class validates in a thread, and a slow validation must not replace the result of a later one.
+        # Decoding goes through this function, because it runs the validators of the user's type.
+        self._call_user_code: UserCodeCaller = call_in_loop
+        # This mutex orders the updates. The blocking class validates in a thread, and a slow validation must not
+        # replace the result of a later one.
         self._advance_mutex = asyncio.Lock()
-        self._changed: asyncio.Event | None = None  # wakes `wait_for_revision`
+        # This event wakes `wait_for_revision` when the settings have advanced or the updates have stopped.
+        self._changed: asyncio.Event | None = None
         self._tasks = BackgroundTasks("raftkv settings")
         self._task: asyncio.Task[None] | None = None
-        self._has_tried = asyncio.Event()  # the first read has ended, in whatever way
+        # This event is set once the first read has ended, whether or not it succeeded.
+        self._has_tried = asyncio.Event()
         self._remove_close_hook: Callable[[], object] = lambda: None
 
     @property
     def error(self) -> Exception | None:
-        """Why the stored value is not in use: it is invalid, or could not be read. None once a valid one arrives."""
+        """The reason why the stored value is not in use, or None.
+
+        The value is either invalid or could not be read. The error is cleared once a valid value arrives.
+        """
         return self._error
 
     async def get(self) -> T:
@@ -122,11 +131,13 @@ class LiveSettings(Named, Generic[T]):
 
     @cancel_on_caller_deadline
     async def wait_for_revision(self, revision: int, *, timeout: Duration | None = 10.0) -> None:
-        """Wait until `get` reflects all writes up to `revision`. If the value is invalid, `error` then says so.
+        """Wait until `get` reflects all writes up to `revision`.
+
+        If the stored value is invalid, the wait still ends, and `error` holds the reason.
 
         Args:
-            revision: that of a completed put, delete or transaction, which need not have changed this key. Unless
-                it has been seen already, the wait costs one read.
+            revision: the revision of a completed put, delete or transaction, which need not have changed this key.
+                Unless this object has already seen the revision, the wait costs one read.
             timeout: seconds to wait. None waits forever.
 
         Raises:
@@ -142,14 +153,17 @@ class LiveSettings(Named, Generic[T]):
         async with raise_on_timeout(timeout_s, DeadlineExceeded, text, code="DEADLINE_EXCEEDED"):
             if self._revision >= revision:
                 return
-            # The watch says nothing about a revision that did not change the key, so ask what there is to wait for.
+            # The watch reports nothing for a revision that did not change the key. So read the key, to learn which
+            # value to wait for.
             read = await self._client.range(self._name, serializable=False, timeout=None)
             if read.revision < revision:
                 raise FutureRevision(f"{text}: the cluster is only at {read.revision}", code="FUTURE_REVISION")
             while self._revision < revision:
                 if task.done():
                     raise Closed(f"{text}, because they were closed")
-                if not read.items:  # no event may be coming, or several that this read has overtaken
+                # The key does not exist, so apply that state here. The watch may deliver no event, or several events
+                # that are older than this read.
+                if not read.items:
                     async with self._advance_mutex:
                         if self._revision < revision:
                             await self._advance(None, read.revision)
@@ -166,13 +180,17 @@ class LiveSettings(Named, Generic[T]):
         await self._tasks.stop()
 
     def _peek(self) -> tuple[T] | None:
-        """Return the settings if `get` would do nothing else. Any thread may call this."""
+        """Return the settings in a 1-tuple if `get` would return them without waiting, and otherwise None.
+
+        Any thread may call this.
+        """
         return self._latest if self._task and not self._task.done() and self._has_tried.is_set() else None
 
     async def _ensure_started(self) -> asyncio.Task[None]:
         if self._task and not self._task.done() and self._task.get_loop() is asyncio.get_running_loop():
             return self._task
-        await self._client.__aenter__()  # never suspends; raises if the client is closed, or of another loop or process
+        # This call never suspends. It raises if the client is closed, or belongs to another event loop or process.
+        await self._client.__aenter__()
         has_tried = self._has_tried = asyncio.Event()
         self._item = None
         self._revision = 0
@@ -230,9 +248,10 @@ class LiveSettings(Named, Generic[T]):
         return False
 
     async def _advance_unless_overtaken(self, item: KeyValue | None, revision: int) -> bool:
-        """Apply a state of the key, or return False if `wait_for_revision` has applied a later one.
+        """Apply `item` as the key's state at `revision`, and return True.
 
-        The caller must then read again instead of skipping the state, because a wiped cluster's revisions start over.
+        Return False instead if `wait_for_revision` has already applied this revision or a later one. The caller must
+        then read the key again. It cannot just skip older states, because the revisions of a wiped cluster start over.
         """
         async with self._advance_mutex:
             if self._is_ahead_of_watch and revision <= self._revision:
@@ -258,7 +277,8 @@ class LiveSettings(Named, Generic[T]):
             self._error = ValueError(f"{self._name!r} {problem}: {error}")
             LOG.error("raftkv settings: not updated, because %s", self._error)
             return
-        with suppress(Exception):  # pydantic may change its schemas, and the settings are valid all the same
+        # The search for ignored fields may fail if pydantic changes its schemas. The settings are valid all the same.
+        with suppress(Exception):
             if fields := ignored_fields(self._type, data):
                 text = "raftkv settings: %r has fields that %r ignores: %r; a misspelt setting has its default value"
                 LOG.warning(text, self._name, self._codec, fields)

@@ -1,12 +1,14 @@
-"""What a schedule owes. `ScheduledTask`, Celery beat and `Jobs` all ask here. No I/O, and no clock.
+"""Decides which scheduled times a job *owes*, that is, which of them still have to run.
 
-The latest time that is not done is owed, however late. When the timetable changes, `settle` applies these rules:
+`ScheduledTask`, Celery beat and `Jobs` all use this module. It does no I/O, and reads no clock.
 
-- A time on both timetables stays owed.
-- Any other time counts only from the moment when the new timetable took effect.
+The latest time that is not done is owed, however late it is. When the timetable changes, `settle` applies these rules:
+
+- A time that is on both timetables stays owed.
+- A time that is only on the new timetable is owed only if it comes after that timetable took effect.
 - The first such time is skipped if the last run was at most half a period before it, by the shorter of the two periods.
   So a daily job that moves by a few hours does not run twice that day.
-- A job that was removed owes nothing for the time until it came back.
+- A job that was removed and added again owes nothing for the time in between.
 """
 
 from __future__ import annotations
@@ -18,41 +20,49 @@ from typing import Final, NamedTuple
 
 from raftkv.recipes.coordination.timetables import Timetable, times_between
 
-HANDOVER: Final = timedelta(seconds=60)  # a new timetable reaches back this far, so that a handover loses no time
+# A new timetable takes effect up to this long before the call of `settle`, so that no scheduled time is lost during a
+# handover between processes.
+HANDOVER: Final = timedelta(seconds=60)
 
 
 @dataclass(frozen=True, slots=True)
 class Ledger:
-    """How far a schedule has got."""
+    """The scheduled times of a job that are done, and those that are skipped after a change of the schedule."""
 
     done: datetime
-    """The last time that must not run again."""
+    """The last scheduled time that must not run again."""
     skip_until: datetime | None = None
-    """A change has cancelled the times up to this one, except for `kept`. It may lie in the future."""
+    """After a change of the schedule, the scheduled times up to this time are skipped, except for `kept`.
+
+    This time may lie in the future.
+    """
     kept: datetime | None = None
 
     @property
     def settled(self) -> datetime:
-        """The times after this one are all owed."""
+        """The later of `done` and `skip_until`. All scheduled times after it still have to run."""
         return max(self.done, self.skip_until or self.done)
 
     @property
     def pending(self) -> datetime | None:
-        """`kept`, unless it is done."""
+        """The scheduled time in `kept` if it is not done yet, and otherwise None."""
         return self.kept if self.kept is not None and self.kept > self.done else None
 
     def due(self, timetable: Timetable, now: datetime) -> datetime | None:
-        """Return the time to run now, if any. Earlier missed times are not run."""
+        """Return the scheduled time that should run now, or None. Of several overdue times, only the latest runs."""
         if (latest := timetable(now).latest) > self.settled:
             return latest
         return self.pending if self.pending is not None and self.pending <= now else None
 
     def next(self, timetable: Timetable) -> datetime:
-        """Return the first time that is owed. It lies in the past if the job is late."""
+        """Return the first scheduled time that still has to run. It lies in the past if the job is late."""
         return self.pending or timetable(self.settled).next
 
     def missed(self, timetable: Timetable, time: datetime, recorded: datetime | None = None) -> NotRun | None:
-        """Return the owed times that a run for `time` replaces. The history has those up to `recorded` already."""
+        """Return the overdue scheduled times that are dropped because the job runs for the later `time`, or None.
+
+        The times up to `recorded` are left out, because they already have run records.
+        """
         times = times_between(timetable, max(self.settled, recorded or self.done), timetable(time).previous)
         if times := times or [each for each in (self.pending,) if each and each < time]:
             return NotRun(times[0], "no process was free to run it", len(times), by_change=False)
@@ -60,7 +70,7 @@ class Ledger:
 
 
 class NotRun(NamedTuple):
-    """What the history has to say about consecutive times that are not run. See `JobRun`."""
+    """Consecutive scheduled times that are not run, and the reason. They become one `missed` `JobRun`."""
 
     scheduled: datetime
     reason: str
@@ -79,16 +89,20 @@ def settle(
     skip_after_change: bool = True,
     was_removed: bool = False,
 ) -> tuple[Ledger, list[NotRun]]:
-    """Decide what is owed when `new` replaces `old`.
+    """Decide which scheduled times still have to run when the timetable `new` replaces `old`.
+
+    Return the new ledger, and the times that will not run.
 
     Args:
-        old: None if it is not known. It may then be the same as `new`, and so every time counts as being on both.
+        old: the previous timetable, or None if it is not known. An unknown timetable may be the same as `new`, so every
+            time then counts as being on both.
         last_run: the scheduled time of the last run that has started.
-        known_since: from when on the deciding process has had `new`.
-        was_removed: the job had no timetable between `old` and `known_since`.
+        known_since: the time since which the deciding process has had the timetable `new`.
+        was_removed: whether the job had no timetable between the end of `old` and `known_since`.
     """
     began = min(now, known_since if was_removed else max(known_since, now - HANDOVER))
-    settled = ledger.settled if ledger.settled <= now else ledger.done  # a skip that lies ahead is decided anew
+    # If an earlier change has skipped a time that is still in the future, decide on that time again.
+    settled = ledger.settled if ledger.settled <= now else ledger.done
     skip_until = settled
     kept = None
     not_run = []
@@ -97,7 +111,9 @@ def settle(
         unfinished = times_between(old, settled, began if was_removed else now)
         unfinished += filter(None, [ledger.pending])
         passed = new(began).latest
-        if not was_removed and new(now).latest <= began:  # or else a later time is due, and replaces any earlier one
+        # Keep an overdue time only if no time of `new` has come due since `began`, because a later time replaces any
+        # earlier one.
+        if not was_removed and new(now).latest <= began:
             shared = (time for time in (passed, *unfinished) if _is_on(old, time) and _is_on(new, time))
             kept = next((time for time in shared if time > settled or time == ledger.pending), None)
         unfinished = [time for time in unfinished if time == kept or not (time > began and _is_on(new, time))]
@@ -122,7 +138,8 @@ def _is_too_soon(time: datetime, last_run: datetime, old: Timetable | None, new:
     period = time - new(time).previous
     if old is not None:
         if _is_on(old, time):
-            return time == ledger.skip_until  # an earlier change has skipped it
+            # A time that is on both timetables is skipped only if an earlier change has already skipped it.
+            return time == ledger.skip_until
         period = min(period, old(last_run).next - old(last_run).latest)
     return time - last_run <= period / 2
 

@@ -11,11 +11,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.client import DEFAULT, ConfigError, Duration, Text, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client import DEFAULT, ConfigError, Duration, Text, TimeoutArg
 from raftkv.recipes.coordination.queue import Queue
 
-PRIORITY_MAX: Final = 0xFFFF  # an item's key holds its priority as four hex digits
-PRIORITY_DEFAULT: Final = 0x8000  # the middle of the range
+# The priority is limited because an item's key holds it as four hex digits.
+PRIORITY_MAX: Final = 0xFFFF
+# The default priority is the middle of the range.
+PRIORITY_DEFAULT: Final = 0x8000
 
 
 class PriorityQueue(Queue):
@@ -36,7 +38,8 @@ class PriorityQueue(Queue):
     It shares no items with a plain `Queue` of the same name.
     """
 
-    _key_kind = "priority-queue"  # the queue's keys start with `<name>/.priority-queue/`
+    # The queue's keys start with `<name>/.priority-queue/`.
+    _key_kind = "priority-queue"
 
     async def put(
         self, value: Text, *, priority: int = PRIORITY_DEFAULT, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT

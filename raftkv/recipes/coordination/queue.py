@@ -80,15 +80,22 @@ from raftkv.recipes.support.waiting import Deadline, wait_for_event
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 PUT_BACK_PAUSE_S: Final = 0.5
-PUT_BACK_WAIT_S: Final = 5.0  # how long `client.close` waits for an interrupted `get` to put its item back
+# The longest time that `client.close` waits for an interrupted `get` to put its item back.
+PUT_BACK_WAIT_S: Final = 5.0
 LINE_LOCK_TTL_S: Final = 10.0
-INITIAL_PAGE_SIZE: Final = 32  # initial page size when searching for an unclaimed item
-RELEASE_TIMEOUT_S: Final = 2.0  # for the release of the line lock, or of a claim after a cancellation
-SPARE_BYTES: Final = 256  # enough for a claim whose `owner` has 200 bytes
-QUOTA_POLL_S: Final = 0.25  # room may come from keys that the queue does not watch
+# The initial page size in the search for an unclaimed item.
+INITIAL_PAGE_SIZE: Final = 32
+# The timeout for releasing the line lock, and for releasing a claim after a cancellation.
+RELEASE_TIMEOUT_S: Final = 2.0
+# The size of the spare key's value. It reserves enough of a quota for a claim whose `owner` has 200 bytes.
+SPARE_BYTES: Final = 256
+# A consumer polls a full quota at this interval, because space may be freed by keys that the queue does not watch.
+QUOTA_POLL_S: Final = 0.25
 QUOTA_WARNING_AFTER_S: Final = 10.0
 DELAY_SLACK: Final = 0.02
-OPS_WITH_SPARE_MAX: Final = 100  # a larger transaction may have no room for further operations
+# `Claim.done` also updates the spare key, unless it is given more than this many operations. A larger transaction might
+# then exceed the limit on operations.
+OPS_WITH_SPARE_MAX: Final = 100
 DELIVERIES_MAX: Final = 1_000_000
 
 
@@ -106,7 +113,7 @@ class Item:
         return self.value.decode()
 
     def decode(self, codec: Decoder[T]) -> T:
-        """Return the value as `codec` reads it, for example `item.decode(Json(Order))`."""
+        """Decode the item's value with `codec` and return the result, as in `item.decode(Json(Order))`."""
         return codec.loads(self.value)
 
 
@@ -133,18 +140,21 @@ class Queue(Named):
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the queue.
         retry_delay: after a consumer has failed or released its claim, the item waits this many seconds while later
-            items are handed out. The failed claim's guard holds meanwhile. Ctrl-C and `sys.exit` free the item at once,
-            and a dead consumer's item is free after the claim's `ttl`.
-        max_deliveries: an item that was taken this often without success moves to `dead_letters`. Crashes and
-            cancellations count. None is no limit.
+            items are handed out. During that time, the cluster still accepts writes that are guarded by the failed
+            claim. Ctrl-C and `sys.exit` free the item at once, and a dead consumer's item is free after the claim's
+            `ttl`.
+        max_deliveries: an item that was taken this many times without success moves to `dead_letters`. A delivery that
+            ends in a crash or a cancellation counts too. None means no limit.
 
-    If the queue's prefix has a quota, the queue reserves one key and 300 bytes of it for a claim. When the quota is
-    full, consumers take turns, an item in its `retry_delay` blocks the others, and each idle consumer uses a key. The
-    reserve is lost if a consumer dies while the prefix is over its quota, or if other writers fill the quota. Consumers
-    then log a warning and wait. To unblock them, raise the quota, or remove items with `get`.
+    If the queue's prefix has a quota, the queue reserves one key and 300 bytes of the quota for a claim. When the quota
+    is full, consumers take turns to use this reserve, so an item that waits for its `retry_delay` blocks the other
+    items. Each idle consumer also uses one key of the quota. The reserve is lost if a consumer dies while the prefix is
+    over its quota, or if other writers fill the quota. Consumers then log a warning and wait. To unblock them, raise
+    the quota, or remove items with `get`.
     """
 
-    _key_kind = "queue"  # part of the key prefix
+    # The queue's keys start with `<name>/.queue/`.
+    _key_kind = "queue"
 
     def __init__(
         self, client: AsyncClient, name: Text, *, retry_delay: Duration = 0.0, max_deliveries: int | None = None
@@ -163,24 +173,27 @@ class Queue(Named):
         self._release_tasks: set[asyncio.Task[None]] = set()
 
     def _use_keys(self, part: bytes, line: bytes) -> None:
-        self._watch_prefix = self._key_prefix + part  # items and claims, so that one watch sees both
+        # This prefix covers both items and claims, so that one watch sees both.
+        self._watch_prefix = self._key_prefix + part
         self._items_prefix = self._watch_prefix + b"item/"
         self._claims_prefix = self._watch_prefix + b"claim/"
         self._line_lock_name = self._key_prefix + line
 
     @property
     def dead_letters(self) -> Self:
-        """The queue of the items that have used up `max_deliveries`. They keep their ids, and stay until taken."""
+        """The queue of the items that have reached `max_deliveries`. They keep their ids, and stay until taken."""
         queue = copy.copy(self)
         queue._max_deliveries = None
-        queue._use_keys(b"dlq/", b"dlq-line")  # as long as "all/", so that a move needs no room under a quota
+        # "dlq/" has the same length as "all/", so that moving an item to the dead letters needs no additional quota.
+        queue._use_keys(b"dlq/", b"dlq-line")
         return queue
 
     async def put(self, value: Text, *, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT) -> bytes:
         """Add an item. Return its id.
 
         Args:
-            delay: hand out the item only after this many seconds, or up to 4% later. The minimum is that of leases.
+            delay: hand out the item only after this many seconds, or up to 4% later. A delay is timed by a lease, so it
+                lasts at least the minimum TTL of a lease, which is about 2 seconds.
 
         Raises:
             OutcomeUnknown: the item may have been added. A retry could duplicate it.
@@ -208,12 +221,13 @@ class Queue(Named):
         )
         return read_result.count
 
-    @cancel_on_caller_deadline  # the time limit of a surrounding `deadline(...)` block also applies
+    @cancel_on_caller_deadline
     async def get(self, *, timeout: Duration | None = None) -> Item:
         """Remove the first item and return it.
 
         If this call is interrupted after it removed an item, the item is put back in its old position. The item is lost
-        if the client ends before the item is back, and may be if a response is lost. `take` never loses items.
+        if the client ends before the item is back. It may also be lost if the cluster's response does not arrive.
+        `take` never loses items.
 
         Args:
             timeout: seconds to wait for an item. None waits forever, and 0 only takes an item that is free now.
@@ -308,9 +322,12 @@ class Queue(Named):
         if deadline.may_wait and (place is None or place.may_wait):
             with contextlib.suppress(QuotaExceeded):
                 return await self._obtain_in_line(attempt, deadline, place)
-            is_full = True  # a place in the line is a key too, and would take the room that a claim needs
+            # A quota is full, so wait without the line lock. A place in the line is a key too, and would take the space
+            # that a claim needs.
+            is_full = True
         else:
-            is_full = False  # a caller that does not wait needs no place in the line
+            # A caller that does not wait needs no place in the line.
+            is_full = False
         result = await self._obtain_holding_line_lock(attempt, deadline, place, asyncio.Event(), is_full=is_full)
         assert result is not None, "there is no line lock to lose"
         return result
@@ -328,7 +345,8 @@ class Queue(Named):
             except LockLost:
                 if place is not None:
                     place.raise_if_lost()
-                continue  # queue up again, at the end
+                # Queue up again, at the end of the line.
+                continue
             except LockTimeout:
                 raise self._no_item_error() from None
             try:
@@ -355,7 +373,7 @@ class Queue(Named):
         Args:
             acquisition: the `place` argument of `obtain`.
             line_lost: set when the line lock is lost.
-            is_full: a quota has refused a key. Wait for room instead of raising QuotaExceeded.
+            is_full: whether a quota has already rejected a key. If so, wait for space instead of raising QuotaExceeded.
         """
         warn_at = asyncio.get_running_loop().time() + QUOTA_WARNING_AFTER_S
         while not line_lost.is_set():
@@ -387,7 +405,8 @@ class Queue(Named):
                         watch = self._client.watch(self._watch_prefix, prefix=True, start_revision=revision + 1)
                         await wait_for_event(watch, self._may_free_item)
             except TimeoutError as error:
-                if isinstance(error, RaftkvError):  # a call to the cluster timed out, rather than this wait
+                # A `RaftkvError` means that a call to the cluster timed out, and not the wait for an item.
+                if isinstance(error, RaftkvError):
                     raise
                 raise self._no_item_error() from None
         return None
@@ -395,7 +414,8 @@ class Queue(Named):
     def _may_free_item(self, event: Event) -> bool:
         """Return whether there may be a free item after this event: an item was put, or a claim deleted."""
         if event.kind == "put":
-            return event.item.version == 1 and event.key.startswith(self._items_prefix)  # later puts come with a claim
+            # Only the first put of an item leaves it free. Each later put is made together with a claim.
+            return event.item.version == 1 and event.key.startswith(self._items_prefix)
         return event.key.startswith(self._claims_prefix)
 
     def _no_item_error(self) -> DeadlineExceeded:
@@ -422,7 +442,8 @@ async def _release_line_lock(line_lock: Lock) -> None:
     try:
         await line_lock.release(timeout=RELEASE_TIMEOUT_S)
     except RaftkvError:
-        return  # the lock was already lost, or the client releases it in the background
+        # Either the lock was already lost, or the client releases it in the background.
+        return
 
 
 class _ClaimAcquisition(RecipeAcquisition):
@@ -435,7 +456,9 @@ class _ClaimAcquisition(RecipeAcquisition):
 
     async def release_after_body(self, error: BaseException | None) -> None:
         is_shutdown = isinstance(error, asyncio.CancelledError) and is_shutting_down(self._client)
-        if is_shutdown or isinstance(error, (KeyboardInterrupt, SystemExit)):  # the item is not to blame
+        # A shutdown, Ctrl-C or `sys.exit` is not the item's fault, so free the item at once and do not treat it as
+        # failed.
+        if is_shutdown or isinstance(error, (KeyboardInterrupt, SystemExit)):
             self._stop_holding()
             with contextlib.suppress(RaftkvError):
                 await self._end(has_failed=False, timeout=RELEASE_TIMEOUT_S)
@@ -447,7 +470,8 @@ class _ClaimAcquisition(RecipeAcquisition):
 
     async def _end(self, has_failed: bool, timeout: TimeoutArg) -> None:
         try:
-            with no_deadline(), contextlib.suppress(RaftkvError):  # the revocation frees the item too
+            # Ignore a failure to end the claim, because revoking the lease below frees the item too.
+            with no_deadline(), contextlib.suppress(RaftkvError):
                 await self.end_claim(self, has_failed, timeout)
         except BaseException:
             self.lease.abandon()
@@ -482,15 +506,19 @@ class Claim(RecipeLock):
     ) -> None:
         super().__init__(client, name, ttl_s, owner, timeout)
         self._queue = queue
-        self._item: Item | None = None  # None until an item was claimed
-        self._item_key = b""  # the key that holds `_item`; the claim has a key of its own
+        # The claimed item, or None until an item has been claimed.
+        self._item: Item | None = None
+        # The key that holds `_item`. The claim has a key of its own.
+        self._item_key = b""
         self._deliveries = 0
-        self._next_item_key = b""  # of the item after ours, if there was one
+        # The key of the item that followed ours in the queue when we claimed it, or empty if there was none.
+        self._next_item_key = b""
 
     @property
     def item(self) -> Item:
         """The item that was taken. Raises LockLost if there is none."""
-        self._current_acquisition()  # raises LockLost if the claim was not acquired
+        # This call raises LockLost if the claim was not acquired.
+        self._current_acquisition()
         assert self._item is not None, "a held claim must have an item"
         return self._item
 
@@ -501,7 +529,7 @@ class Claim(RecipeLock):
 
     @property
     def deliveries(self) -> int:
-        """How often the item was taken, including this time."""
+        """The number of times that the item has been taken, including this time."""
         self._current_acquisition()
         return self._deliveries
 
@@ -526,10 +554,13 @@ class Claim(RecipeLock):
         acquisition.raise_if_lost()
         queue = self._queue
         acquisition.key = queue.claim_of(item.key)
-        # Every claim changes the item, so a late copy of ours cannot succeed after another claim has ended.
+        # Every claim rewrites the item. Comparing its mod revision therefore keeps a delayed duplicate of our request
+        # from succeeding after another consumer's claim has ended.
         exists = Key(item.key).mod_revision == item.mod_revision
         is_free = Key(acquisition.key).create_revision == 0
-        if self._is_last_delivery(item.version - 1):  # that consumer has died, or was cancelled
+        if self._is_last_delivery(item.version - 1):
+            # The item has reached `max_deliveries` but is still queued, because its last consumer has died or was
+            # cancelled.
             if (stored := await self._client.get(item.key, serializable=False)) is not None:
                 await acquisition.commit(Branches(when=(exists, is_free), then=self._move_to_dead_letters(stored)))
             return False
@@ -550,7 +581,8 @@ class Claim(RecipeLock):
         if not claim.items or claim.items[0].lease != acquisition.lease.id or not item_result.items:
             return False
         keep_while_blocked(self._client, acquisition.lease)
-        acquisition.record_fencing_token(claim)  # stores the claim key's create revision in `acquisition.fence`
+        # Store the create revision of the claim's key in `acquisition.fence`.
+        acquisition.record_fencing_token(claim)
         self._item = self._queue.item(item_result.items[0])
         self._item_key, self._deliveries = item.key, item_result.items[0].version - 1
         self._next_item_key = next_result.items[0].key if next_result else b""
@@ -566,7 +598,11 @@ class Claim(RecipeLock):
         return Delete(queue._items_prefix + item.id), Put(queue.dead_letters._items_prefix + item.id, item.value)
 
     def _room_of(self, acquisition: RecipeAcquisition) -> Branches:
-        """Return the operation that turns the claim's room into a spare. A queue above its quota has no other."""
+        """Return the operation that puts a spare key of the same size as the claim that is being deleted.
+
+        The spare key reserves space for the next claim; see `keep_room`. A queue that is over its quota has no other
+        space.
+        """
         spare_key = self._queue._spare_key
         return keep_room(spare_key, len(acquisition.key) + len(acquisition.value) - len(spare_key))
 
@@ -597,7 +633,8 @@ class Claim(RecipeLock):
         acquisition = self._current_acquisition()
         await self._finish(acquisition, ops)
         self._acquisition = None
-        acquisition.abandon()  # revokes the claim's lease in the background
+        # Revoke the claim's lease in the background.
+        acquisition.abandon()
 
     async def _leave(self, acquisition: RecipeAcquisition) -> None:
         """Remove the item. The base class calls this after an `async with` body that raised no error."""
@@ -605,7 +642,8 @@ class Claim(RecipeLock):
         acquisition.abandon()
 
     async def _finish(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
-        acquisition.check()  # raises LockLost unless the claim is certainly held
+        # This call raises LockLost unless the claim is certainly held.
+        acquisition.check()
         # Ignore the caller's deadline: the item has been processed, and would be processed again if it stayed queued.
         # Also stop watching the claim's key, so that deleting the key is not reported as a lost claim.
         with no_deadline(), acquisition.key_watch_suspended():
@@ -613,7 +651,8 @@ class Claim(RecipeLock):
 
     async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
         claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
-        spare: Op = Delete(self._queue._spare_key)  # an empty queue has no keys
+        # Delete the spare key unless another item follows, so that an empty queue leaves no keys behind.
+        spare: Op = Delete(self._queue._spare_key)
         if self._next_item_key:
             has_next = Key(self._next_item_key).version > 0
             spare = Branches(when=(has_next,), then=(self._room_of(acquisition),), otherwise=(spare,))
@@ -629,7 +668,8 @@ class Claim(RecipeLock):
             except (Unavailable, InvalidRequest) as error:
                 if unknown_outcome is None:
                     raise
-                raise unknown_outcome from error  # the earlier attempt may still be executed
+                # The outcome is still unknown, because the earlier attempt may yet be executed.
+                raise unknown_outcome from error
             if result.succeeded:
                 return
             if unknown_outcome is None:

@@ -78,7 +78,8 @@ class _ReadOrWriteLock(RecipeLock):
         self, client: AsyncClient, root: bytes, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None
     ) -> None:
         super().__init__(client, name, ttl_s, owner, timeout)
-        self._key_prefix = root  # the prefix of the keys of all readers and writers
+        # The prefix of the keys of all readers and writers.
+        self._key_prefix = root
 
 
 class ReadLock(_ReadOrWriteLock):
@@ -131,12 +132,14 @@ class WriteLock(_ReadOrWriteLock):
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         key_count = await acquisition.put_key_and_count(self._key_prefix + b"write/", count_prefix=self._key_prefix)
-        if key_count == 1:  # our key is the only key
+        if key_count == 1:
+            # Our key is the only key, so we hold the lock.
             return
         while True:
             # Read our key and its predecessor.
             queue_keys = await acquisition.read_keys_up_to_ours(self._key_prefix, limit=2)
-            acquisition.check_own_key_in(queue_keys)  # raises LockLost if our key is gone
+            # This call raises LockLost if our key is gone.
+            acquisition.check_own_key_in(queue_keys)
             if len(queue_keys) == 1:
                 return
             predecessor = queue_keys.items[1]

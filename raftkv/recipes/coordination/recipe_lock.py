@@ -52,7 +52,8 @@ class RecipeAcquisition(Acquisition):
     def __init__(self, client: AsyncClient, ttl_s: float, value: bytes) -> None:
         super().__init__(client.lease(ttl_s), value, namespace=client.namespace)
         self._client = client
-        self._watches: set[Watch] = set()  # the open watches of `wait_for_key_event`
+        # The open watches of `wait_for_key_event`.
+        self._watches: set[Watch] = set()
         self.may_wait = True
 
     # --- acquiring --------------------------------------------------------------------------------------------------
@@ -74,7 +75,8 @@ class RecipeAcquisition(Acquisition):
         put = Put(self.key, self.value, lease=self.lease.id)
         result = await self.commit(
             Branches(
-                when=(Key(self.key).create_revision == 0,),  # on a retry, our key may already exist
+                # On a retry, our key may already exist.
+                when=(Key(self.key).create_revision == 0,),
                 then=(put, get_own_key, count_keys),
                 otherwise=(get_own_key, count_keys),
             )
@@ -95,9 +97,10 @@ class RecipeAcquisition(Acquisition):
         self.fence = own_key_result.items[0].create_revision
 
     async def commit(self, branches: Branches) -> TxnResult:
-        """Commit an idempotent transaction, retrying while its outcome is unknown. Late copies must be harmless.
+        """Commit an idempotent transaction, and retry it while its outcome is unknown.
 
-        Raises OutcomeUnknown after `WRITE_ATTEMPTS_MAX` attempts, and LockLost if our lease is lost.
+        It must be harmless if the cluster executes an earlier attempt late. Raises OutcomeUnknown after
+        `WRITE_ATTEMPTS_MAX` attempts, and LockLost if our lease is lost.
         """
         attempt = 0
         while True:
@@ -168,8 +171,11 @@ class RecipeAcquisition(Acquisition):
             yield
         except BaseException:
             if not self.lost.is_set():
-                self._first_third_ends_at = 0.0  # the holder cannot know whether it has ended its lock
-                self._start_key_watch()  # the key may still be there
+                # A holder that deletes its own key normally gets a grace period before the loss is reported. End that
+                # period, because after an error the holder cannot know whether it has deleted the key.
+                self._first_third_ends_at = 0.0
+                # Watch the key again, because it may still exist.
+                self._start_key_watch()
             raise
 
     async def _wait_until_deleted(self, key: bytes, revision: int) -> bool:
@@ -183,7 +189,8 @@ class RecipeAcquisition(Acquisition):
 class RecipeLock(BaseLock[RecipeAcquisition]):
     """Base of the recipes' locks. Each call of `acquire` creates a new `RecipeAcquisition`."""
 
-    # LockTimeout says the first text if the caller does not wait, and otherwise the second, followed by "within 5 s".
+    # These two texts appear in the message of LockTimeout. `_busy_in_errors` is used if the caller does not wait.
+    # Otherwise `_timed_out_in_errors` is used, followed by words such as "within 5 s".
     _busy_in_errors = "is not free"
     _timed_out_in_errors = "was not free"
 
@@ -214,7 +221,8 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
             Unavailable: the cluster did not respond in time.
         """
         timeout_s = self._timeout_s if isinstance(timeout, Default) else _check_timeout(timeout)
-        await self._acquire(timeout_s)  # the base class calls `_new_acquisition`, and then `_enter`
+        # The base class calls `_new_acquisition`, and then `_enter`.
+        await self._acquire(timeout_s)
         return self
 
     def _place_at(self, prefix: bytes, holders_max: float = 1) -> Place:
@@ -229,7 +237,8 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
 
     async def _enter(self, acquisition: RecipeAcquisition, timeout_s: float | None) -> None:
         """Get a lease, put our key, and wait until the lock is held."""
-        description = f"{self._noun_in_errors} {self._name!r}"  # for example "semaphore 'database'"
+        # An example of the description is "semaphore 'database'".
+        description = f"{self._noun_in_errors} {self._name!r}"
         acquisition.may_wait = timeout_s != 0
         timeout_text = f"{description} {self._timed_out_in_errors}"
         try:
@@ -239,13 +248,16 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         except _WouldWait:
             raise LockTimeout(f"{description} {self._busy_in_errors}", code="LOCK_TIMEOUT") from None
         except LockTimeout:
-            if acquisition.lease.id:  # 0 until the lease is granted
+            # The lease id is 0 until the lease is granted.
+            if acquisition.lease.id:
                 raise
             # The lease grant itself timed out, so it is unknown whether the lock is free.
             text = f"{description} was not acquired within {timeout_s:g} s: the cluster did not answer"
             raise DeadlineExceeded(text, code="NO_ANSWER") from None
-        acquisition.may_wait = True  # a double barrier also waits when it is left
-        acquisition.mark_held()  # also starts monitoring the lease and the key
+        # Allow waits from now on, even with a timeout of 0, because a party also waits when it leaves a double barrier.
+        acquisition.may_wait = True
+        # This call also starts monitoring the lease and the key.
+        acquisition.mark_held()
 
 
 def _check_timeout(timeout: Duration | None) -> float | None:

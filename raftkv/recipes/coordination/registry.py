@@ -145,10 +145,14 @@ class Registry(Named):
             Unavailable: the initial read timed out. During later outages, `follow` waits for the cluster.
         """
         prefix = self._key_prefix + _check_key_part("service", service).encode() + b"/"
-        keys: list[bytes] = []  # sorted; a change costs a search, not a new parse of every instance
-        instances: list[Instance] = []  # of these keys
+        # The instances' keys, kept sorted, so that a change costs a binary search and not a new parse of every
+        # instance.
+        keys: list[bytes] = []
+        # The parsed instances, in the same order as `keys`.
+        instances: list[Instance] = []
         is_first = True
-        async with aclosing(follow(self._client, prefix)) as states:  # the keys under `prefix`, after each change
+        # Each state holds the keys under `prefix` after one change.
+        async with aclosing(follow(self._client, prefix)) as states:
             async for state in states:
                 items = {key: state.items.get(key) for key in (*state.deleted, *(item.key for item in state.changed))}
                 changes = {key: None if item is None else self._parse_instance(item) for key, item in items.items()}
@@ -198,11 +202,14 @@ class Registration:
         self._key = key
         self._instance = instance
         self._ttl_s = ttl_s
-        self._lease_ids: set[int] = set()  # ids of all leases that this object ever had
+        # The ids of all leases that this object has ever had.
+        self._lease_ids: set[int] = set()
         # Our lease and key, which are held and can be lost like a lock. None while the instance is not registered.
         self._acquisition: RecipeAcquisition | None = None
-        self._task: asyncio.Task[None] | None = None  # runs `_stay_registered` while the block runs
-        self._write_mutex = asyncio.Lock()  # held while the key is written
+        # The task that runs `_stay_registered` during the `async with` block.
+        self._task: asyncio.Task[None] | None = None
+        # This mutex is held while the instance's key is written.
+        self._write_mutex = asyncio.Lock()
         self.registered: Final = asyncio.Event()
         self.lost: Final = asyncio.Event()
         self.losses = 0
@@ -210,14 +217,19 @@ class Registration:
         register_for_fork(self)
 
     def _is_registered(self) -> bool:
-        """Like `registered`, but true to the clock even while the event loop is blocked."""
+        """Return whether the instance is registered, judging the lease by the clock.
+
+        Unlike the event `registered`, this stays accurate while the event loop is blocked.
+        """
         acquisition = self._acquisition
         return acquisition is not None and acquisition.state in (LockState.HELD, LockState.AT_RISK)
 
     def _after_fork(self) -> None:
         if self.registered.is_set():
             self.registered.clear()
-            with contextlib.suppress(RuntimeError):  # from waking the parent's tasks, whose loop does not run here
+            # Setting the event raises RuntimeError if it wakes the parent's tasks, whose event loop does not run in the
+            # child.
+            with contextlib.suppress(RuntimeError):
                 self.lost.set()
 
     @property
@@ -242,23 +254,27 @@ class Registration:
                 old_instance.address if address is None else address,
                 old_instance.metadata if metadata is None else dict(metadata),
             )
-            value = new_instance.to_json()  # serialize first, so that invalid metadata leaves `_instance` unchanged
+            # Serialize first, so that invalid metadata leaves `_instance` unchanged.
+            value = new_instance.to_json()
             self._instance = new_instance
             acquisition = self._acquisition
             if acquisition is None:
                 raise LockLost(
                     f"instance {old_instance.id!r} of {old_instance.service!r} is not registered", code="LOCK_LOST"
                 )
-            is_ours = Key(self._key).create_revision == acquisition.fence  # `fence` is our key's create revision
+            # `fence` is the create revision of our key.
+            is_ours = Key(self._key).create_revision == acquisition.fence
             put = Put(self._key, value, lease=acquisition.lease.id)
             try:
                 if_ours = Branches(when=(is_ours,), then=(put,))
                 result = await overwrite(self._client, [Key(self._key)], [if_ours], acquisition.commit)
             except InvalidRequest:
-                self._instance = old_instance  # keeping the rejected value would make every re-registration fail
+                # Keeping the rejected value would make every re-registration fail.
+                self._instance = old_instance
                 raise
             if not result.results[0]:
-                acquisition.mark_lost(KEY_GONE_REASON)  # `_stay_registered` will register again
+                # `_stay_registered` will register the instance again.
+                acquisition.mark_lost(KEY_GONE_REASON)
                 raise acquisition.not_held_error()
 
     @cancel_on_caller_deadline
@@ -297,19 +313,22 @@ class Registration:
         acquisition, self._acquisition = self._acquisition, None
         self.registered.clear()
         if acquisition is not None:
-            acquisition.abandon()  # revokes the lease in the background
+            # Revoke the lease in the background.
+            acquisition.abandon()
 
     async def _register(self) -> None:
         """Register the instance under a new lease."""
         async with self._write_mutex:
-            acquisition = RecipeAcquisition(self._client, self._ttl_s, value=b"")  # `value` is unused here
+            # The acquisition's `value` is unused, because `_put` writes the instance's JSON itself.
+            acquisition = RecipeAcquisition(self._client, self._ttl_s, value=b"")
             acquisition.key = self._key
             acquisition.begin_block()
             try:
                 await acquisition.grant_lease()
                 self._lease_ids.add(acquisition.lease.id)
                 await self._put(acquisition)
-                acquisition.mark_held()  # start monitoring the lease and the key
+                # Start monitoring the lease and the key.
+                acquisition.mark_held()
             except BaseException:
                 await acquisition.abandon_at_block_end()
                 raise
@@ -317,7 +336,8 @@ class Registration:
             self.failure = None
             self.lost.clear()
             self.registered.set()
-            acquisition.when_lost(self._on_lost)  # not left to `_stay_registered`, which a shutdown cancels
+            # Report a loss through a callback, and not from `_stay_registered`, because a shutdown cancels that task.
+            acquisition.when_lost(self._on_lost)
 
     def _on_lost(self) -> None:
         self.losses += 1
@@ -328,7 +348,8 @@ class Registration:
         """Write the instance's key with the lease of `acquisition`. Raise ConditionFailed if the id is taken."""
         key = Key(self._key)
         put = Put(self._key, self._instance.to_json(), lease=acquisition.lease.id)
-        expected_revision = 0  # the key's mod revision; 0 if there is no key
+        # The mod revision that the key is expected to have. 0 means that the key does not exist.
+        expected_revision = 0
         while True:
             unchanged = key.mod_revision == expected_revision
             result = await acquisition.commit(
@@ -339,7 +360,8 @@ class Registration:
             item = read_result.items[0] if read_result.items else None
             # `commit` retries after a lost response. If the key already has our lease, an earlier try has written it.
             if result.succeeded or (item is not None and item.lease == acquisition.lease.id):
-                acquisition.record_fencing_token(read_result)  # remember our key's create revision
+                # Remember the create revision of our key.
+                acquisition.record_fencing_token(read_result)
                 return
             if item is not None and item.lease not in self._lease_ids:
                 text = f"instance {self._instance.id!r} of {self._instance.service!r} is already registered elsewhere"
@@ -382,7 +404,8 @@ def _check_key_part(parameter: str, value: str) -> str:
     """Return `value` if it is a valid key segment. Otherwise raise ConfigError or InvalidRequest for `parameter`."""
     if not value or "/" in value:
         raise ConfigError(parameter, f"{value!r} must not be empty or contain '/'")
-    to_bytes(value, parameter)  # raises if UTF-8 cannot encode the value
+    # This call raises if UTF-8 cannot encode the value.
+    to_bytes(value, parameter)
     return value
 
 
@@ -391,7 +414,10 @@ def _sort_instances(instances_by_key: Mapping[bytes, Instance | None]) -> tuple[
 
 
 def _update_sorted(keys: list[bytes], instances: list[Instance], key: bytes, instance: Instance | None) -> bool:
-    """Set or remove the instance of `key` in two parallel lists. Return whether that has changed anything."""
+    """Set the instance of `key` in the sorted parallel lists `keys` and `instances`, or remove it if it is None.
+
+    Return whether the lists have changed.
+    """
     start = bisect_left(keys, key)
     end = start + (keys[start : start + 1] == [key])
     new = [] if instance is None else [instance]

@@ -68,13 +68,16 @@ T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 WORK_FAILED_LOG_FORMAT: Final = "raftkv schedule %r: the work for %s failed"
 SKIPPED_LOG_FORMAT: Final = "raftkv schedule %r: the run for %s is skipped: %s"
-RETRY_DELAY_S: Final = 0.5  # delay before retrying a call that got no response
-OVERRUN_GRACE_S: Final = 5.0  # how long work may take to end after `max_runtime`, before its process resigns
-SLEEP_MAX_S: Final = 10.0  # recheck the clock this often, in case it was adjusted or the machine was suspended
+# The delay before a call that got no response is retried.
+RETRY_DELAY_S: Final = 0.5
+# If the work has not ended this long after `max_runtime`, its process resigns.
+OVERRUN_GRACE_S: Final = 5.0
+# Check the clock at least this often, in case it was adjusted or the machine was suspended.
+SLEEP_MAX_S: Final = 10.0
 
 
 class _Attached:
-    """What a `ScheduledRun` has besides its fields. It is not compared, copied or pickled."""
+    """The attributes of a `ScheduledRun` that are not dataclass fields, and so are not compared, copied or pickled."""
 
     __slots__ = ("_leadership", "_lost")
     _leadership: Leadership | BlockingLeadership
@@ -98,18 +101,18 @@ class ScheduledRun(_Attached):
 
     @property
     def lost(self) -> threading.Event:
-        """Set when the work should end. `run.lost.wait(5)` is a sleep that ends early in that case."""
+        """An event that is set when the work should end. `run.lost.wait(5)` is a sleep that ends early in that case."""
         if not hasattr(self, "_lost"):
             object.__setattr__(self, "_lost", ctrl_c.Event())
         return self._lost
 
     @property
     def held(self) -> bool:
-        """Whether the work may go on. Does not block."""
+        """Whether the work may continue: this process still leads, and the run was not stopped. Does not block."""
         return not self.lost.is_set() and (not hasattr(self, "_leadership") or self._leadership.held)
 
     def check(self) -> None:
-        """Raise LockLost unless the work may go on. Does not block."""
+        """Raise LockLost if this process may have lost the leadership, or if the run was stopped. Does not block."""
         if hasattr(self, "_leadership"):
             self._leadership.check()
         if self.lost.is_set():
@@ -117,7 +120,7 @@ class ScheduledRun(_Attached):
 
 
 class Schedule:
-    """When a task runs. The arguments are those of `ScheduledTask`, whose blocking version uses this class too."""
+    """The validated scheduling arguments of a `ScheduledTask`, for both its asyncio and its blocking version."""
 
     def __init__(
         self,
@@ -145,7 +148,10 @@ class Schedule:
     def take_over(
         self, done: datetime, record: Record | None, runs: Sequence[JobRun]
     ) -> tuple[owing.Ledger, list[JobRun]]:
-        """Return what a new leader owes, given the job's keys, and the entries to add to its history."""
+        """Decide from the job's stored keys which scheduled times a new leader still has to run.
+
+        Return the ledger, and the `missed` run records to add if the schedule has changed.
+        """
         ledger = owing.Ledger(done) if record is None else owing.Ledger(done, record.skip_until, record.kept)
         if record is not None and record.schedule == self.settings:
             return ledger, []
@@ -163,11 +169,12 @@ class Schedule:
             known_since=self.known_since,
             skip_after_change=self.skip_after_change,
         )
-        recorded = {time for time, _ in entries}  # in a deployment, two schedules may take turns
+        # Do not record a time twice. During a deployment, processes with two different schedules may lead alternately.
+        recorded = {time for time, _ in entries}
         return ledger, [job_records.entry_for(each) for each in not_run if each.scheduled not in recorded]
 
     async def next_time(self, client: AsyncClient) -> datetime:
-        """Return the first time in the future at which the job runs, if this process leads by then."""
+        """Return the first future time at which the job will run, assuming that this process is the leader by then."""
         settled = now()
         if (item := await client.get(self.keys.done)) is not None:
             with contextlib.suppress(PermissionDenied, *DAMAGE):
@@ -186,10 +193,12 @@ async def _read_history(client: AsyncClient, keys: JobKeys) -> tuple[Record | No
 
 
 class Shift:
-    """Everything that a leader decides and writes, for both versions of `ScheduledTask`, which only call the work.
+    """Makes the decisions and the writes of a `ScheduledTask` during one leadership.
 
-    Call `begin`, then `next_run`, `begin_run` and `end_run` in turns, and finally `close`, all in the client's event
-    loop. `begin`, `next_run` and `end_run` raise LockLost if `leadership` is over.
+    The asyncio and blocking versions of `ScheduledTask` both use this class, and only call the work themselves.
+
+    Call `begin`, then `next_run`, `begin_run` and `end_run` for each run, and finally `close`, all in the client's
+    event loop. `begin`, `next_run` and `end_run` raise LockLost if `leadership` has ended.
     """
 
     def __init__(
@@ -202,24 +211,34 @@ class Shift:
         self._guard = leadership.guard()
         record = Record(self._guard.token, schedule.settings)
         self._recorder = Recorder(client, self._keys, self._guard, candidate_value(owner), record)
-        self._ledger = owing.Ledger(timetables.UNIX_EPOCH)  # `begin` reads it
-        self._recorded = timetables.UNIX_EPOCH  # the history accounts for the times up to this one
+        # This ledger is a placeholder until `begin` has read the key `done`.
+        self._ledger = owing.Ledger(timetables.UNIX_EPOCH)
+        # The scheduled times up to this time already have run records.
+        self._recorded = timetables.UNIX_EPOCH
         self._controls: dict[bytes, KeyValue] = {}
-        self._request: KeyValue | None = None  # what has caused the current run, unless that is a scheduled one
-        self._served_revision = 0  # of the last request
-        self._undo: Put | None = None  # gives back the current run, from its claim until the work begins
-        self._limit: asyncio.Task[None] | None = None  # enforces `max_runtime`
-        self._overrun: JobFailed | None = None  # set if the current run has exceeded it
-        self._failure_count = 0  # of the call that `_until_response` is repeating
+        # The request from `Jobs.run_now` that has caused the current run, or None for a scheduled run.
+        self._request: KeyValue | None = None
+        # The mod revision of the last request from `Jobs.run_now` that this leader has claimed.
+        self._served_revision = 0
+        # The write that undoes the claim on the current run. It is set from the claim until the work begins.
+        self._undo: Put | None = None
+        # The task that enforces `max_runtime` on the current run.
+        self._limit: asyncio.Task[None] | None = None
+        # The error to record if the current run has exceeded `max_runtime`, and otherwise None.
+        self._overrun: JobFailed | None = None
+        # The number of failed attempts of the call that `_until_response` is repeating.
+        self._failure_count = 0
         self._woken = asyncio.Event()
         self._background = BackgroundTasks(f"raftkv schedule {schedule.name!r}")
 
     def wake(self) -> None:
-        """Make a waiting `next_run` check the leadership and the requests."""
+        """Wake a waiting `next_run`, so that it checks the leadership and any request from `Jobs.run_now`."""
         self._woken.set()
 
     async def begin(self) -> None:
-        """Read how far the schedule has got. For a new schedule, all past times count as done.
+        """Read the last scheduled time that is done, and take over the job.
+
+        For a new job, all past times count as done.
 
         Raises:
             ConditionFailed: the key `done` does not hold a time (code NOT_A_TIME).
@@ -248,11 +267,13 @@ class Shift:
         self._background.start(self._watch_controls())
 
     async def _take_over(self) -> None:
-        """Continue the history, and settle what a change of the schedule has left."""
+        """Read the earlier leaders' run records, and decide which times to skip if the schedule has changed."""
         record = None
         runs = list[JobRun]()
         done = self._ledger.done
-        with contextlib.suppress(RaftkvError):  # such as a role that covers only the keys of earlier releases
+        # Continue without the run records if they cannot be read, for example because the user's role covers only the
+        # keys that earlier releases used.
+        with contextlib.suppress(RaftkvError):
             record, runs = await self._until_response(lambda: _read_history(self._client, self._keys))
             if unrecorded := job_records.unrecorded_run(done, record, runs):
                 self._recorder.add(unrecorded)
@@ -267,13 +288,14 @@ class Shift:
         self._recorder.record = replace(self._recorder.record, skip_until=ledger.skip_until, kept=ledger.kept)
         self._ledger = replace(ledger, done=done)
         if ledger.done > done:
-            # The record goes first, because it holds the decision. Earlier releases know only the mark.
+            # Write the `record` key first, because it holds the decision on which times to skip. Then advance the key
+            # `done` too, because earlier releases read only that key.
             self._recorder.record = replace(self._recorder.record, skip_until=ledger.settled)
             await self._recorder.update(ledger.done)
             await self._mark_done(ledger.done)
 
     async def next_run(self, lost: threading.Event | None = None) -> ScheduledRun:
-        """Wait until a run is due, and claim it. `lost` becomes the run's event."""
+        """Wait until a run is due, claim it and return it. If `lost` is given, it becomes the run's `lost` event."""
         while True:
             self._woken.clear()
             self._leadership.check()
@@ -281,7 +303,8 @@ class Shift:
             await self._read_controls()
             self._leadership.check()
             request = self._controls.get(self._keys.requested)
-            # A request goes first, or a job that is always behind its schedule would never serve it.
+            # A request from `Jobs.run_now` comes before a scheduled run. Otherwise a job that is always behind its
+            # schedule would never serve the request.
             self._request = request if request and request.mod_revision != self._served_revision else None
             if self._request is not None:
                 time = now()
@@ -299,7 +322,8 @@ class Shift:
             await self._claim(time)
         await self._recorder.start(time, manual=self._request is not None)
         if self._schedule.at_least_once:
-            self._leadership.check()  # the next leader may have begun this run meanwhile
+            # Check the leadership again, because a new leader may have begun the same run in the meantime.
+            self._leadership.check()
         run = ScheduledRun(time, self._guard)
         object.__setattr__(run, "_leadership", self._leadership)
         object.__setattr__(run, "_lost", lost or ctrl_c.Event())
@@ -309,7 +333,10 @@ class Shift:
         return max(0.0, (self._ledger.next(self._schedule.times_around) - now()).total_seconds())
 
     def begin_run(self, run: ScheduledRun, stop: Callable[[], object]) -> None:
-        """Note that the work begins, so that the run cannot be given back. `stop` tells the work to end."""
+        """Note that the work begins, and start enforcing `max_runtime`.
+
+        From now on, the claim on the run is no longer undone. `stop` is called to end work that exceeds `max_runtime`.
+        """
         self._undo = None
         if (limit_s := self._schedule.max_runtime_s) is not None:
             self._limit = self._background.start(self._enforce_limit(run, limit_s, stop))
@@ -328,13 +355,17 @@ class Shift:
             await until_answered(lambda: self._client.revoke_lease(lease_in(self._guard.key)))
 
     async def _end_overrun(self, run: ScheduledRun, overrun: JobFailed) -> None:
-        if self._schedule.at_least_once:  # or it would hang each process in turn
+        if self._schedule.at_least_once:
+            # Mark the run as done. Otherwise each following leader would repeat the run and hang too.
             await self._claim(run.time)
         self._recorder.end("failed", job_records.error_text(overrun))
         await self._recorder.save()
 
     async def end_run(self, run: ScheduledRun, error: BaseException | None, *, was_notified: bool, held: bool) -> bool:
-        """Finish a run. Return False if the caller must raise `error`. The arguments are those of `record_end`."""
+        """Record the end of a run, and mark it as done if `at_least_once` requires that.
+
+        Return False if the caller must raise `error`. `error`, `was_notified` and `held` are as in `record_end`.
+        """
         if (limit := self._limit) is not None:
             self._limit = None
             limit.cancel()
@@ -356,7 +387,7 @@ class Shift:
         return is_complete
 
     async def close(self) -> None:
-        """Give back a run that was claimed and has not begun, and stop what runs in the background."""
+        """Stop the background tasks. If a run was claimed but has not begun, undo the claim for the next leader."""
         try:
             await self._background.stop()
             if (undo := self._undo) is not None:
@@ -366,8 +397,9 @@ class Shift:
 
     async def _give_back(self, undo: Put) -> None:
         await self._recorder.close()
-        ops = [undo, *self._recorder.removal_of_running()]  # or the history would show the run twice
-        # The write also defeats a claim that is still on its way.
+        # Delete the run's record too. Otherwise the run would be listed twice once the next leader has started it.
+        ops = [undo, *self._recorder.removal_of_running()]
+        # Writing `undo` also keeps a delayed request of `_claim` from taking effect afterwards.
         try:
             async with time_limits.timeout(WAIT_MAX_S):
                 await overwrite(self._client, [Key(undo.key)], ops, self._commit)
@@ -375,7 +407,11 @@ class Shift:
             LOG.warning("raftkv schedule %r: a run that has not begun may be lost: %r", self._schedule.name, error)
 
     async def _skip(self, time: datetime) -> bool:
-        """Record the times that were missed before `time`. If `time` must not run either, mark it and return True."""
+        """Return whether the run for `time` is skipped, because the job is paused or the run exceeds `max_lateness`.
+
+        A skipped time is marked as done. Unless the job is paused, also record the times that were missed before
+        `time`.
+        """
         schedule = self._schedule
         if self._keys.paused in self._controls:
             await self._mark_done(time)
@@ -394,7 +430,7 @@ class Shift:
         return True
 
     async def _claim(self, time: datetime) -> None:
-        """See to it that no leader starts the current run again."""
+        """Mark `time` as done, or delete the request that caused the run, so that no leader starts the run again."""
         if (request := self._request) is None:
             await self._mark_done(time)
             return
@@ -403,7 +439,8 @@ class Shift:
         self._served_revision = request.mod_revision
 
     async def _mark_done(self, time: datetime) -> None:
-        # A late copy must not set the key back, or the next leader would repeat a run.
+        # The put goes through `overwrite`. A delayed duplicate must not set `done` back, or the next leader would
+        # repeat a run.
         def put() -> Awaitable[object]:
             key = self._keys.done
             return overwrite(self._client, [Key(key)], [Put(key, time.isoformat())], self._commit)
@@ -423,14 +460,17 @@ class Shift:
         except (LockLost, Closed):
             raise
         except RaftkvError:
-            return  # such as a role that covers only the keys of earlier releases
+            # Continue without the control keys. For example, the user's role may cover only the keys that earlier
+            # releases used.
+            return
         self._controls = {item.key: item for item in found.items}
 
     async def _watch_controls(self) -> None:
         while True:
             with contextlib.suppress(RaftkvError):
                 async with self._client.watch(self._keys.requested, filters=["nodelete"]) as watch:
-                    self.wake()  # for a request that was made before the watch began
+                    # Wake `next_run` once, in case a run was requested before the watch began.
+                    self.wake()
                     async for _ in watch:
                         self.wake()
             await asyncio.sleep(SLEEP_MAX_S)
@@ -485,13 +525,13 @@ class ScheduledTask(Named):
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.
         max_runtime: a run that takes more than this many seconds has failed, and `work` must end. If it has not ended 5
             seconds later, this process resigns, so that another process takes over the later runs.
-        skip_after_change: after a change of the schedule, skip its first time if the last run was at most half a period
-            earlier, so that a daily job which moves by a few hours does not run twice that day.
+        skip_after_change: after the schedule has changed, skip the first time of the new schedule if the last run was
+            at most half a period earlier. A daily job that moves by a few hours then does not run twice that day.
         owner: the name of this process in the election `<name>/.schedule/leader` and in `Jobs`; by default `HOST:PID`.
         ttl: seconds after which another process takes over from an unresponsive leader.
 
-    A process that is stopping leaves a run that has not begun to the next leader. Context variables are passed to
-    `work` as in `LeaderTask`.
+    If the task is stopped after a run has become due but before `work` has begun, the run is left to the next leader.
+    Context variables are passed to `work` as in `LeaderTask`.
 
     The leader's clock decides when a run is due. A slow clock delays a run, but never repeats it.
 
@@ -544,7 +584,8 @@ class ScheduledTask(Named):
             client, self._schedule.keys.election, self._run_as_leader, value=owner, ttl=ttl, record=False
         )
         self._leader_task._expendable = self._schedule.keys
-        self._after_run: Callable[[], object] = lambda: None  # lets `raftkv cron` stop between two runs
+        # This hook lets `raftkv cron` stop between two runs.
+        self._after_run: Callable[[], object] = lambda: None
 
     async def __aenter__(self) -> Self:
         await self._leader_task.__aenter__()
@@ -579,15 +620,18 @@ class ScheduledTask(Named):
                 except GeneratorExit:
                     raise
                 except BaseException as error:
-                    # An error in the cleanup of `work` may have replaced a cancellation.
+                    # If a cancelled `work` raised an error while cleaning up, that error has replaced the
+                    # CancelledError. So ask the task whether it is being cancelled.
                     if was_notified := being_cancelled():
-                        run.lost.set()  # for threads that `work` has started
+                        # Notify any threads that `work` has started, which the cancellation does not reach.
+                        run.lost.set()
                     if not await shift.end_run(run, error, was_notified=was_notified, held=leadership.held):
                         raise
                 else:
                     was_notified = being_cancelled()
                     if not await shift.end_run(run, None, was_notified=was_notified, held=leadership.held):
-                        raise asyncio.CancelledError  # `work` has swallowed it
+                        # `work` has swallowed the cancellation, so raise it again.
+                        raise asyncio.CancelledError
                 finally:
                     self._after_run()
         finally:

@@ -20,7 +20,8 @@ from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, 
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import is_any_event, is_delete
 
-PERMITS_MAX: Final = 10_000  # limited because a waiter reads the keys of all holders in one request
+# The number of permits is limited because a waiter reads the keys of all holders in one request.
+PERMITS_MAX: Final = 10_000
 
 
 class Semaphore(Named):
@@ -55,8 +56,10 @@ class Semaphore(Named):
     `holders` uses this object's number.
     """
 
-    _allows_change = False  # for older pickles
-    _setting = "permits"  # the name of the argument, and of its key
+    # This default applies to objects from older pickles, which lack the attribute.
+    _allows_change = False
+    # The name of the argument that sets the number of permits, and of the key that stores that number.
+    _setting = "permits"
 
     def __init__(
         self, client: AsyncClient, name: Text, permits: int, ttl: Duration = 10.0, *, allow_change: bool = False
@@ -153,7 +156,8 @@ class Permit(RecipeLock):
         while True:
             # The keys come newest first. The limit leaves room for our key, one earlier waiter, and all holders.
             queue_keys = await acquisition.read_keys_up_to_ours(queue_prefix, limit=permits + 2)
-            acquisition.check_own_key_in(queue_keys)  # raises LockLost if our key is gone
+            # This call raises LockLost if our key is gone.
+            acquisition.check_own_key_in(queue_keys)
             if len(queue_keys) <= permits:
                 break
             if len(queue_keys) == permits + 1:
@@ -165,8 +169,10 @@ class Permit(RecipeLock):
                 # Wait until the waiter before us leaves, or takes a permit and rewrites its key.
                 predecessor = queue_keys.items[1]
                 await acquisition.wait_for_key_event(predecessor.key, is_any_event, after_revision=queue_keys.revision)
-        is_ours = Key(acquisition.key).create_revision == acquisition.fence  # `fence` is our key's create revision
-        put = Put(acquisition.key, acquisition.value, ignore_lease=True)  # changes nothing, but wakes the next waiter
+        # `fence` is the create revision of our key.
+        is_ours = Key(acquisition.key).create_revision == acquisition.fence
+        # This put leaves the value as it is, but wakes the next waiter.
+        put = Put(acquisition.key, acquisition.value, ignore_lease=True)
         result = await acquisition.commit(Branches(when=(is_ours,), then=(put,)))
         if not result.succeeded:
             raise acquisition.not_held_error()

@@ -1,11 +1,11 @@
 """Decides which worker of a `ShardedTask` should own which shard.
 
-Every worker computes this for itself, from a state that may be a little old. Among workers with equal lists, the
-result stays the same while its moves are carried out, so they agree without a coordinator. As in Kafka's cooperative
-rebalancing, only the shards that move are stopped.
+Every worker computes the assignment for itself, from a state that may be a little old. Among workers with equal lists
+of shards, the assignment stays the same while shards move to their assigned workers, so the workers agree without a
+coordinator. As in Kafka's cooperative rebalancing, only the shards that move are stopped.
 
-Workers of different versions run side by side. If they disagree, a shard can stay without an owner, so a change of
-the result is a change of the protocol.
+Workers of different versions run side by side. If they compute different assignments, a shard can stay without an
+owner. Any change to the result of `assign` is therefore a change of the protocol.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from itertools import permutations
 
 @dataclass
 class _Group:
-    """The workers that have the same list."""
+    """The workers that know the same list of shards, and the shards that are assigned to them together."""
 
     known: frozenset[str]
     workers: list[str] = field(default_factory=list)
@@ -31,7 +31,7 @@ class _Group:
 
 
 def assign(lists: Mapping[str, frozenset[str]], owners: Mapping[str, str]) -> dict[str, str]:
-    """Return the worker for each shard that any worker knows.
+    """Assign each shard that any worker knows to one worker, and return the workers by shard.
 
     Args:
         lists: the shards that each live worker knows.
@@ -49,7 +49,7 @@ def assign(lists: Mapping[str, frozenset[str]], owners: Mapping[str, str]) -> di
 
 
 def _divide(groups: list[_Group], owned: Mapping[str, list[str]]) -> None:
-    """Give each shard to one group."""
+    """Assign each shard to one of the groups that know it, and balance the groups' shards per worker."""
     for group in groups:
         group.shards = {shard for worker in group.workers for shard in owned[worker]}
     ranks = {shard: rank for shards in owned.values() for rank, shard in enumerate(shards)}
@@ -61,7 +61,8 @@ def _divide(groups: list[_Group], owned: Mapping[str, list[str]]) -> None:
         has_moved = False
         for giver, taker in permutations(groups, 2):
             if math.ceil(giver.load) - math.floor(taker.load) > 1 and (shards := giver.shards & taker.known):
-                shard = max(shards, key=lambda each: (ranks.get(each, math.inf), each))  # free, or of the busiest
+                # Prefer to move a shard that has no owner, and otherwise a shard of the busiest worker.
+                shard = max(shards, key=lambda each: (ranks.get(each, math.inf), each))
                 giver.shards.remove(shard)
                 taker.shards.add(shard)
                 ranks.pop(shard, None)

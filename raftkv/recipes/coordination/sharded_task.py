@@ -1,14 +1,14 @@
-"""`ShardedTask`: spreads shards over the live workers, and runs a function for each.
+"""`ShardedTask`: spreads shards over the live workers, and runs a function for each shard.
 
 Under `<name>/.shards/`, a worker holds the lock `worker/<id>`, whose value lists the shards that it knows, and the lock
-`shard/<shard>` for each that it owns. All workers follow these keys, and compute the same assignment from them.
+`shard/<shard>` for each shard that it owns. All workers follow these keys, and compute the same assignment from them.
 
-A worker queues for the shards that are assigned to it. The old owner stops its function once it sees that waiter, and
-releases the lock when the function has ended. So only the locks decide who owns a shard.
+A worker queues for the locks of the shards that are assigned to it. The old owner stops its function once it sees that
+waiter, and releases the lock when the function has ended. So only the locks decide who owns a shard.
 
-Each join changes the assignment, and workers learn of it at different times. So while workers are joining, none queues
-for a shard that has an owner. A shard without an owner is taken at once, unless several workers have just started
-and it has had no owner yet.
+Each join changes the assignment, and workers learn of the join at different times. So while workers are joining, no
+worker queues for a shard that has an owner. A shard without an owner is taken at once, unless several workers have just
+started and the shard has had no owner yet.
 """
 
 from __future__ import annotations
@@ -44,13 +44,19 @@ from raftkv.recipes.support.failures import LOG, FailureLog, is_outage
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 
-SHARDS_MAX: Final = 1024  # each costs its owner a lease and a watch, and one worker may own them all
+# The number of shards is limited because each shard costs its owner a lease and a watch, and one worker may own them
+# all.
+SHARDS_MAX: Final = 1024
 NAME_BYTES_MAX: Final = 200
-GATHER_S: Final = 0.05  # a join changes many keys, so the assignment is computed at most this often
-QUIET_S: Final = 0.3  # shards move once no worker has joined for this long
-POSTPONE_MAX_S: Final = 3.0  # or after this time, if the joins go on
+# The assignment is computed at most once in this interval, because a worker that joins changes many keys.
+GATHER_S: Final = 0.05
+# Shards move once no worker has joined for this long.
+QUIET_S: Final = 0.3
+# If workers keep joining, shards move after this long anyway.
+POSTPONE_MAX_S: Final = 3.0
 RETRY_S: Final = 1.0
-_MEMBERSHIP: Final = ""  # stands for the worker's own lock among those of its shards
+# This pseudo shard name stands for the worker's membership lock, `worker/<id>`, among the locks of its shards.
+_MEMBERSHIP: Final = ""
 _BEFORE_ID: Final = b" #"
 
 
@@ -81,8 +87,9 @@ class ShardedTask(Named):
     Args:
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the shards.
-        shards: a number, for the shards 0, 1 and so on, or their names of up to 200 bytes. The limit is 1,024 shards.
-            If processes have different lists, as during a deployment, each takes only shards from its own list.
+        shards: the number of shards, which are then 0, 1 and so on, or a list of shard names of up to 200 bytes each.
+            The limit is 1,024 shards. If processes have different lists, as during a deployment, each takes only shards
+            from its own list.
         work: called with a shard and its lock. Pass the lock in the `guards` of each write. If `work` raises or
             returns, the process keeps the shard and calls `work` again after a pause. The pause doubles from 0.1 s to 5
             s, and is reset once a call has lasted 10 s. Exceptions are logged.
@@ -159,7 +166,10 @@ class ShardedTask(Named):
         return frozenset(self._as_given(shard) for shard, claim in claims.items() if shard and claim.lock.held)
 
     async def owners(self) -> dict[Any, str]:
-        """Return the `owner` of each shard that has one. The task need not be running in this process."""
+        """Return the owning process's `owner` name for each shard that is owned now.
+
+        The task need not be running in this process.
+        """
         folder = self._prefix + b"shard/"
         queues = _queues(await self._client.range(folder, prefix=True, serializable=False), folder)
         return {
@@ -186,7 +196,7 @@ class ShardedTask(Named):
 
 
 class _Claim:
-    """One acquisition of a lock, and the task that waits for it and holds it."""
+    """One acquisition of a shard's lock or of the membership lock, and the task that acquires and holds the lock."""
 
     task: asyncio.Task[None]
 
@@ -198,7 +208,8 @@ class _Claim:
     def stop(self) -> None:
         self.lease_at_stop = lease_of(self.lock)
         self.is_stopping = True
-        # A lost lock or the program's shutdown may have cancelled the function. Doing so again would end its cleanup.
+        # A lost lock or the program's shutdown may already have cancelled `work`. A second cancellation would interrupt
+        # its cleanup.
         if self.lock.state is LockState.WAITING or not self.task.cancelling():
             self.task.cancel()
 
@@ -210,10 +221,11 @@ class _Joins:
         self._workers: set[str] = set()
         self._last_join_at = -math.inf
         self._postponed_since: float | None = None
-        self.has_settled = False  # whether a wait has ended
+        # This becomes True once the first wait for joining workers has ended.
+        self.has_settled = False
 
     def must_wait(self, workers: Iterable[str], now: float) -> bool:
-        """Note the present workers, and return whether to wait for more of them."""
+        """Note the present workers, and return whether moving shards must wait because more workers may be joining."""
         earlier, self._workers = self._workers, set(workers)
         if self._workers - earlier:
             self._last_join_at = now
@@ -225,7 +237,7 @@ class _Joins:
 
 
 class _Worker:
-    """One run of a `ShardedTask`."""
+    """A `ShardedTask` while it runs in this process. It follows the task's keys and holds the shards' locks."""
 
     def __init__(self, task: ShardedTask, user_context: Context) -> None:
         self._task = task
@@ -237,7 +249,8 @@ class _Worker:
         self._items: Mapping[bytes, KeyValue] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._joins = _Joins()
-        self._seen_in_use: set[str] = set()  # the shards that have had an owner since this worker started
+        # The shards that have had an owner since this worker started.
+        self._seen_in_use: set[str] = set()
         self._is_stopping = False
         self._unfinished: set[asyncio.Task[None]] = set()
         self.claims: dict[str, _Claim] = {}
@@ -257,11 +270,14 @@ class _Worker:
                     await asyncio.sleep(RETRY_S)
         finally:
             self._is_stopping = True
-            if not isinstance(sys.exception(), GeneratorExit):  # the loop is gone
+            # GeneratorExit means that the event loop is gone, so nothing can be awaited.
+            if not isinstance(sys.exception(), GeneratorExit):
                 for shard, claim in self.claims.items():
                     self._stop(shard, claim)
                 while self._unfinished:
-                    with contextlib.suppress(asyncio.CancelledError):  # as when SIGTERM meets the end of the block
+                    # Keep waiting after another cancellation, for example if SIGTERM arrives while the task's
+                    # `async with` block is ending.
+                    with contextlib.suppress(asyncio.CancelledError):
                         await asyncio.wait(self._unfinished)
 
     def _rebalance_soon(self) -> None:
@@ -300,7 +316,8 @@ class _Worker:
             name = f"worker/{self._id}"
             value = json.dumps({"shards": task._shards}, ensure_ascii=False).encode()
         else:
-            name = "shard/" + quote(shard, safe="").replace(".", "%2E")  # or the lock `a` would wait for `a/b`
+            # Escape the name, or else the lock of the shard `a` would wait for the lock of the shard `a/b`.
+            name = "shard/" + quote(shard, safe="").replace(".", "%2E")
             value = candidate_value(task._owner) + _BEFORE_ID + self._id.encode()
         claim = self.claims[shard] = _Claim(task._client.lock(task._prefix + name.encode(), task._ttl_s, owner=value))
         claim.task = self._tasks.start(self._hold(shard, claim))
@@ -313,7 +330,8 @@ class _Worker:
             return
 
         def report() -> None:
-            if claim.lock.held:  # otherwise the lock reports it
+            # If the lock was lost, the lock itself reports work that does not end.
+            if claim.lock.held:
                 text = "%s: the work on shard %r has not ended %g s after it was asked to stop, and keeps the shard"
                 LOG.error(text, self._title, shard, self._task._ttl_s)
 
@@ -327,7 +345,10 @@ class _Worker:
             self._rebalance_soon()
 
     def _on_lost(self, shard: str, claim: _Claim) -> None:
-        """The others may leave the shard to this worker, so it cannot wait for ever for the old call to end."""
+        """Forget the claim on a lost lock after a delay, even if its call of `work` has not ended by then.
+
+        The other workers may still leave the shard to this worker, so it cannot wait forever for the old call to end.
+        """
         asyncio.get_running_loop().call_later(self._task._ttl_s + RETRY_S, self._forget, shard, claim)
 
     async def _hold(self, shard: str, claim: _Claim) -> None:
@@ -363,14 +384,16 @@ class _Worker:
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it is logged
                 if isinstance(error, Exception) or not being_cancelled():
                     self._failures.add(error, "%s: the work on shard %r has failed", self._title, shard)
-            if being_cancelled():  # the function may have swallowed it
+            # `work` may have swallowed the cancellation, so raise it again.
+            if being_cancelled():
                 raise asyncio.CancelledError
             short_calls = 0 if clock() - began_at > BACKOFF_RESET_S else short_calls
             await asyncio.sleep(BACKOFF.pause_s(short_calls))
             short_calls += 1
 
     def _log(self, error: RaftkvError, subject: str) -> None:
-        # An outage that has outlasted a call's retries is no mere failover, so make it an error.
+        # An outage that has outlasted a call's retries is more than a failover. Convert it to a ConnectionError, so
+        # that `FailureLog` logs it as an error and not as a warning.
         failure = ConnectionError(str(error)) if is_outage(error) else error
         self._failures.add(failure, "%s has lost or cannot get %s, and tries again", self._title, subject)
 
@@ -411,5 +434,6 @@ def _worker_in(value: bytes) -> str:
 def _decode_list(value: bytes) -> frozenset[str]:
     try:
         return frozenset(map(str, json.loads(value)["shards"]))
-    except (ValueError, TypeError, KeyError, RecursionError):  # somebody has overwritten it
+    except (ValueError, TypeError, KeyError, RecursionError):
+        # Another client has overwritten the worker's list of shards with an invalid value.
         return frozenset()

@@ -16,9 +16,11 @@ from cronsim import CronSim, CronSimError
 from raftkv.client import ConfigError, Duration
 from raftkv.client.for_recipes import check_seconds
 
-UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # intervals are counted from here
+# The scheduled times of a fixed interval are counted from this time.
+UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 EVERY_MIN_S: Final = 0.01
-EVERY_MAX_S: Final = 1e10  # over 300 years; a datetime cannot lie much further from 1970
+# This limit is over 300 years. A datetime cannot lie much further from 1970.
+EVERY_MAX_S: Final = 1e10
 MISSED_COUNT_MAX: Final = 1000
 NICKNAMES: Final = {
     "@yearly": "0 0 1 1 *",
@@ -44,7 +46,7 @@ Timetable: TypeAlias = Callable[[datetime], Times]
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The arguments of `timetable`, as the cluster stores them. `str` describes them."""
+    """The arguments of `timetable`, as the cluster stores them. `str()` returns a description of the schedule."""
 
     every: float | None = None
     offset: float = 0.0
@@ -53,16 +55,17 @@ class Settings:
 
     @classmethod
     def of(cls, every: Duration | None, offset: Duration, cron: str | None, timezone: str | tzinfo | None) -> Settings:
-        """Convert arguments that `timetable` has accepted."""
+        """Create the settings from arguments that the function `timetable` has already validated."""
         if cron is not None:
             return cls(cron=" ".join(cron.split()), timezone=_zone_text(timezone))
         return cls(check_seconds("every", every), check_seconds("offset", offset, allow_zero=True))
 
     def timetable(self, *, days_must_both_match: bool = False) -> Timetable:
-        """Raise ConfigError if this machine cannot compute the times.
+        """Return the timetable for these settings. Raise ConfigError if this machine cannot compute its times.
 
         Args:
-            days_must_both_match: as in Celery. For cron, the day of the month or the day of the week is enough.
+            days_must_both_match: require both the day of the month and the day of the week to match, as Celery does. In
+                cron, it is enough that one of them matches.
         """
         fields = (self.cron or "").split()
         if days_must_both_match and "*" not in (fields[2], fields[4]):
@@ -73,7 +76,9 @@ class Settings:
     @property
     def has_private_zone(self) -> bool:
         """Whether the time zone is an object without a name, which only the job's own processes know."""
-        return any(sign in (self.timezone or "") for sign in "(<")  # earlier releases stored any `repr`
+        # `_zone_text` stores a zone without a name in angle brackets. Earlier releases stored its `repr`, which may
+        # have parentheses instead.
+        return any(sign in (self.timezone or "") for sign in "(<")
 
     def __str__(self) -> str:
         if self.every is None:
@@ -91,7 +96,7 @@ def times_between(times_around: Timetable, after: datetime, until: datetime) -> 
 
 
 def timetable(every: Duration | None, offset: Duration, cron: str | None, timezone: str | tzinfo | None) -> Timetable:
-    """Check the arguments of `ScheduledTask` that say when it runs."""
+    """Validate the scheduling arguments of `ScheduledTask`, and return the timetable that they describe."""
     offset_s = check_seconds("offset", offset, allow_zero=True)
     if cron is not None:
         if every is not None or offset_s:
@@ -112,18 +117,21 @@ def timetable(every: Duration | None, offset: Duration, cron: str | None, timezo
 
 
 def interval_times(first: datetime, interval: timedelta, moment: datetime) -> Times:
-    """The timetable of a fixed interval, of which `first` is one time."""
+    """Return the scheduled times around `moment`, for a schedule that includes `first` and repeats every `interval`."""
     latest = first + (moment - first) // interval * interval
     return Times(latest - interval, latest, latest + interval)
 
 
 def _zone_text(timezone: str | tzinfo | None) -> str | None:
-    """Return a text from which `_zone` makes the same time zone, if there is one. None stands for UTC."""
+    """Return the text under which `timezone` is stored, or None for UTC.
+
+    `_zone` turns the text back into the same time zone. If no such text exists, return a description in angle brackets.
+    """
     if not isinstance(timezone, tzinfo):
         return timezone or None
-    if path := re.fullmatch(r"tzfile\('.*/zoneinfo/(.+)'\)", str(timezone)):  # from dateutil
+    if path := re.fullmatch(r"tzfile\('.*/zoneinfo/(.+)'\)", str(timezone)):  # a zone from dateutil
         return path[1]
-    # The name of a fixed offset, such as CET, may also be that of a zone with daylight saving.
+    # Store a fixed offset as a number, because its name, such as CET, may also name a zone with daylight saving time.
     if not isinstance(timezone, ZoneInfo) and (offset := _fixed_offset(timezone)) is not None:
         return str(fixed_zone(offset)) if offset else None
     text = re.sub(" at 0x[0-9a-fA-F]+", "", str(timezone))
@@ -135,7 +143,11 @@ def _zone_text(timezone: str | tzinfo | None) -> str | None:
 
 
 def _fixed_offset(zone: tzinfo) -> timedelta | None:
-    """A zone with daylight saving should answer None with None, but some give their standard offset, or fail."""
+    """Return the zone's offset from UTC if that offset is fixed, and otherwise None.
+
+    For a zone with daylight saving time, `utcoffset(None)` should return None, but some classes return their standard
+    offset or raise an error. So the offset is also checked in January and in July.
+    """
     try:
         if (offset := zone.utcoffset(None)) is None:
             return None
@@ -169,7 +181,7 @@ def _cron_timetable(expression: str, timezone: str | tzinfo) -> Timetable:
 
 
 def _for_cronsim(expression: str) -> str:
-    """Rewrite what a crontab accepts and cronsim does not: nicknames, and ranges of days that end on Sunday."""
+    """Rewrite the cron syntax that cronsim lacks: nicknames such as "@daily", and ranges of days that end on Sunday."""
     fields = expression.split()
     if len(fields) == 1 and fields[0].startswith("@"):
         if fields[0].lower() not in NICKNAMES:
@@ -181,7 +193,8 @@ def _for_cronsim(expression: str) -> str:
 
 
 def _cron_times(expression: str, zone: tzinfo, moment: datetime) -> Times:
-    # Search forwards from an earlier time. In the hour that the clocks repeat, a search from `moment` can miss a time.
+    # Search forwards from an earlier scheduled time. In the hour that is repeated when daylight saving time ends, a
+    # search from `moment` can miss a time.
     backwards = CronSim(expression, moment.astimezone(zone), reverse=True)
     latest = next(backwards)
     previous = next(backwards)
@@ -192,7 +205,7 @@ def _cron_times(expression: str, zone: tzinfo, moment: datetime) -> Times:
 
 
 def _weekday_times(by_date: Timetable, weekdays: set[int], zone: tzinfo, moment: datetime) -> Times:
-    """Keep the times of `by_date` that fall on these days of the week, where 0 is Sunday."""
+    """Return the times of `by_date` around `moment`, counting only the times on `weekdays`, where 0 is Sunday."""
 
     def on_weekday(time: datetime, *, forwards: bool) -> datetime:
         while (local := time.astimezone(zone)).isoweekday() % 7 not in weekdays:
