@@ -1,1 +1,1 @@
-"""What several recipes share."""
+"""Helpers that several recipes share."""

@@ -43,14 +43,15 @@ class BackgroundTasks:
             for task in tasks:
                 if not (spare_cleanup and task.cancelling()):
                     task.cancel()
-            # A spared task goes on if its cancellation is withdrawn, as that of a timeout is.
+            # With `spare_cleanup`, check again periodically. A task that was not cancelled above keeps running if its
+            # earlier cancellation is withdrawn, as happens with `asyncio.timeout`.
             _, tasks = await asyncio.wait(tasks, timeout=RECHECK_S if spare_cleanup else None)
 
 
 async def call_in_own_task(
     function: Callable[[], Awaitable[object]], context: contextvars.Context | None = None
 ) -> None:
-    """Like `await function()`, except that the function cannot make `being_cancelled` true for the caller.
+    """Await `function()` in a task of its own, so that the function cannot make `being_cancelled` true for the caller.
 
     Before Python 3.13, a TaskGroup in which a task fails can leave a cancellation request on the task that owns it.
 
@@ -66,7 +67,8 @@ async def call_in_own_task(
 
     try:
         task = asyncio.create_task(call(), context=None if context is None else context.copy())
-        await task  # passes a cancellation on, and waits for the function to end
+        # If the caller is cancelled, this `await` cancels the task too, and waits for the function to end.
+        await task
     except asyncio.CancelledError:
         if not errors:
             raise

@@ -11,7 +11,8 @@ from typing import Any, Final, Protocol
 from raftkv.client import Json, RequestTooLarge
 from raftkv.client.for_recipes import to_bytes
 
-VALUE_BYTES_MAX: Final = 1 << 20  # a request is limited to 1.5 MiB, and must also hold other operations
+# A request is limited to 1.5 MiB, and must hold other operations besides the value.
+VALUE_BYTES_MAX: Final = 1 << 20
 
 
 class Codec(Protocol):
@@ -49,7 +50,10 @@ def encode(codec: Codec, value: object, label: str) -> bytes:
 
 
 def dumps_readably(codec: Codec, value: object, label: str) -> bytes:
-    """Serialize `value`. Raise ValueError if `codec` cannot read the result, as no caller of the recipe could."""
+    """Serialize `value`, and raise ValueError if `codec` cannot decode the result.
+
+    Without this check, the recipe would store a value that none of its users could read.
+    """
     data = to_bytes(codec.dumps(value), label)
     if codec is json:
         json.loads(data, object_pairs_hook=partial(_check_keys, label))
@@ -62,7 +66,7 @@ def dumps_readably(codec: Codec, value: object, label: str) -> bytes:
 
 
 def for_lists(codec: Json[Any]) -> Json[Any]:
-    """Return `codec` if it reads lists, and otherwise the codec for a list of its values."""
+    """Return `codec` if it decodes lists, and otherwise a codec for a list of the type that `codec` decodes."""
     try:
         codec.loads(b"[]")
     except ValueError:
@@ -71,7 +75,10 @@ def for_lists(codec: Json[Any]) -> Json[Any]:
 
 
 def check_decodable(kind: Any) -> list[Any]:
-    """Raise TypeError if no JSON can be read as `kind`, a type or a `Json`. Return the pydantic models in the type."""
+    """Raise TypeError if JSON cannot be decoded into `kind`, which is a type or a `Json` codec.
+
+    Return the pydantic models that the type contains.
+    """
     from msgspec import inspect
 
     models = []
@@ -79,7 +86,8 @@ def check_decodable(kind: Any) -> list[Any]:
     pending: list[Any] = [inspect.type_info(kind._type if isinstance(kind, Json) else kind)]
     while pending:
         part = pending.pop()
-        if id(part) in seen:  # the type is recursive
+        # Skip a part that was already seen, because the type may be recursive.
+        if id(part) in seen:
             continue
         seen.add(id(part))
         if isinstance(part, inspect.CustomType) and part.cls is not object:

@@ -1,6 +1,7 @@
 """Logs the exceptions of the user's code that no caller receives.
 
-They are errors, which are printed even if logging is not configured. Those that a failover explains are warnings.
+They are logged as errors, which are printed even if logging is not configured. An exception that a failover can explain
+is logged as a warning.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ from raftkv.client import Closed, LeaseLost, LockLost, OutcomeUnknown, Unavailab
 
 LOG: Final = logging.getLogger("raftkv")
 REPEAT_AFTER_S: Final = 60.0
-# The codes of an `Unavailable` that says that a wait was in vain, although the cluster has answered.
+# An `Unavailable` with one of these codes is no outage. The cluster has responded, but what the caller waited for did
+# not happen in time.
 WAIT_CODES: Final = ("LOCK_TIMEOUT", "QUEUE_EMPTY", "BARRIER_CLOSED", "CONTENDED", "RATE_LIMITED")
 
 
 def is_outage(error: BaseException) -> bool:
-    """Return whether `error` says that the cluster did not answer, which may be over at the next attempt."""
+    """Return whether `error` means that the cluster did not respond, so that a later attempt may succeed."""
     return isinstance(error, (Unavailable, OutcomeUnknown)) and error.code not in WAIT_CODES
 
 
@@ -28,13 +30,19 @@ def _is_failover(error: BaseException) -> bool:
 
 
 class FailureLog:
-    """The failures of one object. Each class of exception is an error once a minute, and a warning in between."""
+    """Logs the failures of one object, and limits how many of them are logged as errors.
+
+    Each class of exception is logged as an error at most once a minute, and as a warning in between.
+    """
 
     def __init__(self) -> None:
         self._logged_at: dict[tuple[object, type[BaseException]], float] = {}
 
     def add(self, error: BaseException, text: str, *arguments: object, source: object = None) -> None:
-        """Log `text % arguments` and `error`. Failures of different `source`s do not count as repeats."""
+        """Log `text % arguments` and `error`. A failure counts as a repeat only if it has the same `source`.
+
+        Without a `source`, failures are compared by their `text`.
+        """
         kind = (source or text, type(error))
         now = time.monotonic()
         if _is_failover(error) or now < self._logged_at.get(kind, -math.inf) + REPEAT_AFTER_S:

@@ -1,7 +1,7 @@
-"""Finds the fields of a JSON value that its type does not read.
+"""Finds the fields of a JSON value that are ignored when the value is decoded into a given type.
 
-Only the type's declarations are consulted, so none of the user's code runs. Where that code gets the raw input, as a
-pydantic validator in the mode "before" does, it may read any field, and none is reported.
+Only the type's declarations are consulted, so none of the user's code runs. If the user's code gets the raw input, as a
+pydantic validator in the mode "before" does, it may read any field, so no field of that input is reported.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ _PASS_INPUT_ON = ("definitions", "model", "dataclass", "default", "nullable", "f
 
 def ignored_fields(kind: Any, data: bytes) -> list[str]:
     """Return the path of each field that `Json(kind)` ignores in `data`, which must be valid for it."""
-    import msgspec  # imported on first use, to keep the start of commands fast
+    # msgspec is imported on first use, so that commands start quickly.
+    import msgspec
 
     return [path[1:] for path in _in_type(msgspec.inspect.type_info(kind), msgspec.json.decode(data), "")]
 
@@ -24,13 +25,14 @@ def _members(stored: object) -> Iterable[tuple[Any, object]]:
 
 
 def _in_type(kind: Any, stored: object, path: str) -> Iterator[str]:
-    """Walk msgspec's description of a type."""
+    """Yield the paths of the fields in `stored` that are ignored by `kind`, a type description from msgspec."""
     from msgspec import inspect
 
     match kind, stored:
         case inspect.Metadata(), _:
             yield from _in_type(kind.type, stored, path)
-        case inspect.UnionType(), _:  # only one alternative can match an object or an array
+        case inspect.UnionType(), _:
+            # Only one alternative of a union can match a JSON object or array, so it is safe to try them all.
             for alternative in kind.types:
                 yield from _in_type(alternative, stored, path)
         case inspect.CustomType(), _ if hasattr(kind.cls, "__pydantic_core_schema__"):
@@ -55,7 +57,7 @@ def _in_type(kind: Any, stored: object, path: str) -> Iterator[str]:
 
 
 def _in_schema(schema: Any, stored: object, path: str, config: Any, definitions: dict[str, Any]) -> Iterator[str]:
-    """Walk pydantic's core schema of a model."""
+    """Yield the paths of the fields in `stored` that are ignored by `schema`, which is a pydantic core schema."""
     config = schema.get("config", config)
 
     def walk(inner: Any, member: object = stored, at: str = path) -> Iterator[str]:
@@ -86,10 +88,12 @@ def _in_schema(schema: Any, stored: object, path: str, config: Any, definitions:
 
 
 def _accepted_names(fields: Any, config: Any) -> Iterator[tuple[str, Any]]:
-    """Yield each name under which pydantic looks for one of these fields, with the schema of what it expects there."""
+    """Yield each JSON name under which pydantic looks for one of `fields`, with the schema of the expected value."""
     for name, field in fields.items() if isinstance(fields, dict) else ((each["name"], each) for each in fields):
-        if config.get("validate_by_name") or config.get("populate_by_name"):  # the latter before pydantic 2.11
+        # Before pydantic 2.11, `validate_by_name` was called `populate_by_name`.
+        if config.get("validate_by_name") or config.get("populate_by_name"):
             yield name, field["schema"]
-        alias = field.get("validation_alias", name)  # a name, a path, or a list of paths
+        # The alias is a name, a path, or a list of paths.
+        alias = field.get("validation_alias", name)
         for first, *deeper in [[alias]] if isinstance(alias, str) else [alias] if isinstance(alias[0], str) else alias:
             yield first, {} if deeper else field["schema"]

@@ -13,7 +13,8 @@ from uuid import UUID
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, OutcomeUnknown, Text
 from raftkv.client.for_recipes import to_bytes
 
-WRITE_ATTEMPTS_MAX = 20  # how often an idempotent write is tried while its outcome remains unknown
+# The maximum number of attempts of an idempotent write whose outcome remains unknown.
+WRITE_ATTEMPTS_MAX = 20
 ID_BYTES_MAX = 1024
 
 
@@ -79,7 +80,7 @@ async def store_or_check_setting(
         try:
             await client.put(key, str(number), if_absent=True)
         except ConditionFailed as error:
-            stored_item = error.current  # the existing key and its value
+            stored_item = error.current
             if stored_item is not None and stored_item.value != b"%d" % number and not allow_change:
                 name = quoted(key.partition(b"/.")[0])
                 stored = stored_item.value.decode() if stored_item.value.isdigit() else repr(stored_item.value)
@@ -91,7 +92,8 @@ async def store_or_check_setting(
         except OutcomeUnknown:
             if attempt == WRITE_ATTEMPTS_MAX - 1:
                 raise
-            continue  # retrying is safe: if this put succeeded, the retry finds our own number
+            # Retrying is safe. If this put succeeded, the retry finds our own number.
+            continue
         return
 
 

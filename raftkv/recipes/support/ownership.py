@@ -40,7 +40,8 @@ from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases, Work
 from raftkv.recipes.support.transactions import Repeater, commit_with_retries, items_from_gets
 from raftkv.recipes.support.waiting import is_delete, wait_for_event
 
-RETRY_DELAY_S: Final = 0.25  # delay before retrying a call that did not reach the cluster
+# The delay before a call that did not reach the cluster is retried.
+RETRY_DELAY_S: Final = 0.25
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +49,10 @@ class NotOwned:
     """The result of a failed `try_to_own`."""
 
     owner_key: bytes
-    record: KeyValue | None  # None if the record does not exist
-    revision: int  # the revision at which both keys were read
+    # The record's key and value, or None if the record does not exist.
+    record: KeyValue | None
+    # The revision at which the owner key and the record were read.
+    revision: int
 
     async def wait_for_release(self, client: AsyncClient) -> None:
         """Wait until the owner key is deleted. May return early if the watch is interrupted."""
@@ -77,12 +80,15 @@ async def try_to_own(
     while True:
         # A `WorkerLease` is reference-counted. Once it is `retired`, it is revoked as soon as the count drops to 0.
         lease = worker_lease(client, ttl_s, owner_key) if share_lease else WorkerLease(client, ttl_s)
-        lease.retired = not share_lease  # an unshared lease ends with this ownership
-        await lease.add_reference()  # also waits until the lease is granted
+        # An unshared lease ends with this ownership.
+        lease.retired = not share_lease
+        # This call also waits until the lease is granted.
+        await lease.add_reference()
         try:
             return await Ownership(client, lease, owner_key, record_key).try_claim(only_if_new, ops)
         except LeaseNotFound:
-            continue  # the lease was revoked without the client noticing; the next iteration gets a new lease
+            # The lease was revoked without the client noticing. The next iteration gets a new lease.
+            continue
 
 
 class Ownership:
@@ -98,9 +104,12 @@ class Ownership:
         self._worker_lease = lease
         self._owner_key = owner_key
         self._record_key = record_key
-        self._repeater = Repeater(client, owner_key)  # a late claim would block the record while the lease lives
+        # The `Repeater` keeps a delayed duplicate of our claim from recreating the owner key, which would block the
+        # record for as long as the lease lives.
+        self._repeater = Repeater(client, owner_key)
         self._record_mod_revision = 0
-        self._claim_revision = 0  # the create revision of the owner key; 0 until the claim is confirmed
+        # The create revision of the owner key, or 0 until the claim is confirmed.
+        self._claim_revision = 0
         self._is_released = False
         self._created_at = clock.now()
         self.token: Final = secrets.token_hex(12)
@@ -111,7 +120,8 @@ class Ownership:
         must_be_absent = (self._owner_key, self._record_key) if only_if_new else (self._owner_key,)
         reads = Get(self._owner_key), Get(self._record_key)
         put = Put(self._owner_key, self.token, lease=self._worker_lease.lease.id)
-        then = (put, *ops) if only_if_new else (put, *ops, *reads)  # a new record needs no read
+        # With `only_if_new`, a successful claim proves that the record does not exist, so nothing needs to be read.
+        then = (put, *ops) if only_if_new else (put, *ops, *reads)
         branches = Branches(when=tuple(Key(key).version == 0 for key in must_be_absent), then=then, otherwise=reads)
         try:
             result = await commit_with_retries(self._client, branches, repeater=self._repeater)
@@ -124,7 +134,8 @@ class Ownership:
         if only_if_new and result.succeeded:
             self._claim_revision = result.revision
             return self
-        owner, record = items_from_gets(result)  # one item per `Get`, or None for a missing key
+        # The result has one item for each `Get`, which is None for a missing key.
+        owner, record = items_from_gets(result)
         if owner is None or owner.text != self.token:
             self._mark_released()
             return NotOwned(self._owner_key, record, result.revision)
@@ -188,7 +199,8 @@ class Ownership:
         extra_ops = (*ops, Delete(self._owner_key)) if release else tuple(ops)
         unowned_until = math.inf if even_if_expired else -math.inf
         if not self._record_mod_revision and retention_leases and retention_leases.keep_s is not None:
-            # From then on, a missing record proves nothing: ours or a successor's may have come and gone.
+            # Once the retention time has passed, a missing record no longer proves that nobody has written it. Our
+            # record or a later owner's record may have been written and have expired.
             unowned_until = min(unowned_until, self._created_at + retention_leases.keep_s)
 
         async def commit(lease: SharedLease) -> int:
@@ -201,7 +213,8 @@ class Ownership:
                 break
             except (Unavailable, OutcomeUnknown) as error:
                 if error.code == "NO_SPACE":
-                    raise  # waiting does not help
+                    # Waiting does not help if the cluster is out of space.
+                    raise
                 if not self.held:
                     text = f"the cluster did not confirm the write of {self._record_key!r}: {error}"
                     raise OutcomeUnknown(text, code=error.code) from error
@@ -216,12 +229,14 @@ class Ownership:
     async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes, unowned_until: float) -> int:
         """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed.
 
-        Before the `clock.now()` time `unowned_until`, it is enough that nobody else owns the record.
+        Until `clock.now()` reaches `unowned_until`, the write is also allowed if our owner key is gone and no other
+        worker owns the record.
         """
         for is_owned in (True, False):
             owner_key = Key(self._owner_key)
             when = (owner_key.value == self.token if is_owned else owner_key.version == 0, *branches.when)
-            with contextlib.suppress(LockLost):  # raised if one of `guards` fails
+            # The commit raises LockLost if one of `guards` fails.
+            with contextlib.suppress(LockLost):
                 result = await self._repeater.commit(replace(branches, when=when), guards)
                 if result.succeeded:
                     if not is_owned:
@@ -233,7 +248,8 @@ class Ownership:
             )
             revision = record.mod_revision if record is not None else 0
             if record is not None and record.value == value:
-                return revision  # an earlier attempt committed, but its response was lost
+                # An earlier attempt committed, but its response was lost.
+                return revision
             if revision == self._record_mod_revision and owner is not None and owner.text == self.token:
                 return 0
             if revision != self._record_mod_revision or owner is not None or clock.now() >= unowned_until:
@@ -246,7 +262,8 @@ class Ownership:
             self._mark_released()
             if self._worker_lease.lease.remaining():
                 task = in_background(self._delete_owner_key())
-                # If the program cancels all tasks, the revocation of the lease deletes the key instead.
+                # If the program cancels all tasks, including this one, retire the lease. Its revocation then deletes
+                # the owner key.
                 task.add_done_callback(lambda _: self._worker_lease.retire() if task.cancelled() else None)
                 return task
         return None

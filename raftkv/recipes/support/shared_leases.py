@@ -14,8 +14,10 @@ from raftkv.common.shield import shield
 from raftkv.recipes.support.background import BackgroundTasks
 
 T = TypeVar("T")
-REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0  # how long an unused `WorkerLease` is kept for reuse
-RETENTION_SLACK_FRACTION: Final = 0.1  # the fraction by which a key may outlive `keep_s`; see `RetentionLeases`
+# An unused `WorkerLease` is kept for reuse for this long.
+REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0
+# The fraction of its retention time by which a key may outlive that time; see `RetentionLeases`.
+RETENTION_SLACK_FRACTION: Final = 0.1
 RETENTION_TIMES_MAX: Final = 256
 NO_LEASE: Final = SharedLease(0, 0.0)
 
@@ -38,7 +40,8 @@ class WorkerLease:
 
     def __init__(self, client: AsyncClient, ttl_s: float) -> None:
         self.lease: Final[Lease] = client.lease(ttl_s)
-        self.retired = False  # a retired lease gets no new references, and is revoked after the last is dropped
+        # A retired lease gets no new references, and is revoked after its last reference is dropped.
+        self.retired = False
         self._grant_task: Final = in_background(self._grant(client))
         self._reference_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -82,18 +85,19 @@ class WorkerLease:
     def _revoke(self) -> None:
         self.retired = True
         self._grant_task.cancel()
-        self.lease.abandon()  # revokes the lease in the background
+        # Revoke the lease in the background.
+        self.lease.abandon()
 
 
-# root client -> (recipe, TTL in seconds) -> lease
+# For each root client, this maps a recipe's name and a TTL in seconds to the `WorkerLease` that their keys share.
 _worker_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[tuple[bytes, float], WorkerLease]]()
 
 
 def worker_lease(client: AsyncClient, ttl_s: float, key: bytes) -> WorkerLease:
-    """Return the worker lease for `key`, which up to `KEYS_MAX` keys of the same recipe's name share.
+    """Return the worker lease for `key`. Up to `KEYS_MAX` keys of recipes with the same name share one lease.
 
-    Renewing a lease needs the right to write all its keys. So with one lease for several names, a permission that is
-    revoked for one of them would end the work of all.
+    Renewing a lease needs the permission to write all its keys. If several recipe names shared a lease, revoking the
+    permission for one name would therefore end the work of all of them.
     """
     leases = _worker_leases.setdefault(client.root, {})
     scope = (client.namespace + key.partition(b"/.")[0], ttl_s)
@@ -103,14 +107,14 @@ def worker_lease(client: AsyncClient, ttl_s: float, key: bytes) -> WorkerLease:
     return leases[scope]
 
 
-# root client -> (retention time, slack) -> leases
+# For each root client, this maps a retention time and a slack fraction to the leases that make such keys expire.
 _retention_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[tuple[float, float], expiry.ExpiryLeases]]()
 
 
 class RetentionLeases:
-    """Writes keys that expire after `keep` (the *retention time*), or up to the fraction `slack` later.
+    """Supplies leases for keys that must expire after `keep` seconds, which is their *retention time*.
 
-    None keeps them forever.
+    A key may expire late, by up to the fraction `slack` of that time. If `keep` is None, the keys never expire.
     """
 
     def __init__(self, client: AsyncClient, keep: Duration | None, slack: float = RETENTION_SLACK_FRACTION) -> None:
@@ -121,12 +125,16 @@ class RetentionLeases:
             slack_s = self.keep_s * slack
             check_ttl(self.keep_s + slack_s, field="keep")
             leases = _retention_leases.setdefault(client.root, {})
-            if len(leases) >= RETENTION_TIMES_MAX:  # callers may compute a new one for each write
+            # Limit the size of the cache, because a caller may compute a new retention time for each write.
+            if len(leases) >= RETENTION_TIMES_MAX:
                 leases.clear()
             self._leases = leases.setdefault((self.keep_s, slack), expiry.ExpiryLeases(self.keep_s, slack_s))
 
     async def write(self, write: Callable[[SharedLease], Awaitable[T]], timeout_s: float | None = None) -> T:
-        """Return the result of `write`, which attaches its key to the given lease. It may be called twice."""
+        """Call the function `write` with a lease to attach its key to, and return its result.
+
+        If the cluster rejects the lease, the function is called once more with a new lease.
+        """
         if self._leases is None:
             return await write(NO_LEASE)
         timeout = DEFAULT if timeout_s is None else timeout_s

@@ -1,9 +1,10 @@
-"""Helpers for transactions: retries after a lost response or a conflict, and room under a quota.
+"""Helpers for transactions: retries after a lost response or a conflict, and reserving space under a quota.
 
 etcd does not deduplicate requests. An attempt that got no response may be executed long after its retry, for example
-when a frozen leader wakes up. So the condition of a write that is repeated must stay false once the write has been
-answered, or else this *late copy* must be harmless. A compare-and-swap on an existing key is safe as it is. `overwrite`
-adds a condition to an unconditional write, and `Repeater` to one that creates a key which may be deleted again.
+when a frozen leader wakes up. Such an attempt is called a *late copy*. So the condition of a write that is repeated
+must stay false once the write has got a response, or else the late copy must be harmless. A compare-and-swap on an
+existing key is safe as it is. `overwrite` adds such a condition to an unconditional write. `Repeater` adds one to a
+write that creates a key which may be deleted again.
 """
 
 from __future__ import annotations
@@ -35,18 +36,27 @@ from raftkv.client.for_recipes import repeatable_timeout
 from raftkv.common.backoff import Backoff
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 
-NESTED_OPS_MAX: Final = 100  # etcd's limit of 128 operations includes those of the enclosing transactions
+# `Repeater` nests a transaction only if it has at most this many operations, because etcd's limit of 128 operations
+# includes those of the enclosing transactions.
+NESTED_OPS_MAX: Final = 100
 
 
 def write_timeout(client: AsyncClient, unknown_count: int) -> TimeoutArg:
-    """Return the timeout for a write that will be repeated if need be, after `unknown_count` unknown outcomes."""
+    """Return the timeout for one attempt of a write that is retried if its outcome is unknown.
+
+    `unknown_count` is the number of earlier attempts that have ended with an unknown outcome.
+    """
     return DEFAULT if client.is_raftkv else repeatable_timeout(client.default_timeout, unknown_count)
 
 
 async def overwrite(
     client: AsyncClient, keys: Sequence[Key], ops: Sequence[Op], commit: Callable[[Branches], Awaitable[TxnResult]]
 ) -> TxnResult:
-    """Execute `ops` through `commit`, which may repeat them, so that no late copy undoes a later put of `keys`."""
+    """Execute `ops` through the function `commit`, which may retry them.
+
+    The transaction is conditional on the mod revisions of `keys`, so an attempt that the cluster executes late cannot
+    undo a later put of those keys.
+    """
     revision = client.revision
     while True:
         result = await commit(Branches(when=tuple(key.mod_revision <= revision for key in keys), then=tuple(ops)))
@@ -56,10 +66,11 @@ async def overwrite(
 
 
 class Repeater:
-    """Commits transactions so that, once one of them has been answered, no earlier one can still be executed.
+    """Commits transactions so that, once one of them has got a response, no earlier attempt can still be executed.
 
-    On etcd, each requires that the key `<name>/.<kind>/retried` has not changed since it was sent. The one that follows
-    an unknown outcome also puts that key. So the key exists only if a response was ever lost.
+    On etcd, each transaction requires that the key `<name>/.<kind>/retried` has not changed since the transaction was
+    sent. A transaction that follows an unknown outcome also puts that key. So the key exists only if a response was
+    ever lost.
 
     Args:
         recipe_key: any key below `<name>/.<kind>/`.
@@ -68,10 +79,11 @@ class Repeater:
     def __init__(self, client: AsyncClient, recipe_key: bytes) -> None:
         self._client = client
         self._recipe_key = recipe_key
-        self._unknown_count = 0  # the attempts since the last answer
+        # The number of attempts with an unknown outcome since the last response.
+        self._unknown_count = 0
 
     async def commit(self, branches: Branches, guards: Sequence[Guard] = ()) -> TxnResult:
-        """Make one attempt, like `client.commit`."""
+        """Make one attempt to commit `branches`, like `client.commit`. The caller retries after `OutcomeUnknown`."""
         client = self._client
         if client.is_raftkv:
             return await client.commit(branches, guards=guards)
@@ -94,7 +106,10 @@ class Repeater:
     async def _commit_flat(
         self, branches: Branches, marker: bytes, marks: Sequence[Op], commit: Callable[[Branches], Awaitable[TxnResult]]
     ) -> TxnResult:
-        """Commit a large transaction without nesting it, at the cost of another request if its condition fails."""
+        """Commit a transaction that is too large to nest, by adding the check of `marker` to its own conditions.
+
+        If the transaction's own condition fails, putting `marker` costs another request.
+        """
         revision = self._client.revision
         while True:
             when = (*branches.when, Key(marker).mod_revision <= revision)
@@ -114,8 +129,8 @@ async def commit_with_retries(
 ) -> TxnResult:
     """Commit an idempotent transaction, retrying while its outcome is unknown.
 
-    The transaction takes effect only if all locks in `guards` are still held. It needs a `repeater` unless its late
-    copies are harmless.
+    The transaction takes effect only if all locks in `guards` are still held. Pass a `repeater`, unless it is harmless
+    if the cluster executes an earlier attempt late.
 
     Raises:
         Unavailable: the cluster could not serve the first attempt, so the transaction has not taken effect.
@@ -148,12 +163,12 @@ async def pause_after_conflict(conflicts: int) -> None:
 
 
 def keep_room(spare_key: bytes, size: int) -> Branches:
-    """Return the operation that puts the spare key with a value of `size` bytes, unless it has at least that many.
+    """Return the operation that puts `spare_key` with a value of `size` bytes, unless its value is already that large.
 
-    A consumer needs a key of its own to claim work. If producers could fill the quota, nobody could drain it. So a
-    producer also puts a *spare* key unless it exists, and a consumer deletes it in the transaction that puts its claim.
-    That does not raise the usage, so the cluster always allows it. Before a producer can add more, it needs room for a
-    new spare.
+    A consumer needs a key of its own to claim work. If producers could fill the quota, no consumer could claim work and
+    drain it. So a producer also puts a *spare* key unless it exists, and a consumer deletes the spare key in the
+    transaction that puts its claim. That exchange does not raise the usage, so the cluster always allows it. Before a
+    producer can add more work, it needs space for a new spare key.
     """
     value = b"." * size
     return Branches(when=(Key(spare_key).value > value[:-1],), otherwise=(Put(spare_key, value),))

@@ -15,5 +15,5 @@ class UserCodeCaller(Protocol):
 
 
 async def call_in_loop(function: Callable[..., T], *args: object) -> T:
-    """Call `function` at once, in the event loop."""
+    """Call `function` directly, in the event loop's thread, and return its result."""
     return function(*args)

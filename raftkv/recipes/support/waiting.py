@@ -34,7 +34,8 @@ class Deadline:
     """The time `timeout_s` seconds from now. If `timeout_s` is None, the deadline never passes."""
 
     def __init__(self, timeout_s: float | None) -> None:
-        self.may_wait = timeout_s != 0  # with a timeout of 0, a call tries once, within the client's own timeout
+        # With a timeout of 0, a call does not wait. It makes one attempt, within the client's own timeout.
+        self.may_wait = timeout_s != 0
         self._expires_at = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
 
     def remaining(self) -> float | None:
@@ -45,7 +46,7 @@ class Deadline:
         return None if self._expires_at is None else max(0.001, self._expires_at - asyncio.get_running_loop().time())
 
     def for_request(self) -> TimeoutArg:
-        """Return the timeout for a request to the cluster."""
+        """Return the timeout for one request: the remaining time, or the client's default if `timeout_s` is 0."""
         return self.remaining() if self.may_wait else DEFAULT
 
     @property
