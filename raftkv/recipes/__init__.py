@@ -118,7 +118,8 @@ __all__ = [
     "time_left",
 ]
 
-# Pickles and some programs name the modules of 0.2.0 without their folder. No other module needs such a name.
+# In 0.2.0, these modules were directly in `raftkv.recipes`. Pickles and some programs still use the old module names,
+# so those names remain as aliases. No other module needs an alias.
 _MOVED = {
     "caches": "base_cache cache cache_entries key_cache",
     "coordination": "barrier bulkhead counter double_barrier following leader_task priority_queue queue"

@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 from raftkv.client import ConditionFailed, ConfigError, Duration
 from raftkv.client.for_recipes import check_seconds
 
-COUNTER_MAX: Final = 99_999  # the string form of a timestamp has five digits for the counter
+# The counter is limited because the string form of a timestamp has five digits for it.
+COUNTER_MAX: Final = 99_999
 _TIMESTAMP_PATTERN: Final = re.compile(r"([0-9]{14})-([0-9]{5})-([0-9a-f]{1,32})")
 
 

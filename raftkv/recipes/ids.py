@@ -67,12 +67,14 @@ class Ids(Named):
     ```
 
     Args:
-        ttl: seconds until a dead process's worker number is released. Also how far ahead each reservation reaches.
-        epoch: the zero point of the ids' timestamps. Must match in all processes. Timestamps overflow 69 years later.
+        ttl: seconds until a dead process's worker number is released. The process also reserves its timestamps in the
+            cluster this many seconds ahead.
+        epoch: the zero point of the ids' timestamps. It must be the same in all processes. The timestamps overflow 69
+            years after it.
 
-    If the clock steps back, the time in the ids runs ahead until the clock catches up. It may also start up to `ttl`
-    ahead if the number's previous owner did not close. After a lost lease, the next id takes a new worker number. If
-    the process forks after its first id, the child raises `Closed`.
+    If the clock steps back, the timestamps in the ids run ahead of the clock until it catches up. They may also start
+    up to `ttl` seconds ahead if the previous owner of the worker number did not call `close`. If the lease is lost, the
+    next id uses a new worker number. If the process forks after its first id, the child raises `Closed`.
     """
 
     def __init__(
@@ -87,14 +89,20 @@ class Ids(Named):
         self._prefix = recipe_key_prefix(name, kind="ids")
         self._ttl_s = ttl
         self._epoch_ms = round(epoch.timestamp() * 1000)
-        self._ownership: Ownership | None = None  # our exclusive right to write the worker number's reservation
+        # This process's exclusive right to write the reservation of its worker number.
+        self._ownership: Ownership | None = None
         self._worker_number = 0
         self._reserve_task: asyncio.Task[None] | None = None
-        self._reserved_ms = -1  # the last millisecond that this process may use
-        self._last_ms = -1  # the millisecond of `_unused_ids`
-        self._unused_ids: Iterator[int] = iter(())  # the unused ids of one millisecond
-        self._next_check_at = 0.0  # when to recheck the wall clock and the lease, in `perf_counter` time
-        self._lock = threading.Lock()  # the blocking wrapper of this class accesses this object from other threads
+        # The last millisecond that this process may use.
+        self._reserved_ms = -1
+        # The millisecond to which the ids in `_unused_ids` belong.
+        self._last_ms = -1
+        # The unused ids of one millisecond.
+        self._unused_ids: Iterator[int] = iter(())
+        # The `perf_counter` time at which the wall clock and the lease must be checked again.
+        self._next_check_at = 0.0
+        # This lock is needed because the blocking `Ids` accesses this object from other threads.
+        self._lock = threading.Lock()
         register_for_fork(self)
 
     @property
@@ -112,9 +120,11 @@ class Ids(Named):
         """
         while True:
             if perf_counter() < self._next_check_at:
-                for id in self._unused_ids:  # take the next unused id, if any
+                # Take the next unused id, if there is one.
+                for id in self._unused_ids:
                     return id
-            await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the lease keepalive
+            # Yield to the event loop, so that a caller's tight loop cannot starve the lease keepalive.
+            await asyncio.sleep(0)
             if self._refill_unused_ids():
                 for id in self._unused_ids:
                     return id
@@ -165,7 +175,8 @@ class Ids(Named):
             return False
         now_ms = self._now_ms()
         if now_ms <= self._last_ms and perf_counter() < self._next_check_at:
-            return True  # refill at most once per millisecond, or id timestamps would run ahead of the clock
+            # Refill at most once per millisecond. Otherwise the timestamps of the ids would run ahead of the clock.
+            return True
         # If the clock has stepped back, keep the last timestamp until all its ids are used.
         # That lets the clock catch up.
         if now_ms > self._last_ms or not length_hint(self._unused_ids):
@@ -218,21 +229,25 @@ class Ids(Named):
                     f"all {WORKER_NUMBER_COUNT} worker numbers under {owners_prefix!r} are taken",
                     code="NO_WORKER_NUMBER",
                 )
-            worker = RANDOM.choice(list(free_numbers))  # random, so that processes starting together rarely collide
+            # Choose at random, so that processes that start together rarely collide.
+            worker = RANDOM.choice(list(free_numbers))
             owner_key = owners_prefix + b"%04d" % worker
             reservation_key = self._prefix + b"reserved/%04d" % worker
             # This ownership is long-lived, so it gets a lease of its own.
             claim = await try_to_own(self._client, owner_key, reservation_key, self._ttl_s, share_lease=False)
-            if isinstance(claim, Ownership):  # no other process claimed the number first
+            # The result is an `Ownership` unless another process has claimed the number first.
+            if isinstance(claim, Ownership):
                 self._worker_number = worker
-                if claim.record is not None:  # the previous owner's reservation
+                # The record, if there is one, holds the previous owner's reservation.
+                if claim.record is not None:
                     previously_reserved_ms = int(claim.record.split()[0])
                     self._last_ms = max(self._last_ms, previously_reserved_ms)
                 return claim
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
-        self._forget_worker_number()  # with its parent's number, the child would generate the same ids
+        # If the child process kept its parent's worker number, both would generate the same ids.
+        self._forget_worker_number()
 
     def _forget_worker_number(self) -> None:
         with self._lock:
