@@ -66,7 +66,7 @@ def resolve_endpoints(
 
 
 def has_endpoint_variable() -> bool:
-    """Return whether the environment names endpoints."""
+    """Return whether RAFTKV_ENDPOINTS or ETCDCTL_ENDPOINTS is set in the environment."""
     return any(map(read_env_variable, ENDPOINT_VARIABLES))
 
 
@@ -84,7 +84,8 @@ def parse_endpoint(text: str, source: str = "endpoints", *, tls: bool = False) -
     if not isinstance(text, str):
         raise ConfigError(source, f"{text!r} is not a string")
     refuse_credentials(text, source)
-    address = unquoted(text).removesuffix("/")  # `unquoted` strips whitespace and enclosing quotation marks
+    # `unquoted` strips whitespace and enclosing quotation marks.
+    address = unquoted(text).removesuffix("/")
     scheme, separator, after_scheme = address.partition("://")
     if separator:
         scheme = scheme.lower()
@@ -141,7 +142,10 @@ def _is_exempt(host: str, no_proxy_entry: str) -> bool:
 
 
 def proxy_for(endpoint: str) -> HttpProxy | None:
-    """Return the proxy that the environment names for `host:port`. As in gRPC, only an http:// URL counts."""
+    """Return the HTTP proxy that the environment sets for `host:port`, or None to connect directly.
+
+    As in gRPC, a proxy is used only if its URL begins with http://.
+    """
     if not is_proxied(endpoint):
         return None
     try:
@@ -181,14 +185,15 @@ class ParsedUrl:
     """The parts of a `raftkv://` or `etcd://` URL."""
 
     endpoints: tuple[str, ...]
-    namespace: str  # the URL's path, which becomes the prefix of all the client's keys
+    # The URL's path, which becomes the prefix of all the client's keys.
+    namespace: str
     options: Mapping[str, str] = field(default_factory=dict)
     user: str | None = None
     password: str | None = field(default=None, repr=False)
 
 
 def is_url(text: str) -> bool:
-    """Return whether `text` is meant for `parse_url`."""
+    """Return whether `text` begins with `raftkv://` or `etcd://`, and so should be parsed by `parse_url`."""
     return text.lower().startswith(tuple(f"{scheme}://" for scheme in URL_SCHEMES))
 
 

@@ -88,9 +88,12 @@ class Breaker:
         self._config = config
         self._clock = clock
         self._on_change = on_change
-        self._failures = 0  # in a row, while CLOSED
-        self._trials = 0  # trials in flight, while HALF_OPEN
-        self._successes = 0  # successful trials, while HALF_OPEN
+        # The number of consecutive failures while the breaker is CLOSED.
+        self._failures = 0
+        # The number of trial calls in flight while the breaker is HALF_OPEN.
+        self._trials = 0
+        # The number of successful trial calls while the breaker is HALF_OPEN.
+        self._successes = 0
         self._opened_at = 0.0
 
     def would_admit(self) -> bool:
@@ -143,7 +146,7 @@ class Breaker:
             self._trials = max(0, self._trials - 1)
 
     def connection_ready(self) -> None:
-        """Start a new epoch because the endpoint has reconnected. An open breaker becomes half-open."""
+        """Increase `connection_epoch` because the endpoint has reconnected. An open breaker becomes half-open."""
         self.connection_epoch += 1
         self._failures = 0
         if self.state is not BreakerState.CLOSED:

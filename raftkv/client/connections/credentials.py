@@ -33,7 +33,8 @@ def check_nonempty_text(name: str, value: object) -> None:
         raise ConfigError(name, f"must be str, not {type(value).__name__}")
     if not value:
         raise ConfigError(name, "must not be empty")
-    if any("\ud800" <= character <= "\udfff" for character in value):  # UTF-8 cannot encode surrogates
+    # UTF-8 cannot encode surrogate code points.
+    if any("\ud800" <= character <= "\udfff" for character in value):
         raise ConfigError(name, "is not UTF-8")
 
 
@@ -68,7 +69,8 @@ def user_and_password_from_environment(
     # The first non-empty entry of each list wins, so the name and the password may come from different sources.
     for source_index, text in enumerate(users):
         if text:
-            # A password inside `text` has the same priority as a separate password from the same source.
+            # `text` has the form `NAME[:PASSWORD]`. A password in it has the same priority as a separate password from
+            # the same source (the arguments, the RAFTKV_ variables or the ETCDCTL_ variables).
             name, passwords[source_index] = split_user(text, passwords[source_index] or None)
             return name, next(filter(None, passwords), None)
     return None, None

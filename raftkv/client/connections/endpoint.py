@@ -29,14 +29,18 @@ from raftkv.rpc.limits import Limits
 
 # With this header, an etcd node that has no leader refuses a call. Without it, a write hangs for 7 s.
 REQUIRE_LEADER: Final = (("hasleader", "true"),)
-KEEPALIVE_TIMEOUT_S: Final = 5.0  # the connection is closed if a ping is not acknowledged in this time
+# The connection is closed if a keepalive ping is not acknowledged in this time.
+KEEPALIVE_TIMEOUT_S: Final = 5.0
 
 LIMITS: Final = Limits(
     message_bytes_max=(1 << 31) - 1,  # responses of any size
-    window_bytes=128 << 20,  # more than a call's window, so that a watch that is not read blocks no other call
+    # The connection's flow-control window is larger than that of one call, so that a watch that nobody reads blocks no
+    # other call.
+    window_bytes=128 << 20,
     keepalive_s=PoolSettings().keepalive_s,
     ping_timeout_s=KEEPALIVE_TIMEOUT_S,
-    batches_writes=True,  # one socket write per event-loop iteration
+    # The connection writes to its socket once per iteration of the event loop.
+    batches_writes=True,
 )
 """Connection limits for channels of `raftkv.rpc`, the project's own gRPC implementation."""
 
@@ -50,7 +54,8 @@ CHANNEL_OPTIONS: Final[Mapping[str, int]] = {
     "grpc.http2.max_pings_without_data": 0,  # no limit
     # After an outage, reconnect within about a second; by default, gRPC may wait two minutes before it tries again.
     "grpc.initial_reconnect_backoff_ms": 100,
-    "grpc.min_reconnect_backoff_ms": 5_000,  # despite its name, this is the timeout of a connection attempt
+    # Despite its name, this option is the timeout of a connection attempt.
+    "grpc.min_reconnect_backoff_ms": 5_000,
     "grpc.max_reconnect_backoff_ms": 800,
     # Disable gRPC's own retries, which could execute a write twice.
     "grpc.enable_retries": 0,
@@ -68,11 +73,12 @@ class Cancellable(Protocol):
     def cancel(self) -> object: ...
 
 
-MultiCallable = Callable[..., Any]  # a gRPC stub for one method; `Endpoint.unary` adds precise types
+# A gRPC stub for one method. `Endpoint.unary` adds precise types.
+MultiCallable = Callable[..., Any]
 
 
 class Endpoint(Node):
-    """One endpoint of a client, and the node behind it."""
+    """One address of the cluster: the client's channel to it, the open calls, and the state of the node behind it."""
 
     def __init__(
         self,
@@ -89,24 +95,39 @@ class Endpoint(Node):
         self.uses_builtin_rpc: Final = isinstance(channel, Channel)
         self.use(channel)
         self.unary_calls_in_flight = 0
-        self.lateness: Final = Lateness(partial(self._report_late, on_late))  # of those calls
-        self.open_streams: dict[Cancellable, bool] = {}  # True if the stream relies on probes to notice a failure
-        self.long_calls: dict[Cancellable, bool] = {}  # those among them that are from `open_call`
-        self.pinned_reads: dict[Cancellable, bool] = {}  # these move only if the connection is replaced
-        self.moved_reads: dict[Cancellable, None] = {}  # those of them that also leave a node that does not serve
-        self.probe_at = 0.0  # when such a probe is due, unless something arrives first
-        # This says when the watchdog was last told of a late response.
+        # This detects when the response to a unary call takes unusually long.
+        self.lateness: Final = Lateness(partial(self._report_late, on_late))
+        # The open streams and the unary calls that `cancel_streams` cancels. The value is True if the call relies on
+        # the watchdog's probes to notice a dead connection. `cancel_streams` sets it to False.
+        self.open_streams: dict[Cancellable, bool] = {}
+        # The calls in `open_streams` that `open_call` has started, such as waits for locks.
+        self.long_calls: dict[Cancellable, bool] = {}
+        # The reads that stay on this connection even if the node seems unresponsive. They are cancelled and retried
+        # when the connection is replaced. The value becomes False when a read is cancelled.
+        self.pinned_reads: dict[Cancellable, bool] = {}
+        # The reads in `pinned_reads` that have already been moved here from another connection. They may also move
+        # again if this node responds but cannot serve requests.
+        self.moved_reads: dict[Cancellable, None] = {}
+        # The time at which the watchdog probes a connection with open streams. Each response postpones it.
+        self.probe_at = 0.0
+        # The time at which the watchdog was last notified of a late response.
         self.late_at = -math.inf
-        # These say when `SilenceTimer` sent its last echo, and when it sent the last one that was answered.
+        # The times at which `SilenceTimer` sent its latest health check (an *echo*), and the latest one that got a
+        # response.
         self.echo_sent_at = -math.inf
         self.echoed_at = -math.inf
-        self.bypass: Endpoint | None = None  # a second connection, on which session streams avoid large messages
-        self.bypass_dialed_at = -math.inf  # unless that bypass has worked
-        self.connect_error = ""  # why the channel could not connect; set by `fetch_connect_error`
+        # A second connection to the same node, on which session streams do not wait behind large messages.
+        self.bypass: Endpoint | None = None
+        # The time at which `bypass` was last dialed, which limits the rate of dials. It is reset when a working bypass
+        # is dropped.
+        self.bypass_dialed_at = -math.inf
+        # The reason why the channel could not connect. `fetch_connect_error` sets it.
+        self.connect_error = ""
 
     def use(self, channel: Channel | grpc.aio.Channel) -> None:
         """Send new calls over this channel."""
-        self.channel = channel = cast("grpc.aio.Channel", channel)  # `Channel` implements the parts that the SDK uses
+        # The cast is safe, because `Channel` implements the parts of `grpc.aio.Channel` that the SDK uses.
+        self.channel = channel = cast("grpc.aio.Channel", channel)
         self._get_state: Callable[..., ChannelState] = (
             cast("Channel", channel).get_state if self.uses_builtin_rpc else partial(_state_of, channel)
         )
@@ -121,7 +142,7 @@ class Endpoint(Node):
 
     @property
     def connection(self) -> Connection | None:
-        """The current connection, if there is one. grpc.aio does not show it."""
+        """The channel's current connection, or None. It is always None with grpc.aio, which hides it."""
         return cast("Channel", self.channel).connection if self.uses_builtin_rpc else None
 
     def is_ready(self) -> bool:
@@ -129,7 +150,7 @@ class Endpoint(Node):
         return self._get_state() is READY
 
     def is_silent(self) -> bool:
-        """Return whether the node leaves attempts to connect unanswered, rather than refusing them."""
+        """Return whether attempts to connect time out or are still pending, as opposed to being refused."""
         error = cast("Channel", self.channel).connect_error if self.uses_builtin_rpc else self.connect_error
         has_timed_out = " within " in error or "timed out" in error
         return has_timed_out if error else self._get_state() is ChannelState.CONNECTING
@@ -169,11 +190,12 @@ class Endpoint(Node):
         """Open a bidirectional stream, which `cancel_streams` may cancel. The caller must call `close_stream`."""
         start = self._stub(self.channel.stream_stream, method)
         call: grpc.aio.StreamStreamCall[RequestT, StreamedT] = start(metadata=tuple(metadata))
-        self.open_streams[call] = method is not SESSION_STREAM  # that one has its own `Lateness`
+        # A session stream does not rely on periodic probes, because it detects late responses with its own `Lateness`.
+        self.open_streams[call] = method is not SESSION_STREAM
         return call
 
     def response_of(self, call: grpc.aio.UnaryUnaryCall[RequestT, ResponseT]) -> Awaitable[ResponseT]:
-        """Return what a user's task must await for the response of a unary call."""
+        """Return an awaitable for the response of a unary call, which is safe to await in a task of the application."""
         return call if self.uses_builtin_rpc else _await_in_other_task(call)
 
     def open_call(
@@ -194,30 +216,33 @@ class Endpoint(Node):
         call.cancel()
 
     def cancel_streams(self, *, and_pinned: bool = False) -> None:
-        """Cancel all streams, so that their owners reopen them on another node if possible."""
+        """Cancel all streams, so that their owners reopen them on another node if possible.
+
+        With `and_pinned`, cancel the calls in `pinned_reads` too.
+        """
         for calls in (self.open_streams, self.pinned_reads if and_pinned else {}):
             for call in tuple(calls):
                 calls[call] = False
                 call.cancel()
 
     def cancel_moved_reads(self) -> None:
-        """Cancel the reads that have come here from another connection, so that they move once more."""
+        """Cancel the reads that were moved here from another connection, so that they are retried on another node."""
         for call in tuple(self.moved_reads):
             self.pinned_reads[call] = False
             call.cancel()
         self.moved_reads.clear()
 
     def has_cancelled(self, call: Cancellable) -> bool:
-        """Return whether `cancel_streams` has ended this read."""
+        """Return whether `cancel_streams` or `cancel_moved_reads` has cancelled this read."""
         return not (self.open_streams.get(call, True) and self.pinned_reads.get(call, True))
 
     def serving_bypass(self) -> Endpoint | None:
-        """Return the bypass, if it is ready for calls."""
+        """Return the secondary connection (`bypass`) if it is healthy and ready for calls, or else None."""
         bypass = self.bypass
         return bypass if bypass and bypass.health is health.Health.SERVING and bypass.is_healthy() else None
 
     def may_open_bypass(self) -> bool:
-        """Return whether a bypass can be dialed now."""
+        """Return whether a secondary connection (`bypass`) to this node may be dialed now."""
         return self.bypass is None and self.connection is not None and self.clock() > self.bypass_dialed_at + SETTLED_S
 
     async def fetch_connect_error(self) -> None:
@@ -240,7 +265,10 @@ class Endpoint(Node):
 
 
 async def _await_in_other_task(call: grpc.aio.UnaryUnaryCall[RequestT, ResponseT]) -> ResponseT:
-    """grpc.aio drops the message of a cancellation, by which anyio's timeouts recognize their own."""
+    """Await `call` in a separate task, so that a cancellation of the caller keeps its message.
+
+    grpc.aio drops that message, and anyio's timeouts need it to recognize the cancellations that they have caused.
+    """
     task = asyncio.ensure_future(call)
     try:
         return await shield(task)
@@ -254,7 +282,7 @@ def _state_of(channel: grpc.aio.Channel, try_to_connect: bool = False) -> Channe
 
 
 def grpc_channel(address: str, settings: PoolSettings, tls: TLS | None) -> grpc.aio.Channel:
-    """Return a channel of grpc.aio. `tls` has the server name for this address."""
+    """Create a grpc.aio channel to `address`. `tls.server_name` must already be the right name for this address."""
     options = {
         **CHANNEL_OPTIONS,
         "grpc.keepalive_time_ms": int(settings.keepalive_s * 1000),

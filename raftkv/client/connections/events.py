@@ -64,7 +64,7 @@ class LeaderSeen:
     """The leader's name, or "" if it is not known yet."""
 
     def __repr__(self) -> str:
-        # Logs and commands print IDs in hexadecimal too.
+        # Show the member ID in hexadecimal, as logs and the command line do.
         fields = f"member_id={self.member_id:#x}, term={self.term}, endpoint={self.endpoint!r}, name={self.name!r}"
         return f"LeaderSeen({fields})"
 
@@ -78,7 +78,8 @@ class ConnectionChanged:
 
 EVENTS: Final = ("attempt_failed", "breaker", "leader", "connection")
 
-Hook = Callable[[Any], object]  # called with an instance of an event class; its result is ignored
+# A hook is called with an instance of an event class. Its result is ignored.
+Hook = Callable[[Any], object]
 
 
 class Hooks:

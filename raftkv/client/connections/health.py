@@ -12,8 +12,10 @@ from typing import Final
 
 WATCH_PATH: Final = "/grpc.health.v1.Health/Watch"
 CHECK_PATH: Final = "/grpc.health.v1.Health/Check"
-KV_SERVICE: Final = "raftkv.v1.KV"  # this service is SERVING while the node can serve reads and writes
-LIVENESS: Final = ""  # the empty service name means the whole server, which is SERVING while it runs
+# This service is SERVING while the node can serve reads and writes.
+KV_SERVICE: Final = "raftkv.v1.KV"
+# The empty service name stands for the whole server, which is SERVING for as long as it runs.
+LIVENESS: Final = ""
 
 
 class Health(enum.IntEnum):
@@ -22,7 +24,8 @@ class Health(enum.IntEnum):
     UNKNOWN = 0
     SERVING = 1
     NOT_SERVING = 2
-    SERVICE_UNKNOWN = 3  # etcd reports this for KV_SERVICE, because it knows only the empty service name
+    # etcd reports this status for `KV_SERVICE`, because it knows only the empty service name.
+    SERVICE_UNKNOWN = 3
 
 
 _VALID_STATUSES: Final = frozenset(int(health) for health in Health)

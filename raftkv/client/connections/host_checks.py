@@ -1,4 +1,7 @@
-"""Detects a process in which a client cannot work. Without these checks, calls would hang or blame the network."""
+"""Detects conditions in the host process under which a client cannot work, such as grpcio under gevent.
+
+Without these checks, calls would hang, or fail with misleading network errors.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ def check_asyncio() -> None:
     except asyncio.CancelledError:
         return
     except BaseException as error:
-        if type(error).__name__ != "CancelledError":  # from a signal handler
+        # Any exception other than a second copy of `CancelledError` comes from a signal handler, and must propagate.
+        if type(error).__name__ != "CancelledError":
             raise
     raise ConfigError(
         "asyncio",
@@ -34,7 +38,10 @@ def has_green_threads() -> bool:
 
 
 def check_grpcio() -> None:
-    """Raise ConfigError if grpc.aio's polling thread would be a green one, which blocks the whole process."""
+    """Raise ConfigError if gevent or eventlet has replaced Python's threads.
+
+    grpc.aio's polling thread would then be a green thread, and would block the whole process.
+    """
     if has_green_threads():
         raise ConfigError(
             "transport",

@@ -28,7 +28,7 @@ from raftkv.rpc.probes import PROBE_HEADERS
 
 
 class SearchPool(Protocol):
-    """What `LeaderSearch` uses of the pool."""
+    """The parts of `Pool` that `LeaderSearch` uses."""
 
     view: ClusterView[Endpoint]
     budget: Budget
@@ -37,14 +37,17 @@ class SearchPool(Protocol):
 
 
 class LeaderSearch:
-    """The questions of one `Pool` about its nodes' status."""
+    """Asks the nodes of one `Pool` for their status, to learn their member IDs and the current leader."""
 
     def __init__(self, pool: SearchPool, dial_all: Callable[[], None]) -> None:
         self._pool: Final = pool
         self._dial_all: Final = dial_all
-        self._requested = asyncio.Event()  # replaced whenever it is set
-        self._asked: set[Endpoint] = set()  # the nodes that will answer once there is a leader
-        self._is_status_denied = False  # etcd 3.5.30 shows the status only to root
+        # `ask_all` sets this event to request a new status from every node, and then replaces it with a fresh event.
+        self._requested = asyncio.Event()
+        # The nodes to which `await_successor` has sent a linearizable read. They respond once there is a leader.
+        self._asked: set[Endpoint] = set()
+        # True once a node has denied this user the Status RPC. etcd 3.5.30 allows that RPC only for root.
+        self._is_status_denied = False
         self.writes_held: Final = asyncio.Event()
 
     def ask_all(self) -> None:
@@ -53,7 +56,11 @@ class LeaderSearch:
         self._requested = asyncio.Event()
 
     async def follow(self, endpoint: Endpoint) -> None:
-        """Ask a newly connected node for its status, and again on request or while the status is inconclusive."""
+        """Ask a newly connected node for its status, and keep that status up to date.
+
+        Ask again after each call of `ask_all`, and with a backoff while the request fails or the status is
+        inconclusive.
+        """
         view = self._pool.view
         retries = 0
         await self._pool.budget.spend(is_vital=True)
@@ -65,12 +72,13 @@ class LeaderSearch:
             pause_s = timing.status_pause_s(retries, is_raftkv=view.is_raftkv)
             with contextlib.suppress(TimeoutError):
                 async with time_limits.timeout(pause_s if retries else None):
-                    await asyncio.sleep(timing.STATUS_BACKOFF.pause_s(0))  # one question serves a burst of requests
+                    # Pause briefly, so that a burst of `ask_all` calls causes only one status request.
+                    await asyncio.sleep(timing.STATUS_BACKOFF.pause_s(0))
                     await requested.wait()
             await self._pool.budget.spend()
 
     async def _fetch_status(self, endpoint: Endpoint) -> bool:
-        """Return whether the node has told its status."""
+        """Ask the node for its status, and pass the result to the view. Return False if the request fails."""
         view = self._pool.view
         login = self._pool.login
         members = self._pool.members
@@ -78,12 +86,16 @@ class LeaderSearch:
         was_logged_in = not login.is_required
         generation = view.generation
         is_hidden = False
-        headers = metadata if was_logged_in else metadata + PROBE_HEADERS  # a node may insist on the login
+        # Before the login, a node may deny this request. `PROBE_HEADERS` keeps the node from logging that denial as a
+        # security event.
+        headers = metadata if was_logged_in else metadata + PROBE_HEADERS
         status = StatusResponse()
         started_at = endpoint.clock()
         try:
-            if self._is_status_denied or not members.names:  # the leader is to be announced by its name
-                # For etcd, a linearizable list proves that there is a leader.
+            # The member list replaces a denied Status RPC. It also supplies the members' names, which the announcement
+            # of a new leader includes.
+            if self._is_status_denied or not members.names:
+                # On etcd, the success of a linearizable MemberList request proves that there is a leader.
                 request = MemberListRequest(linearizable=self._is_status_denied and not view.is_raftkv)
                 with contextlib.suppress(*() if self._is_status_denied else rpc_errors()):
                     listed = await endpoint.unary(MEMBER_LIST)(
@@ -108,7 +120,7 @@ class LeaderSearch:
         return True
 
     async def await_successor(self) -> None:
-        """Have one more node tell who leads, once that leader works."""
+        """Send a linearizable read to one more follower, whose response shows who leads once a leader is working."""
         pool = self._pool
         leader = self._pool.view.leader()
         others = [each for each in pool.view.nodes if each is not leader and each not in self._asked]
@@ -121,7 +133,11 @@ class LeaderSearch:
                 self._asked.discard(endpoint)
 
     async def end_holds(self) -> None:
-        """End a hold on writes if etcd's leader still works: it may be draining, or unreachable only for us."""
+        """Run forever, and release the held writes if etcd's leader turns out to work, or after `HOLD_WRITES_S`.
+
+        The client holds back writes while it cannot use etcd's leader. But that leader may only be shutting down
+        gracefully, or be unreachable for this client alone.
+        """
         pool = self._pool
         view = self._pool.view
         while True:
@@ -141,7 +157,10 @@ class LeaderSearch:
             self.writes_held.clear()
 
     async def _has_leader(self, endpoint: Endpoint) -> bool:
-        """Return whether a linearizable read succeeds. etcd asks the leader before it checks the permission."""
+        """Return whether a linearizable read at `endpoint` shows that the cluster has a working leader.
+
+        On etcd, PERMISSION_DENIED shows that too, because etcd contacts the leader before it checks the permission.
+        """
         view = self._pool.view
         login = self._pool.login
         options = {"timeout": timing.HOLD_WRITES_S, "metadata": (token := login.metadata)}
@@ -155,14 +174,15 @@ class LeaderSearch:
         except rpc_errors() as error:
             if login.renew_if_rejected(error, token) or view.is_raftkv or not endpoint.is_ready():
                 return False
-            await self._fetch_status(endpoint)  # etcd ends the read when it has a new leader
+            # etcd fails a pending read when the leader changes, so the status may now name a new leader.
+            await self._fetch_status(endpoint)
             return error.code().name == "PERMISSION_DENIED"
         view.on_header(endpoint, header)
         return True
 
 
 def status_from_members(response: MemberListResponse) -> StatusResponse:
-    """Return what the member list tells about the status of the node that has sent it."""
+    """Build a node's `StatusResponse`, as far as possible, from the member list that the node has sent."""
     header = response.header
     is_learner = any(member.isLearner for member in response.members if header.member_id == member.ID)
     return StatusResponse(header=header, leader=header.leader, raftTerm=header.raft_term, isLearner=is_learner)

@@ -1,7 +1,7 @@
 """The states of a client's `Pool`, and the rules by which they change. This module does no I/O.
 
 A *shutdown* is the time after the program has cancelled all tasks, as `asyncio.run` does at its end. The client's own
-tasks then run only on demand; `shutdown` says why.
+tasks then run only on demand. The module `shutdown` explains why.
 
 The `Phase` says whether the background tasks run, and whether a shutdown is under way. Each arrow is an `Event`:
 
@@ -24,9 +24,10 @@ Two more arrows are taken only if an exception, such as KeyboardInterrupt, has c
     OPEN or FAILED --the program closes the client--> CLOSED
     OPEN or FAILED --a shutdown cannot go on--> GIVEN_UP
 
-Whatever leaves OPEN also brings about END. But `Pool.close` first ends its sessions in the cluster, which needs the
-tasks, and a shutdown may begin meanwhile. So CLOSED occurs with every phase, and the two are separate states. A pool
-that is closed before its first call, or in a forked child, keeps its phase.
+Every change of `Access` away from OPEN is followed by the event END. But `Pool.close` first ends its sessions in the
+cluster, which needs the tasks, and a shutdown may begin meanwhile. So CLOSED can occur with every phase, which is why
+`Access` and `Phase` are separate states. A pool that is closed before its first call, or in a forked child, keeps its
+phase.
 
 Invariants: no pool becomes OPEN again, and no tasks start after END.
 """
@@ -39,25 +40,31 @@ from typing import Final
 
 
 class Phase(enum.Enum):
-    """Whether the background tasks run, and whether a shutdown is under way."""
+    """Whether the client's background tasks run, and whether the program has cancelled all tasks (a *shutdown*)."""
 
     # Each value is a label, the state of the tasks, and the mode of operation.
     UNSTARTED = "unstarted", "stopped", "ordinary"
-    """New work waits for the tasks to start. They do so with the first call, or when a shutdown times out."""
+    """New background work waits for the tasks, which start with the first call or when a shutdown times out."""
     RUNNING = "running", "started", "ordinary"
-    """The tasks run, whether or not anything needs them."""
+    """The normal state: the background tasks run continuously, whether or not anything needs them."""
     CANCELLED = "cancelled", "started", "shutdown"
-    """The program has cancelled tasks. The client stops the remaining ones in the same turn of the event loop."""
+    """The program has cancelled background tasks. The client stops the rest in the same iteration of the event loop."""
     HELD = "held", "stopped", "shutdown"
-    """Nothing may restart the tasks yet, so that a program that cancels tasks until none is left can finish."""
+    """The background tasks are stopped and must not restart yet. This lets a program finish if it keeps cancelling
+    tasks until none is left.
+    """
     STOPPED = "stopped", "stopped", "shutdown"
-    """The tasks start again once the earlier ones have ended and something needs them."""
+    """The background tasks are stopped. They restart once the old tasks have ended and something, such as a call, needs
+    them.
+    """
     RESTARTED = "restarted", "started", "shutdown"
-    """The tasks run for as long as something needs them."""
+    """The background tasks were restarted during a shutdown, and run only for as long as something needs them."""
     ENDED = "ended", "ended", "ordinary"
-    """The tasks were cancelled for good, and new work is dropped."""
+    """The background tasks were cancelled permanently, and new background work is dropped."""
     ENDED_IN_SHUTDOWN = "ended in shutdown", "ended", "shutdown"
-    """As ENDED, but callers wait for the last task to finish, because the event loop may close after them."""
+    """Like ENDED, but callers wait for the last background task to finish, because the event loop may close as soon as
+    they return.
+    """
 
     def __init__(self, _label: str, tasks: str, operation: str) -> None:
         self.has_started_tasks: Final = tasks == "started"
@@ -66,33 +73,33 @@ class Phase(enum.Enum):
 
 
 class Event(enum.Enum):
-    """What changes the `Phase`. `Tasks` reports the first three events, and `Shutdown` the others."""
+    """An event that changes the `Phase`. `Tasks` reports START, STOP and END, and `Shutdown` reports the rest."""
 
     START = enum.auto()
-    """The tasks start."""
+    """The client starts its background tasks."""
     STOP = enum.auto()
-    """The client cancels its tasks, and may start them again."""
+    """The client cancels its background tasks, and may start them again."""
     END = enum.auto()
-    """The client cancels its tasks for good."""
+    """The client cancels its background tasks permanently."""
     CANCEL = enum.auto()
     """The program has cancelled the client's tasks."""
     TICK = enum.auto()
-    """The timer of the shutdown has fired. CANCEL resets that timer."""
+    """The periodic timer of `Shutdown` has fired. The event CANCEL restarts that timer."""
     TIME_OUT = enum.auto()
-    """The program has outlived its shutdown, so it is not ending after all."""
+    """The program still runs `SHUTDOWN_MAX_S` after it cancelled all tasks, so it is not exiting after all."""
 
 
 class Access(enum.Enum):
     """Whether the client accepts calls."""
 
     OPEN = enum.auto()
-    """Calls are accepted. That includes the time in which `Pool.close` waits for the releases."""
+    """Calls are accepted, even while `Pool.close` is waiting for locks and leases to be released."""
     FAILED = enum.auto()
-    """A background task has failed. Calls raise its error, and the connections have yet to be closed."""
+    """A background task has failed. Calls raise an error with that cause, and the connections are not closed yet."""
     CLOSED = enum.auto()
     """The program has closed the client. Calls raise Closed."""
     GIVEN_UP = enum.auto()
-    """The client has closed itself, so that its program can end. Calls raise Closed with the reason."""
+    """The client has closed itself, so that the program can exit. Calls raise Closed with `give_up_reason`."""
 
 
 _TRANSITIONS: Final[Mapping[tuple[Phase, Event], Phase]] = {
@@ -112,23 +119,24 @@ _TRANSITIONS: Final[Mapping[tuple[Phase, Event], Phase]] = {
     (Phase.CANCELLED, Event.TICK): Phase.RESTARTED,
 }
 
-# Python 3.11 looks up the members of an enum slowly, and each release of a lock asks whether the pool is closed.
+# This tuple is built once, because Python 3.11 looks up enum members slowly, and `is_closed` is read on every release
+# of a lock.
 _CLOSED_STATES: Final = (Access.CLOSED, Access.GIVEN_UP)
 
 
 def next_phase(phase: Phase, event: Event) -> Phase:
-    """Return the phase after `event`. An event for which `phase` has no arrow changes nothing."""
+    """Return the phase that follows `event`, or `phase` itself if no transition is defined for that event."""
     if event is Event.END:
         return Phase.ENDED_IN_SHUTDOWN if phase.is_shutdown else Phase.ENDED
     return _TRANSITIONS.get((phase, event), phase)
 
 
 class Lifecycle:
-    """The state of one `Pool`, which its `Tasks` and its `Shutdown` share. Only these methods change it.
+    """The state of one `Pool`, shared by its `Tasks` and its `Shutdown`. Only the methods of this class change it.
 
     Attributes:
         failure: the error of the first background task that has failed.
-        give_up_reason: why the access is GIVEN_UP.
+        give_up_reason: why the client has closed itself, if `access` is GIVEN_UP.
     """
 
     __slots__ = ("access", "failure", "give_up_reason", "phase")
@@ -149,18 +157,18 @@ class Lifecycle:
         self.phase = next_phase(self.phase, event)
 
     def fail(self, failure: Exception) -> None:
-        """Refuse calls because a background task has failed, unless they are refused already."""
+        """Record a background task's failure. If `access` is OPEN, set it to FAILED, which rejects calls."""
         self.failure = self.failure or failure
         if self.access is Access.OPEN:
             self.access = Access.FAILED
 
     def close(self) -> None:
-        """Refuse calls because the program closes the client, unless it is closed already."""
+        """Set `access` to CLOSED because the program is closing the client. Do nothing if it is closed already."""
         if not self.is_closed:
             self.access = Access.CLOSED
 
     def give_up(self, reason: str) -> None:
-        """Refuse calls because the client closes itself, unless it is closed already."""
+        """Set `access` to GIVEN_UP because the client is closing itself. Do nothing if it is closed already."""
         if not self.is_closed:
             self.give_up_reason = reason
             self.access = Access.GIVEN_UP

@@ -1,4 +1,7 @@
-"""Finds the cluster that `raftkv cluster up` runs for this user, whose nodes a client without endpoints uses."""
+"""Finds the local cluster that this user has started with `raftkv cluster up`.
+
+A client that was given no endpoints uses the nodes of that cluster.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,11 @@ from raftkv.client.connections.addresses import DEFAULT_ENDPOINT
 
 @dataclass(frozen=True, slots=True)
 class LocalNodes:
-    """The nodes of the running local cluster. There are none if it does not run."""
+    """The nodes of the running local cluster. Both mappings are empty if no local cluster is running."""
 
     names: Mapping[str, str]  # address -> name
-    variables: Mapping[str, str]  # the environment that points a client at them
+    # The environment variables that make a client connect to these nodes.
+    variables: Mapping[str, str]
 
     def name_at(self, address: str) -> str:
         """Return the name of the node at `host:port`, or ""."""
@@ -21,13 +25,17 @@ class LocalNodes:
 
     @property
     def default_endpoints(self) -> tuple[str, ...]:
-        """The endpoints of a client that was given none. Nodes count only if the default address is one of theirs."""
+        """The endpoints for a client that was given none.
+
+        These are all the local nodes if one of them listens at `DEFAULT_ENDPOINT`, and otherwise only that address.
+        """
         return tuple(self.names) if DEFAULT_ENDPOINT in self.names else (DEFAULT_ENDPOINT,)
 
 
 def find_local_nodes() -> LocalNodes:
-    """Read the local cluster's state file. Never raises."""
-    from raftkv.common.stored_cluster import StoredCluster  # not needed by a client that reaches its endpoints
+    """Return the nodes of the running local cluster, as its state file lists them. Never raises."""
+    # The import is lazy, because a client that can reach its own endpoints never needs it.
+    from raftkv.common.stored_cluster import StoredCluster
 
     stored = StoredCluster.find_running()
     if stored is None:

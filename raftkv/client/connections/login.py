@@ -22,15 +22,17 @@ from raftkv.common import time_limits
 from raftkv.rpc.grpc_library import grpc
 
 TOKEN_HEADER: Final = "token"
-BAD_TOKEN_CODES: Final = ("UNAUTHENTICATED", "INVALID_ARGUMENT")  # for a token that has expired, or is missing
-RETRY_DELAY_S: Final = 0.1  # the minimum delay after a login failed because the cluster was unavailable
+# The gRPC status codes with which a node rejects a token that has expired or is missing.
+BAD_TOKEN_CODES: Final = ("UNAUTHENTICATED", "INVALID_ARGUMENT")
+# The minimum delay after a login has failed because the cluster was unavailable.
+RETRY_DELAY_S: Final = 0.1
 
 TokenMetadata: TypeAlias = tuple[tuple[str, str], ...]
 """The gRPC metadata that carries a token; empty without a token."""
 
 
 class LoginPool(Protocol):
-    """What `Login` uses of the pool."""
+    """The parts of `Pool` that `Login` uses."""
 
     tasks: Tasks
 
@@ -68,7 +70,13 @@ class Login:
         on_login: Callable[[], None],
         explain_timeout: Callable[[float], DeadlineExceeded],
     ) -> None:
-        """`authenticate` is None for a client without credentials. `explain_timeout` gets `retry_after_s`."""
+        """Create the login state, without logging in yet.
+
+        Args:
+            authenticate: fetches a token. It is None for a client without credentials.
+            explain_timeout: takes `retry_after_s`, and returns the error for a call that timed out waiting for the
+                login.
+        """
         self.metadata: TokenMetadata = ()
         self.is_required = authenticate is not None
         self.retry_after_s = 0.0
@@ -76,8 +84,10 @@ class Login:
         self._authenticate: Final = authenticate
         self._on_login = on_login
         self._explain_timeout = explain_timeout
-        self._done_event: asyncio.Event | None = None  # signals the end of the login in progress; None while idle
-        self._last_login_error: RaftkvError | None = None  # the error of the last login
+        # This event signals the end of the login in progress. It is None while no login is in progress.
+        self._done_event: asyncio.Event | None = None
+        # The error of the last login, or None if it succeeded.
+        self._last_login_error: RaftkvError | None = None
 
     def request_relogin(self, sent_metadata: TokenMetadata) -> bool:
         """Record that a node rejected the token in `sent_metadata` as invalid or missing.
@@ -86,7 +96,8 @@ class Login:
         """
         if self._authenticate is None:
             return False
-        if sent_metadata is self.metadata:  # otherwise, a newer token has already replaced the rejected token
+        # Log in again only if no newer token has already replaced the rejected token.
+        if sent_metadata is self.metadata:
             self.is_required = True
         return True
 
@@ -115,7 +126,8 @@ class Login:
             except TimeoutError:
                 raise self.timeout_error() from self._last_login_error
             if self._last_login_error is not None and not isinstance(self._last_login_error, Unavailable):
-                raise copy.copy(self._last_login_error)  # each caller gets a traceback of its own
+                # Raise a copy, so that each caller gets a traceback of its own.
+                raise copy.copy(self._last_login_error)
         return self.metadata
 
     def start_if_required(self) -> None:
@@ -140,7 +152,8 @@ class Login:
         if (done_event := self._done_event) is None:
             done_event = self._done_event = asyncio.Event()
             self._pool.tasks.spawn(partial(self._log_in, done_event), "login", restarts=True)
-        return done_event  # an eager task may have cleared the attribute already
+        # Return the local variable, because an eager task may already have cleared `_done_event`.
+        return done_event
 
     async def _log_in(self, done_event: asyncio.Event) -> None:
         assert self._authenticate is not None

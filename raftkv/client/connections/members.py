@@ -4,9 +4,10 @@ The addresses that members advertise may be unreachable from the client, and a p
 purpose. So by default the client only remembers those addresses. It uses them once the member behind one of its own
 endpoints has been removed, and only after the node at an address has proved to be the member that advertises it.
 
-Ids are no such proof, because clusters with the same configuration share them. raftkv names its history, which is
-random. With etcd, the node must know a lease that was just granted through one of our endpoints, unless the cluster
-advertises the very addresses that the client was given.
+Member and cluster IDs are no such proof, because clusters with the same configuration have the same IDs. A raftkv node
+proves it by reporting the cluster's lineage ID (`history`), which is random. An etcd node must know a lease that was
+just granted through one of the client's endpoints, unless the cluster advertises the very addresses that the client was
+given.
 """
 
 from __future__ import annotations
@@ -44,12 +45,13 @@ from raftkv.common.randomness import RANDOM
 from raftkv.rpc.grpc_library import rpc_errors
 
 LOG: Final = logging.getLogger("raftkv")
-TIMEOUT_S: Final = 2.0  # for one call, without the round trips of connecting
+# The timeout of each RPC in this module. `_call` adds time for the round trips that connecting takes.
+TIMEOUT_S: Final = 2.0
 PROOF_TTL_S: Final = 10
 
 
 class MembersPool(Protocol):
-    """What `MemberTracker` uses of the pool."""
+    """The parts of `Pool` that `MemberTracker` uses."""
 
     addresses: tuple[str, ...]
     is_default: bool
@@ -64,18 +66,24 @@ class MembersPool(Protocol):
 
 
 class MemberTracker:
-    """Reads the member list now and then, and adds and removes the endpoints of a `Pool`."""
+    """Reads the cluster's member list periodically, and adds and removes the endpoints of a `Pool` to match it."""
 
     def __init__(self, pool: MembersPool) -> None:
         self._pool = pool
         self._discover = pool.settings.discover
-        self._given = pool.addresses  # these are never dropped
-        self._advertised: Mapping[str, int] = {}  # address -> member id, as last read
-        self._history = 0  # as the client's own endpoints name it; 0 for etcd
+        # The addresses that the client was given. Discovery never removes them from the endpoints.
+        self._given = pool.addresses
+        # The member ID for each address that the members advertise. Discovery adds endpoints from this mapping.
+        self._advertised: Mapping[str, int] = {}
+        # The cluster's lineage ID, as the client's own endpoints report it. It is 0 for etcd.
+        self._history = 0
         self._requested = asyncio.Event()
         self.names: dict[int, str] = {}  # by member id
-        self._last_listed: Mapping[str, int] = {}  # address -> member id; unlike `_advertised`, only for messages
-        self._own_addresses: set[str] = set()  # those that only one member advertises
+        # The member ID for each address in the latest member list. Unlike `_advertised`, it is never a source of new
+        # endpoints.
+        self._last_listed: Mapping[str, int] = {}
+        # The addresses that exactly one member advertises, and that therefore do not belong to a proxy.
+        self._own_addresses: set[str] = set()
 
     def name_at(self, address: str | None) -> str:
         """Return the name of the member at `address`, or "" if it is not known."""
@@ -83,22 +91,22 @@ class MemberTracker:
         return name or self.names.get(self._last_listed.get(address or "", 0), "")
 
     def unused_addresses(self) -> list[str]:
-        """Return the addresses of the known members that are not behind an endpoint."""
+        """Return the advertised addresses of the members that none of the client's endpoints leads to."""
         pool = self._pool
         used = {each.member_id for each in pool.view.nodes}
         return [each for each, id in self._last_listed.items() if id not in used and each not in pool.addresses]
 
     def is_own_address(self, endpoint: Endpoint) -> bool:
-        """Return whether exactly one member is known to advertise the endpoint's address, so that it is no proxy."""
+        """Return whether exactly one member is known to advertise the endpoint's address, which rules out a proxy."""
         return _plain_address(endpoint.address) in self._own_addresses
 
     def may_be_balanced(self, endpoint: Endpoint) -> bool:
-        """Return whether another connection to this endpoint might reach a member that no endpoint has reached."""
+        """Return whether the endpoint may be a load balancer in front of a member that the client has not reached."""
         unreached = self.names.keys() - {each.member_id for each in self._pool.view.nodes}
         return not self.is_own_address(endpoint) and bool(unreached or not self.names)
 
     def remember(self, response: MemberListResponse) -> None:
-        """Take the names and addresses from a member list."""
+        """Store the members' names and addresses from a member list, unless it comes from another cluster."""
         if self._pool.view.cluster_id in (0, response.header.cluster_id):
             self.names |= {member.ID: member.name for member in response.members}
             self._last_listed = self._addresses_in(response)
@@ -112,11 +120,11 @@ class MemberTracker:
             each.name = self.names.get(each.member_id or self._last_listed.get(each.address, 0), "")
 
     def check_soon(self) -> None:
-        """Note an event that may stem from a membership change."""
+        """Request an early check of the member list, after an event that a membership change may have caused."""
         self._requested.set()
 
     async def run(self) -> None:
-        """Check the members until cancelled."""
+        """Check the member list periodically and after `check_soon`, until the task is cancelled."""
         quiet_checks = 0
         while self._discover != "none":
             with contextlib.suppress(TimeoutError):
@@ -131,12 +139,14 @@ class MemberTracker:
                 quiet_checks = min(quiet_checks, 1)
 
     def _is_urgent(self) -> bool:
-        # During an election no node serves. Every client's list would prolong it, and can only add unused addresses.
+        # During an election, no node is healthy, and MemberList requests from all clients would prolong the election. A
+        # new list can only help by adding an address that the client does not use yet. So if no such address is known,
+        # count every connected node, healthy or not.
         is_enough = Endpoint.is_healthy if self.unused_addresses() else Endpoint.is_usable
         return self._discover == "all" or sum(map(is_enough, self._pool.view.nodes)) < 2
 
     def _add_local_nodes(self) -> None:
-        """Use a local cluster that was started after this client was created."""
+        """If the client has the default endpoint, add the nodes of a local cluster that was started later."""
         pool = self._pool
         if pool.is_default and len(self._given) == 1:
             self._given = find_local_nodes().default_endpoints
@@ -144,10 +154,14 @@ class MemberTracker:
                 pool.set_endpoints([*pool.view.nodes, *added])
 
     async def _check(self) -> bool:
-        """Return whether one of the client's endpoints has answered, and serves."""
+        """Read the member list from an endpoint, or failing that from another advertised address.
+
+        Return True only if one of the client's endpoints has responded and does not report NOT_SERVING.
+        """
         pool = self._pool
         usable = [endpoint for endpoint in pool.view.nodes if endpoint.is_usable()]
-        RANDOM.shuffle(usable)  # or all clients would ask the same node
+        # Shuffle the nodes, so that not all clients ask the same node.
+        RANDOM.shuffle(usable)
         for endpoint in sorted(usable, key=lambda each: (each.health is Health.NOT_SERVING, each.suspect)):
             if await self._learn_from(endpoint):
                 if endpoint.health is not Health.NOT_SERVING:
@@ -167,12 +181,14 @@ class MemberTracker:
         if response is None:
             return False
         self.remember(response)
-        # A node that does not serve us may lag, so its list only adds to what is known.
+        # A node's list may be stale if the node is not serving, or is not one of the client's endpoints. Such a list
+        # can add addresses, but does not remove any.
         is_current = endpoint in self._pool.view.nodes and endpoint.health is not Health.NOT_SERVING
         addresses = self._addresses_in(response)
         self._advertised = addresses if is_current and addresses else {**self._advertised, **addresses}
         if self._discover == "replacements" and self._has_lost_a_member(response):
-            response = await self._read(endpoint, linearizable=True)  # the node may merely lag
+            # The node's list may only be stale, so confirm the removal with a linearizable read.
+            response = await self._read(endpoint, linearizable=True)
             if response is not None and self._has_lost_a_member(response):
                 self._discover = "all"
         if self._discover == "all":
@@ -187,7 +203,7 @@ class MemberTracker:
     async def _follow(self) -> None:
         pool = self._pool
         for endpoint in pool.view.nodes:
-            # A lagging node's list may lack a member, so one that serves stays.
+            # A lagging node's list may lack a member, so keep an unlisted endpoint while it is connected and serving.
             is_gone = not endpoint.is_ready() or endpoint.health is Health.NOT_SERVING
             if is_gone and endpoint.address not in (*self._given, *self._advertised):
                 pool.set_endpoints([other for other in pool.view.nodes if other is not endpoint])
@@ -210,9 +226,10 @@ class MemberTracker:
                 await endpoint.channel.close()
 
     async def _read(self, endpoint: Endpoint, *, linearizable: bool) -> MemberListResponse | None:
-        """Return the member list, or None unless a node of our cluster answers.
+        """Return the member list from `endpoint`, or None if the request fails or the node is in another cluster.
 
-        An address that is not yet an endpoint gets the token only if it asks for one and TLS has verified the node.
+        A node that is not yet one of the client's endpoints gets the auth token only if it rejects a request without
+        one, and only if TLS has verified the node.
         """
         request = MemberListRequest(linearizable=linearizable)
         pool = self._pool
@@ -222,7 +239,8 @@ class MemberTracker:
             try:
                 response = await self._call(endpoint, MEMBER_LIST, request, metadata)
             except rpc_errors() as error:
-                # Without a token, a node takes the client for the user in its certificate, who may not exist.
+                # Without a token, a node authenticates the client as the user named in its TLS certificate, who may not
+                # exist. So PERMISSION_DENIED can also mean that a token is needed.
                 if error.code().name not in (*BAD_TOKEN_CODES, "PERMISSION_DENIED"):
                     break
                 if is_ours:
@@ -241,7 +259,7 @@ class MemberTracker:
         return None
 
     async def _is_ours(self, stranger: Endpoint, metadata: TokenMetadata) -> bool:
-        """Return whether an etcd with our cluster's id belongs to our cluster."""
+        """Return whether the etcd node `stranger`, whose cluster ID matches, really is in the client's cluster."""
         pool = self._pool
         given = [each for each in pool.view.nodes if each.address in self._given and each.member_id]
         if given and all(self._advertised.get(each.address) == each.member_id for each in given):
@@ -266,18 +284,21 @@ class MemberTracker:
         return await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata)
 
     def _addresses_in(self, response: MemberListResponse) -> dict[str, int]:
-        is_local = any(map(is_loopback, self._given))  # otherwise, a loopback address means another machine
+        # If the client was given no loopback address, the cluster runs on another machine, and the loopback addresses
+        # that it advertises are useless here.
+        is_local = any(map(is_loopback, self._given))
         addresses = {}
         for member in response.members:
             for url in member.clientURLs:
                 with contextlib.suppress(ConfigError):
-                    address = parse_endpoint(url.rpartition("://")[2])  # the client's own settings decide on TLS
+                    # Drop the URL's scheme, because the client's own settings decide whether it uses TLS.
+                    address = parse_endpoint(url.rpartition("://")[2])
                     if is_local or not is_loopback(address):
                         addresses[address] = member.ID
         return addresses
 
 
 def _plain_address(url: str) -> str:
-    """Return the host and port of a URL or an address, with one spelling for localhost."""
+    """Return the `host:port` of a URL or an address, with "localhost" replaced by "127.0.0.1"."""
     host, _, port = url.rpartition("://")[2].rpartition(":")
     return f"{'127.0.0.1' if host == 'localhost' else host}:{port}"

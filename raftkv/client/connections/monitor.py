@@ -1,4 +1,4 @@
-"""`ClusterMonitor`: the I/O behind a `ClusterView`. It keeps each endpoint connected, and each connection watched."""
+"""`ClusterMonitor` does the I/O for a `ClusterView`. It keeps each endpoint connected, and monitors each connection."""
 
 from __future__ import annotations
 
@@ -28,11 +28,13 @@ from raftkv.rpc.grpc_library import grpc
 
 LOG: Final = logging.getLogger("raftkv")
 _ABOUT_TLS: Final = re.compile("TLS|SSL|certificate")
-DRAIN_S: Final = 3600.0  # for the calls on a replaced connection, such as a backup; keepalive ends a dead one sooner
+# The time that the calls on a replaced connection, such as a backup, get to finish. If the connection is dead,
+# keepalive closes it sooner.
+DRAIN_S: Final = 3600.0
 
 
 class MonitorPool(SearchPool, WatchdogPool, Protocol):
-    """What `ClusterMonitor` uses of the pool."""
+    """The parts of `Pool` that `ClusterMonitor` uses."""
 
     tasks: Tasks
     settings: PoolSettings
@@ -45,18 +47,20 @@ class MonitorPool(SearchPool, WatchdogPool, Protocol):
 
 
 class ClusterMonitor:
-    """The monitoring tasks of one `Pool`, and the `Effects` by which its view directs them."""
+    """Monitors the endpoints of a `Pool`, and does the I/O that the pool's `ClusterView` requests."""
 
     def __init__(self, pool: MonitorPool) -> None:
         self._pool: Final = pool
         self._search: Final = LeaderSearch(pool, self.dial_all)
-        self._is_starting = True  # only one endpoint has been dialed
-        self._announced = (0, 0)  # the term and the leader
+        # True until `dial_all` is first called. Until then, a client with TLS dials only one endpoint.
+        self._is_starting = True
+        # The term and the member ID of the leader that was last announced to the user's hooks.
+        self._announced = (0, 0)
         self._watchdogs: dict[Endpoint, Watchdog] = {}
         self._cancels: dict[Endpoint, Callable[[], None]] = {}
 
     def start(self) -> None:
-        """Start to connect, and start the tasks."""
+        """Start connecting to the endpoints, and start the tasks that monitor them."""
         pool = self._pool
         if pool.settings.tls is None or len(pool.view.nodes) == 1:
             self.dial_all()
@@ -74,7 +78,7 @@ class ClusterMonitor:
             endpoint.connectivity(connect=True)
 
     def start_monitoring(self, endpoint: Endpoint) -> None:
-        """Start the tasks of one endpoint."""
+        """Start the task that keeps `endpoint` connected and monitors its connection."""
         self._cancels[endpoint] = self._pool.tasks.spawn(partial(self._stay_connected, endpoint), endpoint.address)
 
     def stop_monitoring(self, endpoint: Endpoint) -> None:
@@ -83,20 +87,24 @@ class ClusterMonitor:
         endpoint.cancel_streams()
 
     def on_late(self, endpoint: Endpoint, timeout_s: float) -> None:
-        """A response is late. Find out whether the connection works, and whether its node still leads."""
+        """Handle a late response: probe the connection, and check whether its node is still the leader."""
         self.probe(endpoint, timeout_s)
         self.doubt_leader(endpoint)
 
     def doubt_leader(self, endpoint: Endpoint) -> None:
-        """If the node is taken for the leader, have another node confirm that or name the successor."""
+        """If `endpoint` is believed to be the leader, ask another node to confirm that or name the new leader."""
         pool = self._pool
         if endpoint.member_id == pool.view.leader_id and endpoint in self._watchdogs and not pool.closed:
             pool.tasks.spawn(self._search.await_successor, "successor")
 
     def open_bypass(self, endpoint: Endpoint) -> None:
-        """Dial `endpoint.bypass`, unless it exists. It lasts until either connection fails."""
+        """Dial a secondary connection (`endpoint.bypass`), unless one exists or was dialed recently.
+
+        The secondary connection lasts until it or the main connection fails.
+        """
         if endpoint.may_open_bypass() and endpoint.connection is not None and not self._pool.closed:
-            endpoint.connection.carries_bulk = False  # after a failure, only new bulk justifies another dial
+            # Clear the flag, so that if the secondary connection fails, only a new large transfer causes another dial.
+            endpoint.connection.carries_bulk = False
             endpoint.bypass_dialed_at = endpoint.clock()
             bypass = endpoint.bypass = self._pool.new_endpoint(endpoint.address)
             self._cancels[bypass] = self._pool.tasks.spawn(partial(self._keep_bypass, endpoint, bypass), "bypass")
@@ -118,19 +126,22 @@ class ClusterMonitor:
             each.cancel_streams()
 
     def on_new_leader(self) -> None:
-        """Announce the leader, and let the waits for locks follow it."""
+        """Announce a new leader to the user's hooks, and move the calls that wait for locks to the preferred node."""
         pool = self._pool
         view = self._pool.view
         if self._announced != (0, 0):
             pool.members.check_soon()
-        if self._announced == (view.term, view.leader_id):  # the view forgets its leader when it learns the cluster id
+        # The same leader can be reported twice, because the view forgets its leader when it learns the cluster ID.
+        if self._announced == (view.term, view.leader_id):
             return
         self._announced = (view.term, view.leader_id)
         leader = view.leader()
         name = pool.members.names.get(view.leader_id, "")
         LOG.debug("raftkv client: member %x%s leads term %d", view.leader_id, name and f" ({name})", view.term)
         for each in pool.view.nodes:
-            if each.long_calls and view.pick(RoutingPurpose.READ) is not each:  # a deposed leader may fall behind
+            # A deposed leader may fall behind, so cancel the waits for locks at nodes that are no longer preferred.
+            # Their callers send them again.
+            if each.long_calls and view.pick(RoutingPurpose.READ) is not each:
                 for call in tuple(each.long_calls):
                     call.cancel()
         address = None if leader is None else leader.address
@@ -147,7 +158,11 @@ class ClusterMonitor:
     # --- tasks ------------------------------------------------------------------------------------------------------
 
     async def _dial_after(self, first: Endpoint) -> None:
-        """Put off the other TLS handshakes, so that clients that start together all get one connection first."""
+        """Dial the other endpoints some time after the TLS handshake with `first`, or once `first` is unusable.
+
+        When many clients start together, this lets each of them get one connection before they open their other
+        connections.
+        """
         pool = self._pool
         started_at = first.clock()
         for _ in range(timing.HEAD_START_STEPS):
@@ -192,7 +207,8 @@ class ClusterMonitor:
             if state is TRANSIENT_FAILURE:
                 failures += 1
                 await endpoint.fetch_connect_error()
-                # A node that dies during a handshake looks like one that rejects the certificate, but only once.
+                # A node that dies during a TLS handshake causes the same error as a node that rejects the certificate.
+                # So only a repeated failure counts as a rejection.
                 is_refusal = uses_tls and failures > 1 and _ABOUT_TLS.search(endpoint.connect_error)
                 if (level := logging.WARNING if is_refusal else logging.INFO) > logged_level:
                     logged_level = level
@@ -208,7 +224,7 @@ class ClusterMonitor:
         return endpoint.clock() - dialed_at
 
     async def _watch(self, endpoint: Endpoint, redials: int) -> Watchdog:
-        """Watch the endpoint's connection until it ends, or has a replacement."""
+        """Run a `Watchdog` until the endpoint's connection ends or has a replacement, and return that watchdog."""
         try:
             async with asyncio.TaskGroup() as group:
                 watchdog = self._watchdogs[endpoint] = Watchdog(self._pool, endpoint, group, redials, self.dial_all)
@@ -217,7 +233,8 @@ class ClusterMonitor:
                     await asyncio.wait([watchdog.ended])
                 finally:
                     del self._watchdogs[endpoint]
-                    watchdog.stop()  # a draining etcd would wait for its health stream
+                    # This also cancels the health stream, for which an etcd that is shutting down would otherwise wait.
+                    watchdog.stop()
                     status.cancel()
                     if endpoint.bypass is not None:
                         self._drop_bypass(endpoint, endpoint.bypass)
@@ -249,7 +266,10 @@ class ClusterMonitor:
 
 
 async def _drain(channel: grpc.aio.Channel) -> None:
-    """Close a channel after its last call. A write without a session cannot move, but may still get its response."""
+    """Close a replaced channel once its calls have ended, or after `DRAIN_S`.
+
+    A write without a session cannot be repeated on the new connection, but may still get its response on the old one.
+    """
     try:
         await channel.close(DRAIN_S)
     finally:

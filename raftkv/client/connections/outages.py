@@ -1,4 +1,7 @@
-"""Words for the errors of a client that cannot reach a working cluster: the cause, the nodes, and the remedy."""
+"""Builds the error messages of a client that cannot reach a working cluster.
+
+A message names the cause, the affected nodes, and a remedy.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,13 @@ NO_QUORUM_TEXT: Final = "no node can serve requests: the cluster has no leader o
 START_HINT: Final = "`raftkv cluster start` starts the local nodes that are down"
 DIRECTORY_HINT: Final = "for a cluster that was started with --dir, set RAFTKV_CLUSTER_DIR"
 UP_HINT: Final = f"start a local cluster with `raftkv cluster up`, or set RAFTKV_ENDPOINTS; {DIRECTORY_HINT}"
-LOCAL_NODES_KEPT_S: Final = 0.25  # thousands of calls may fail at once, and must not each read the state file
+# The list of local nodes is cached for this long. Thousands of calls may fail at once, and they must not all read the
+# local cluster's state file.
+LOCAL_NODES_KEPT_S: Final = 0.25
 
 
 class OutagesPool(Protocol):
-    """What `Outages` uses of the pool."""
+    """The parts of `Pool` that `Outages` uses."""
 
     addresses: tuple[str, ...]
     is_default: bool
@@ -35,7 +40,7 @@ class OutagesPool(Protocol):
 
 
 class Outages:
-    """Describes the outages of one `Pool`."""
+    """Builds the error messages that explain why a `Pool` cannot reach a working cluster."""
 
     def __init__(self, pool: OutagesPool) -> None:
         self._pool: Final = pool
@@ -48,7 +53,7 @@ class Outages:
         return self.unreachable() if not view.any_ready() else self.no_quorum() if view.none_serves() else ""
 
     def no_quorum(self) -> str:
-        """Describe a cluster whose nodes answer but do not serve."""
+        """Return the error message for a cluster whose nodes respond, but cannot serve requests."""
         pool = self._pool
         parts = [NO_QUORUM_TEXT]
         if missing := [each.address for each in pool.view.nodes if each.suspect or not each.is_ready()]:
@@ -58,7 +63,10 @@ class Outages:
         return "; ".join([*parts, *self._local_remedies()])
 
     def unreachable(self) -> str:
-        """Describe the failure to connect. A proxy's address is not shown, because it may contain a password."""
+        """Return the error message for a client that cannot connect to any endpoint.
+
+        The message omits a proxy's address, because that may contain a password.
+        """
         pool = self._pool
         text = f"no endpoint could be reached: {', '.join(pool.addresses)}"
         reasons = dict.fromkeys(endpoint.connect_error for endpoint in pool.view.nodes if endpoint.connect_error)
@@ -69,7 +77,7 @@ class Outages:
         return "; ".join([*parts, *self._remedies()])
 
     def login_timeout(self, retry_after_s: float) -> DeadlineExceeded:
-        """Explain why a login has timed out. `retry_after_s` is nonzero if a node has rate-limited it."""
+        """Return the error for a login that has timed out. `retry_after_s` is nonzero if a node has rate-limited it."""
         pool = self._pool
         if not pool.view.any_ready():  # no endpoint is connected
             return DeadlineExceeded(self.unreachable(), code="UNREACHABLE")
@@ -103,7 +111,11 @@ class Outages:
             yield UP_HINT
 
     def _local_remedies(self) -> Iterable[str]:
-        """A dead node refuses connections, a paused one is silent, and one behind a partition answers."""
+        """Yield hints that name the `raftkv cluster` commands that may repair the local cluster.
+
+        The symptoms show the fault: a dead node refuses connections, a paused node does not respond, and a partitioned
+        node still responds to the client.
+        """
         local = self._local()
         nodes = {name: each for each in self._pool.view.nodes if (name := local.name_at(each.address))}
         missing = [name for name, each in nodes.items() if each.suspect or not each.is_ready()]

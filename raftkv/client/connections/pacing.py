@@ -1,4 +1,7 @@
-"""What keeps a client from adding load to a slow cluster. Whatever one client does then, all the others do too."""
+"""Keeps a client from adding load to a slow cluster, with a rate limit and an adaptive timeout.
+
+This matters because all clients react to a slow cluster in the same way, and at the same time.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +13,12 @@ from raftkv.client.connections.node import Node
 from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S, AdaptiveTimeout
 from raftkv.common.randomness import RANDOM
 
-SAVINGS_S: Final = 6.0  # the budget holds at most what it gains in this time
+# The token bucket (`Budget`) holds at most the tokens that it gains in this time.
+SAVINGS_S: Final = 6.0
 
 
 class Budget:
-    """A token bucket for all that no caller has asked for: probes, searches for the leader, member lists and dials."""
+    """A token bucket that limits the client's background requests: probes, leader searches, member lists and dials."""
 
     def __init__(self, per_s: Callable[[], float]) -> None:
         self._per_s = per_s
@@ -25,11 +29,16 @@ class Budget:
         self._full_at = 0.0
 
     async def spend(self, *, is_vital: bool = False) -> None:
-        """Wait for a token. The last third is reserved for vital work, on which a lease may depend."""
+        """Wait for a token and take it.
+
+        The last third of the bucket is reserved for requests with `is_vital`, on which the survival of a lease may
+        depend.
+        """
         clock = asyncio.get_running_loop().time
         cost_s = 1 / self._per_s()
         while True:
-            debt_s = min(max(0.0, self._full_at - clock()), SAVINGS_S)  # a user's test may have moved the clock
+            # The debt is capped, because a user's test may have set the clock back.
+            debt_s = min(max(0.0, self._full_at - clock()), SAVINGS_S)
             missing_s = debt_s + cost_s - SAVINGS_S * (1 if is_vital else 2 / 3)
             self._full_at = clock() + debt_s + cost_s * (missing_s <= 0)
             if missing_s <= 0:
@@ -38,36 +47,51 @@ class Budget:
 
 
 class Lateness:
-    """Notices when a response takes longer than the adaptive `timeout`. A steadily slow cluster is never late."""
+    """Detects a response that takes longer than the adaptive `timeout`.
+
+    The timeout grows with the recent response times, so the responses of a steadily slow cluster do not count as late.
+    """
 
     def __init__(self, on_late: Callable[[float], bool]) -> None:
-        """`on_late` gets the time waited. While it returns True, it is called again whenever that time has doubled."""
+        """`on_late` is called with the seconds waited so far when a response is late.
+
+        As long as it returns True, it is called again whenever that time has doubled, and at least every
+        `ADAPTIVE_TIMEOUT_MAX_S`.
+        """
         self.timeout: Final = AdaptiveTimeout()
         self.is_late = False
         self._on_late = on_late
         self._loop = asyncio.get_running_loop()
-        self._node: Node | None = None  # from which a response is awaited
+        # The node from which a response is awaited, or None if no response is awaited.
+        self._node: Node | None = None
         self._since = 0.0
-        self._is_round_trip = False  # the wait began with a request
+        # True if the current wait began when a request was sent, so that its length measures a whole round trip.
+        self._is_round_trip = False
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def waited_s(self) -> float:
-        """How long a response has been awaited."""
+        """The seconds for which the client has been waiting for the next response, or 0.0 if it awaits none."""
         return 0.0 if self._node is None else self._loop.time() - self._since
 
     def asked(self, node: Node, term: int) -> None:
-        """A request was sent."""
+        """Record that a request was sent to `node`, and start timing the wait unless a response is awaited already."""
         self.timeout.on_term(term)
         if self._node is None:
             self._since = self._loop.time()
             self._node = node
             self._is_round_trip = True
-            if self._timer is None:  # one timer serves many quick requests
+            # A running timer is reused, so that quick requests do not each need a new timer.
+            if self._timer is None:
                 self._timer = self._loop.call_later(self.timeout.seconds, self._check)
 
     def answered(self, *, awaits_more: bool, in_vain: bool = False) -> None:
-        """A response has arrived, or the wait has ended `in_vain`."""
+        """Record that the wait for a response has ended.
+
+        Args:
+            awaits_more: other requests are still in flight, so the next wait begins now.
+            in_vain: the wait ended without a response, so the timeout does not adapt to its length.
+        """
         node = self._node
         now = self._loop.time()
         if node is None:

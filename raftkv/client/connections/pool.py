@@ -4,7 +4,8 @@ The background tasks, including those that monitor the nodes, start with the fir
 run until `close`. If a task fails, the other tasks are cancelled and every later call raises an error. If the program
 cancels them, the pool's `shutdown` starts them again for as long as they are needed.
 
-The pool's `lifecycle` owns that state, and its module draws the phases of the tasks. The pool changes the `Access`:
+The pool's `lifecycle` holds that state, and the module `lifecycle` has a diagram of the tasks' phases. The pool itself
+changes the `Access`, which says whether calls are accepted:
 
     OPEN --a background task fails--> FAILED
     OPEN or FAILED --`close`, once it has waited for the releases--> CLOSED
@@ -66,7 +67,7 @@ Authenticate: TypeAlias = Callable[["Pool"], Awaitable[str]]
 # hang. The client raises an error instead.
 _grpc_pid: int | None = None
 
-# Python 3.11 looks up the members of an enum slowly, and each call needs this one.
+# This alias is faster than `Access.OPEN`, which every call needs. Python 3.11 looks up enum members slowly.
 _OPEN: Final = Access.OPEN
 
 
@@ -101,7 +102,7 @@ class ClientStats:
 
 @dataclass(slots=True)
 class Counters:
-    """The current values of `ClientStats`."""
+    """The mutable counters from which `Pool.stats` builds a `ClientStats`."""
 
     calls: int = 0
     retries: int = 0
@@ -125,23 +126,28 @@ class Pool:
     ) -> None:
         self.settings = settings
         self.addresses = tuple(endpoints)  # each as `host:port`
-        self.is_default = is_default  # neither an argument nor a variable has named the endpoints
+        # True if neither an argument nor an environment variable has named the endpoints.
+        self.is_default = is_default
         self.hooks: Final = hooks  # the user's event callbacks
-        self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
+        # The event loop is None until the first call opens the pool.
+        self.loop: asyncio.AbstractEventLoop | None = None
         self.state = ConnectionState.LOST
         self._lifecycle: Final = Lifecycle()
         self.counters: Final = Counters()
         self._authenticate: Final = authenticate
         self.server_names: dict[str, str] = {}
         """Overrides `tls.server_name` for single endpoints, by address. Set this before the pool opens."""
-        self._rpc_tls: ClientTls | None = None  # `tls`, converted for the `raftkv.rpc` transport
-        self._pid = 0  # the process that opened the pool; 0 if not open yet
+        # `settings.tls`, converted for the `raftkv.rpc` transport.
+        self._rpc_tls: ClientTls | None = None
+        # The ID of the process that opened the pool, or 0 if the pool is not open yet.
+        self._pid = 0
         self._shared: dict[object, Any] = {}
         # `close` runs these callbacks first, while calls are still possible.
         self.close_start_callbacks: list[Callable[[], None]] = []
         # `close` awaits these callbacks once new calls are rejected, and before it cancels the background tasks.
         self.disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
-        self.change_callbacks: list[Callable[[], None]] = []  # called whenever the view changes
+        # These callbacks run whenever the client's view of the cluster (`view`) changes.
+        self.change_callbacks: list[Callable[[], None]] = []
         self.shutdown: Shutdown = Shutdown(self, self._lifecycle)
         self.tasks: Tasks = Tasks(
             self._lifecycle,
@@ -149,33 +155,37 @@ class Pool:
             on_interrupted=self.shutdown.begin,
             on_change=self.shutdown.review,
         )
-        self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
-        self._listeners: list[Callable[[ConnectionState], None]] = []  # called with each new `state`
-        # A little more than the dials take while no endpoint can be reached.
+        # One future for each call that waits for a connection or a leader.
+        self._waiters: list[asyncio.Future[None]] = []
+        # These listeners are called with each new `ConnectionState`.
+        self._listeners: list[Callable[[ConnectionState], None]] = []
+        # The rate limit for background requests, per second. It is a little above the rate at which the client dials
+        # while no endpoint can be reached.
         self.budget = Budget(lambda: 1.25 * len(self.addresses) + 1)
         self.monitor: Final = ClusterMonitor(self)
         self.view: ClusterView[Endpoint] = ClusterView(settings.routing, RANDOM, self.monitor)
         self.members: MemberTracker = MemberTracker(self)
         self.outages: Final = Outages(self)
         log_in = None if authenticate is None else partial(authenticate, self)
-        # The nodes may refuse to name the leader until the client has a token.
+        # Search for the leader after each login, because nodes may refuse to name it to a client without a token.
         self.login: Login = Login(self, log_in, self.monitor.find_leader, self.outages.login_timeout)
-        self._lost_timer: asyncio.TimerHandle | None = None  # turns SUSPENDED into LOST
+        # This timer changes the state from SUSPENDED to LOST after `lost_after_s`.
+        self._lost_timer: asyncio.TimerHandle | None = None
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """One for each address, from the first call on."""
+        """One `Endpoint` for each address. The tuple is empty until the first call opens the pool."""
         return self.view.nodes
 
     def select(self, address: str | None) -> tuple[Endpoint, ...]:
-        """Return the endpoint that a call's `endpoint` argument names, or all for None."""
+        """Return a tuple with the endpoint at `address`, or with all endpoints if `address` is None."""
         self.ensure_open()
         if not (found := tuple(each for each in self.endpoints if address in (None, each.address))):
             raise ConfigError("endpoint", f"{address!r} is not one of {', '.join(self.addresses)}")
         return found
 
     def shared(self, make: Callable[[Pool], T]) -> T:
-        """Return `make(self)`, which is created once for a client and its clones."""
+        """Return `make(self)`, which is computed only once and then shared by the client and its clones."""
         found: T | None = self._shared.get(make)
         if found is None:
             found = self._shared[make] = make(self)
@@ -242,7 +252,7 @@ class Pool:
         self.shutdown.start()
 
     def new_endpoint(self, address: str) -> Endpoint:
-        """Return an endpoint with the pool's settings. It gets no calls before `set_endpoints` includes it."""
+        """Create an endpoint with the pool's settings. It gets no calls until it is passed to `set_endpoints`."""
         channel = self._new_channel(address)
         on_breaker = self._breaker_changed
         on_late = self.monitor.on_late
@@ -258,7 +268,7 @@ class Pool:
         return Channel(address, limits, rpc_tls, proxy_for(address), partial(self.budget.spend, is_vital=True))
 
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
-        """Use these endpoints from now on. The caller closes the channels of those that it has left out."""
+        """Replace the pool's endpoints. The caller must close the channels of the endpoints that are removed."""
         for endpoint in [each for each in self.endpoints if each not in endpoints]:
             self.monitor.stop_monitoring(endpoint)
         added = [endpoint for endpoint in endpoints if endpoint not in self.endpoints]
@@ -274,7 +284,7 @@ class Pool:
         self.tasks.start()
 
     def stop_tasks(self) -> None:
-        """Disconnect, and stop the background tasks. Leases, sessions and waiting calls remain for `start_tasks`."""
+        """Disconnect, and stop the background tasks. Leases, sessions and waiting calls resume after `start_tasks`."""
         self.tasks.stop(then=self._close_channels)
 
     async def _close_channels(self, grace_s: float | None = None) -> None:
@@ -287,8 +297,11 @@ class Pool:
             endpoint.use(self._new_channel(endpoint.address))
         for endpoint in self.endpoints:
             self.view.on_disconnected(endpoint)
-        self.budget.refill()  # a release must not wait for its dial
-        if self.state is ConnectionState.CONNECTED:  # `stop_tasks` is no outage, so it has not changed the state
+        # Refill the token bucket, so that the rate limit on dials does not delay the release of a lock or lease.
+        self.budget.refill()
+        # `stop_tasks` has left the state CONNECTED, because it is not an outage. Change the state only if the new
+        # channels do not connect in time.
+        if self.state is ConnectionState.CONNECTED:
             self.tasks.spawn(self._expect_connection, "reconnection")
 
     async def _expect_connection(self) -> None:
@@ -296,7 +309,7 @@ class Pool:
         self._suspend_if_disconnected()
 
     def begin_close(self) -> None:
-        """Release the locks and leases in the background, and refuse new ones."""
+        """Start releasing the client's locks and leases in the background, and reject new ones."""
         for callback in self.close_start_callbacks:
             callback()
 
@@ -339,20 +352,23 @@ class Pool:
         try:
             while self.tasks.awaited_by_close and (left_s := deadline - self.loop.time()) > 0:
                 await asyncio.wait(self.tasks.awaited_by_close, timeout=left_s)
-                if not self.shutdown.is_under_way():  # otherwise, more blocks may have ended meanwhile
+                # Normally one wait is enough. But after the program has cancelled all tasks, more `async with` blocks
+                # may have ended during the wait, and started further releases.
+                if not self.shutdown.is_under_way():
                     break
         finally:
             self.shutdown.is_client_in_block = False
         await self._shut_down(grace_s)
 
     def unopened_copy(self) -> Pool:
-        """Return a new pool with the settings and the present addresses of this one. Nothing else carries over."""
+        """Return a new pool with the same settings and current addresses as this one, but none of its other state."""
         return Pool(
             self.addresses, self.settings, hooks=self.hooks, authenticate=self._authenticate, is_default=self.is_default
         )
 
     async def _shut_down(self, grace_s: float) -> None:
-        if self.closed:  # another task or `give_up` has closed the pool in the meantime
+        # Another task or `give_up` may have closed the pool while `close` was waiting.
+        if self.closed:
             await self.shutdown.settle()
             return
         self._lifecycle.close()
@@ -368,14 +384,17 @@ class Pool:
     # --- for calls --------------------------------------------------------------------------------------------------
 
     async def wait_for_change(self, deadline: float | None) -> bool:
-        """Wait until the view changes. Return False at `deadline`, and raise if the pool has closed or failed."""
+        """Wait until the client's view of the cluster changes, and return True.
+
+        Return False if `deadline` passes first. Raise an error if the pool has closed or failed.
+        """
         self.ensure_open()
         has_changed = await self._next_change(deadline)
         self.ensure_open()
         return has_changed
 
     async def wait_until(self, condition: Callable[[], object], timeout_s: float) -> None:
-        """Wait until a change of the view makes `condition` true, or for `timeout_s`."""
+        """Wait until `condition()` is true, but for at most `timeout_s`. It is checked whenever `view` changes."""
         deadline = asyncio.get_running_loop().time() + timeout_s
         while not condition() and await self._next_change(deadline):
             pass
@@ -399,7 +418,7 @@ class Pool:
         deadline: float | None = None,
         connect_s: float | None = None,
     ) -> Endpoint:
-        """Return what `view.pick` chooses, once an endpoint is connected.
+        """Wait until an endpoint is connected, and return the endpoint that `view.pick` chooses for `purpose`.
 
         Raise DeadlineExceeded at `deadline`, or Unavailable if `connect_s` runs out first.
         """
@@ -453,7 +472,7 @@ class Pool:
             self._set_state(ConnectionState.SUSPENDED)
 
     def on_leader_seen(self, event: LeaderSeen) -> None:
-        """Count a new leader, and tell the user's hooks."""
+        """Count a change of leader, and call the user's `leader` hooks."""
         self.counters.leader_changes += 1
         self.hooks.fire("leader", event)
 
@@ -479,7 +498,8 @@ class Pool:
         self.hooks.fire("connection", ConnectionChanged(state))
 
     def _breaker_changed(self, endpoint: Endpoint, state: BreakerState) -> None:
-        if endpoint not in self.endpoints:  # a bypass
+        # Ignore the breaker of a secondary connection (`Endpoint.bypass`), which is not among the pool's endpoints.
+        if endpoint not in self.endpoints:
             return
         if state is BreakerState.OPEN:
             self.counters.breakers_opened += 1

@@ -1,8 +1,9 @@
 """`PoolSlot` lets a client replace its closed pool.
 
-A closed `Pool` never opens again. But the blocking clients are closed at the process's exit, and an older `atexit`
-function may still use one, or a clone, lock or watch that it has returned. So whatever the program can keep and begin
-to use later holds the slot, and whatever belongs to the connections, such as a running stream, holds its pool.
+A closed `Pool` never opens again. But the blocking clients are closed when the process exits, and an `atexit` function
+that was registered earlier runs after that. It may still use such a client, or a clone, lock or watch that came from
+the client. So every object that the program can keep and start to use later refers to the slot. An object that is tied
+to the connections, such as a running stream, refers directly to its pool.
 """
 
 from __future__ import annotations

@@ -19,11 +19,16 @@ from raftkv.client.options import Routing
 class RoutingPurpose(enum.Enum):
     """The kind of a request, which determines where it is routed."""
 
-    READ = enum.auto()  # a linearizable read
-    WRITE = enum.auto()  # a write outside a session; a retry could execute it twice
-    SESSION = enum.auto()  # a stream of session writes and linearizable reads, all of which may be retried
-    STALE_READ = enum.auto()  # a serializable read, which any node serves locally
-    LEADER = enum.auto()  # a request that only the leader can execute
+    # A linearizable read.
+    READ = enum.auto()
+    # A write outside a session. A retry could execute it twice.
+    WRITE = enum.auto()
+    # A stream of session writes and linearizable reads, all of which may be retried.
+    SESSION = enum.auto()
+    # A serializable read, which any node serves locally.
+    STALE_READ = enum.auto()
+    # A request that only the leader can execute.
+    LEADER = enum.auto()
 
 
 def prefers_leader(purpose: RoutingPurpose, routing: Routing, *, is_etcd: bool) -> bool | None:

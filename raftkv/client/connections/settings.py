@@ -20,13 +20,18 @@ from raftkv.client.options import (
 )
 from raftkv.rpc.grpc_library import grpc
 
-KEEPALIVE_MIN_S: Final = 5.0  # by default, raftkv and etcd disconnect a client that pings more often
-KEEPALIVE_MAX_S: Final = 86_400.0  # gRPC counts milliseconds in 32 bits
+# By default, raftkv and etcd disconnect a client that pings at shorter intervals than this.
+KEEPALIVE_MIN_S: Final = 5.0
+# The keepalive interval needs an upper limit, because gRPC stores it as milliseconds in a 32-bit integer.
+KEEPALIVE_MAX_S: Final = 86_400.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolSettings:
-    """Each field is an argument of `AsyncClient`, which describes it. An invalid value raises ConfigError."""
+    """A client's connection settings. An invalid value raises ConfigError.
+
+    Each field is an argument of `AsyncClient`, whose docstring describes it.
+    """
 
     routing: Routing = "auto"
     discover: Discovery = "replacements"
@@ -53,5 +58,8 @@ class PoolSettings:
 
     @property
     def uses_grpcio(self) -> bool:
-        """Whether grpc.aio carries the calls. `raftkv.rpc` has neither channel options nor interceptors."""
+        """Whether the client uses grpc.aio instead of `raftkv.rpc`, the project's own transport.
+
+        Channel options and interceptors imply grpc.aio, because `raftkv.rpc` supports neither.
+        """
         return self.transport == "grpcio" or bool(self.channel_options or self.interceptors)

@@ -1,7 +1,10 @@
-"""The rules that time a client's tasks during a shutdown. They do no I/O, and get the time as an argument.
+"""Decides when a client's background tasks stop and restart after the program has cancelled all tasks (a *shutdown*).
 
-The program's blocks and `finally` clauses need the tasks, but the program may also be waiting for all tasks to end. So
-the tasks run on `Demand`, and take breaks while only an open block needs them. `lifecycle` draws the phases.
+The rules do no I/O, and get the time as an argument.
+
+The program's `async with` blocks and `finally` clauses need the tasks, but the program may also be waiting for all
+tasks to end. So the tasks run only when there is `Demand`, and stop briefly from time to time while only an open block
+needs them. The module `lifecycle` has a diagram of the phases.
 """
 
 from __future__ import annotations
@@ -9,47 +12,56 @@ from __future__ import annotations
 import enum
 from typing import Final
 
-# How long a client that closes, or whose program ends, waits for the cluster. A revocation needs up to 2 s.
+# The time for which a client waits for the cluster when it closes or when its program exits. Revoking a lease takes up
+# to 2 s.
 CLOSE_WAIT_S: Final = 2.5
-# A program that still runs after this time is not ending, and gets an ordinary client.
+# If a program still runs this long after it has cancelled all tasks, it is not exiting, and the client returns to
+# normal operation.
 SHUTDOWN_MAX_S: Final = 60.0
 TICK_S: Final = 0.02
-# Inside `async with client`, the tasks wait this long for the next call.
+# During a shutdown inside `async with client`, idle background tasks wait this long for another call before they stop.
 IDLE_S: Final = 0.1
-# Tasks that only an open block needs take a break this often, because that block may be waiting for all tasks to end.
+# If only an open `async with` block needs the background tasks during a shutdown, they stop briefly at this interval,
+# because that block may be waiting for all tasks to end.
 BREAK_AFTER_S: Final = 3.0
-# The pause is limited, because a deleted key goes unnoticed during it.
+# The longest time for which the background tasks stay stopped after a cancellation while a block holds a lock. It is
+# limited because the client cannot notice the deletion of the lock's key meanwhile.
 PAUSE_MAX_S: Final = 1.5
 
 
 class Demand(enum.Enum):
-    """What needs the tasks."""
+    """The reason, if any, why the client's background tasks must run after the program has cancelled all tasks."""
 
     NONE = enum.auto()
     OPEN_BLOCK = enum.auto()
-    """Only a block that holds a lease, and should learn of its loss."""
+    """Only an open `async with` block needs the tasks. It holds a lease, and should be notified if that is lost."""
     WORK = enum.auto()
-    """A call, a release, a stream, or a lease that is due to be renewed or to expire."""
+    """A call, a release or a stream is in progress, or a lease is due to be renewed or to expire."""
 
 
 class ShutdownTiming:
-    """When the tasks of one client stop and restart, when it gives up, and when its shutdown is over."""
+    """Times the shutdown of one client.
+
+    It decides when the background tasks stop and restart, when the client closes itself because the cluster does not
+    respond, and when the client returns to normal operation.
+    """
 
     def __init__(self) -> None:
         # This is the time at which all tasks were last cancelled.
         self._cancelled_at = 0.0
-        # This pause follows a cancellation of all tasks, and doubles with each.
+        # After the program has cancelled all tasks, an open block alone does not restart them for this long. The pause
+        # doubles with each cancellation.
         self._pause_s = TICK_S / 2
-        # Before this time, an open block alone does not restart the tasks.
+        # Before this time, the background tasks do not restart if only an open `async with` block needs them.
         self._paused_until = 0.0
         self._restarted_at = 0.0
         self._needed_at = 0.0
-        # Calls and releases have waited this long since the cluster's last answer.
+        # The seconds for which calls and releases have been waiting since the cluster last responded.
         self._unanswered_s = 0.0
 
     @property
     def is_cluster_silent(self) -> bool:
-        """Whether a call or a release has had to wait since the cluster's last answer."""
+        """Whether a call or a release has been kept waiting since the cluster last responded."""
         return bool(self._unanswered_s)
 
     @property
@@ -58,7 +70,7 @@ class ShutdownTiming:
         return self._unanswered_s > CLOSE_WAIT_S
 
     def has_timed_out(self, now: float) -> bool:
-        """Return whether the program has run for so long since the last cancellation that it is not ending."""
+        """Return whether `SHUTDOWN_MAX_S` have passed since all tasks were cancelled, so the program is not exiting."""
         return now >= self._cancelled_at + SHUTDOWN_MAX_S
 
     def should_restart(self, demand: Demand, now: float) -> bool:
@@ -66,7 +78,10 @@ class ShutdownTiming:
         return demand is Demand.WORK or (demand is Demand.OPEN_BLOCK and now >= self._paused_until)
 
     def decide_stop(self, demand: Demand, now: float, *, is_client_in_block: bool) -> bool:
-        """Note the demand for restarted tasks, and return whether they must stop now."""
+        """Return whether the background tasks, which were restarted during a shutdown, must stop now.
+
+        This also records when they were last needed, and how long they must then stay stopped.
+        """
         if demand is Demand.NONE:
             return not (is_client_in_block and now < self._needed_at + IDLE_S)
         self._needed_at = now
@@ -77,7 +92,8 @@ class ShutdownTiming:
 
     def on_cancelled(self, now: float) -> None:
         """Note that the program has cancelled all tasks."""
-        # A program that cancels tasks until none is left must be able to finish, even if it sleeps in between.
+        # Double the pause before the tasks restart. A program that cancels tasks in a loop until none is left must be
+        # able to finish, even if it sleeps between its rounds.
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
         self._paused_until = now + self._pause_s
         self._cancelled_at = now
@@ -87,8 +103,9 @@ class ShutdownTiming:
         self._restarted_at = now
 
     def on_unanswered(self, tick_s: float) -> None:
-        """Note that a call or a release was waiting at the end of a tick that has taken `tick_s`."""
-        # A blocked loop is not the cluster's fault.
+        """Add a timer tick of `tick_s` seconds to the time for which calls and releases have waited for a response."""
+        # Count only part of a long tick, because it means that the event loop was blocked, and not that the cluster was
+        # slow.
         self._unanswered_s += min(tick_s, 5 * TICK_S)
 
     def on_answered(self) -> None:
@@ -96,6 +113,6 @@ class ShutdownTiming:
         self._unanswered_s = 0.0
 
     def on_timed_out(self) -> None:
-        """Note that the shutdown is over, so that a later one inherits neither its pause nor its silence."""
+        """Reset the restart pause and the time without a response, so that a later shutdown starts afresh."""
         self._unanswered_s = 0.0
         self._pause_s = TICK_S / 2

@@ -6,8 +6,8 @@ stopped and started again, which a client needs after its program has cancelled 
     stopped --start--> started --stop--> stopped
     stopped or started --close--> ended
 
-Each `Phase` of the pool's `lifecycle` implies one of these three. New work waits while the tasks are stopped, runs at
-once while they are started, and is dropped once they have ended.
+Each `Phase` of the pool's `lifecycle` implies one of these three states. New work waits while the tasks are stopped,
+runs at once while they are started, and is dropped once they have ended.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Tasks:
     """The background tasks of one `Pool`. They serve all callers, so they inherit no caller's deadline or trace.
 
     Attributes:
-        awaited_by_close: has a future for each unfinished `spawn_awaited_by_close`.
+        awaited_by_close: has a future for each unfinished job that `spawn_awaited_by_close` has started.
         close_callbacks: called when the last task has ended after `close`.
     """
 
@@ -57,9 +57,11 @@ class Tasks:
         on_interrupted: Callable[[], None],
         on_change: Callable[[], None],
     ) -> None:
-        """
+        """Create the set of tasks, which is stopped until `start`.
+
         Args:
-            on_interrupted: called if the program has ended a task, by cancelling it or from a signal handler.
+            on_interrupted: called if the program has ended a task, either by cancelling it or with an exception from a
+                signal handler.
             on_change: called after a task has ended.
         """
         self._lifecycle: Final = lifecycle
@@ -74,7 +76,7 @@ class Tasks:
 
     @property
     def is_started(self) -> bool:
-        """Whether new work runs at once."""
+        """Whether the tasks are started, so that `spawn` runs new work at once."""
         return self._lifecycle.phase.has_started_tasks
 
     @property
@@ -90,7 +92,9 @@ class Tasks:
     def spawn(
         self, work: Work, name: str, *, restarts: bool = False, on_end: Callable[[], object] | None = None
     ) -> Callable[[], None]:
-        """Run `work()` in the background, and return a function that cancels it. If it raises, the client fails.
+        """Run `work()` in the background, and return a function that cancels it.
+
+        If `work` raises an exception, the whole client fails, and its later calls raise an error.
 
         Args:
             restarts: if `stop` interrupts the work, the next `start` calls it again.
@@ -105,7 +109,11 @@ class Tasks:
         return lambda: self._cancel(job)
 
     def spawn_awaited_by_close(self, work: Work, name: str) -> None:
-        """Run a repeatable request that should reach the cluster even if the client or its program ends meanwhile."""
+        """Run `work()` in the background, and make `Pool.close` wait for it.
+
+        This is for a request, such as a lock's release, that should reach the cluster even if the client or the program
+        ends meanwhile. `work` must be safe to repeat, because it runs again if `stop` interrupts it.
+        """
         assert self._loop is not None, "the tasks have never been started"
         self.awaited_by_close.add(ended := self._loop.create_future())
 
@@ -116,12 +124,13 @@ class Tasks:
         self.spawn(work, name, restarts=True, on_end=on_end)
 
     def start(self) -> None:
-        """Run the work that is waiting."""
+        """Start a task for each waiting job. From now on, `spawn` runs new work at once."""
         assert not self._running, "the earlier tasks must end first"
         self._loop = asyncio.get_running_loop()
         self._lifecycle.advance(Event.START)
         for job in tuple(self._jobs):
-            if job in self._jobs:  # an eager task may have cancelled it
+            # With an eager task factory, a job that this loop has already launched may have cancelled this job.
+            if job in self._jobs:
                 self._launch(job)
 
     def stop(self, then: Work) -> None:
@@ -135,7 +144,8 @@ class Tasks:
         """Cancel all tasks for good."""
         was_started = self.is_started
         self._lifecycle.advance(Event.END)
-        # After `stop`, the tasks are cancelled already, and its cleanup must be left to finish.
+        # If `stop` has run, the tasks are already cancelled, and the cleanup task that it started must not be
+        # cancelled.
         if was_started:
             self._cancel_running()
         for job in tuple(self._jobs):
@@ -169,7 +179,8 @@ class Tasks:
         if job.task is None:
             self._remove(job)
         elif not (loop := job.task.get_loop()).is_closed():
-            loop.call_soon(job.task.cancel)  # not at once, because the caller may be that task
+            # Defer the cancellation, because the caller may be the job's own task.
+            loop.call_soon(job.task.cancel)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         job = self._running[task]
@@ -210,6 +221,7 @@ async def _run(work: Work) -> None:
     except (SystemExit, KeyboardInterrupt):
         if not being_cancelled():
             raise
-        # A signal handler has raised this in a task of a TaskGroup, which has stopped the event loop. The group now
-        # raises it again, and that would cut short the cleanup of all the program's tasks.
+        # A signal handler raised this exception in a child task of a TaskGroup, and it has already stopped the event
+        # loop once. The group is now raising it again, which would stop the loop a second time and cut short the
+        # cleanup of all the program's tasks.
         raise asyncio.CancelledError from None

@@ -1,8 +1,10 @@
-"""The rules that time a client's probes, dials and questions. They do no I/O, and get the time as an argument.
+"""The timeouts and pauses for a client's probes, dials and status requests.
 
-Whatever one client does when responses are late, all the others do at the same moment. So a rule either keeps a slow
-node from being taken for a dead one, or spreads what many clients send. `tests/unit/client/test_timing.py` shows what
-callers lose without each.
+These rules do no I/O, and get the time as an argument.
+
+When responses are late, all clients react in the same way at the same moment. So each rule either keeps a slow node
+from being taken for a dead one, or spreads the requests of many clients over time. `tests/unit/client/test_timing.py`
+shows what goes wrong without each rule.
 """
 
 from __future__ import annotations
@@ -13,36 +15,70 @@ from typing import Final
 from raftkv.common.backoff import Backoff
 from raftkv.common.randomness import RANDOM
 
-ADAPTIVE_TIMEOUT_MIN_S: Final = 0.075  # a third of the time in which a cluster replaces a silent leader
-ADAPTIVE_TIMEOUT_MAX_S: Final = 2.0  # also how long a connection with open streams may be silent
-SETTLED_S: Final = 10.0  # after this long, a connection's earlier trouble is forgotten
-QUESTION_TIMEOUT_S: Final = 10.0  # for a call that no caller waits for
+# The shortest time after which a response counts as late. It is a third of the time that a cluster needs to replace an
+# unresponsive leader.
+ADAPTIVE_TIMEOUT_MIN_S: Final = 0.075
+# The upper limit of `AdaptiveTimeout`. It is also the longest time for which a connection with open streams may be
+# silent before it is probed.
+ADAPTIVE_TIMEOUT_MAX_S: Final = 2.0
+# After this time, the client forgets earlier failures of a connection, and no longer delays new dials because of them.
+SETTLED_S: Final = 10.0
+# The timeout of a background request that no caller waits for, such as a status request.
+QUESTION_TIMEOUT_S: Final = 10.0
 
-PROBE_MIN_S: Final = 0.1  # the least time for a probe while a response is late
-SILENCE_S: Final = 0.5  # the time for any other probe, after which the streams move
-LOGIN_SILENCE_S: Final = 2.0  # the same during a login, since hashing many passwords can silence a node
-BUSY_PROBE_S: Final = 0.1  # a probe that takes longer shows that an etcd may be hashing passwords
-SILENT_WAITS_PER_FAILURE: Final = 5  # so that a frozen node opens its breaker, but a short pause does not
+# The minimum timeout of a probe that is sent because a response is late.
+PROBE_MIN_S: Final = 0.1
+# The normal timeout of a probe. If a node stays silent for this long, its streams move to another node.
+SILENCE_S: Final = 0.5
+# During a login, a node may be silent for this long before its streams move, because hashing many passwords can keep it
+# from responding.
+LOGIN_SILENCE_S: Final = 2.0
+# If a probe of an etcd node takes longer than this, the node may be busy hashing passwords.
+BUSY_PROBE_S: Final = 0.1
+# While a probe stays unanswered, only one in this many timeouts counts as a failure. A frozen node then opens its
+# circuit breaker, but a short pause does not.
+SILENT_WAITS_PER_FAILURE: Final = 5
 PROBE_MARGIN_HALF_LIFE_S: Final = 5.0
-DRAIN_SPREAD_S: Final = 4.0  # a stopping node still serves, so its clients leave one after another
-DRAINING_HEALTH_PAUSE_S: Final = 5.0  # such a node ends each new health stream at once
+# When a node announces that it is stopping, each client leaves it at a random moment within this time. The node still
+# serves meanwhile, so its clients need not all move at once.
+DRAIN_SPREAD_S: Final = 4.0
+# The pause before the health stream to a stopping etcd node is reopened, if another node is healthy. A stopping node
+# ends each new health stream at once.
+DRAINING_HEALTH_PAUSE_S: Final = 5.0
 
-SPARE_BACKOFF: Final = Backoff(2.0, 5.0, jitter=0.75)  # hundreds of handshakes would disturb a node that is starting
-TLS_FACTOR: Final = 3  # a handshake with TLS costs both sides several times as much
-REDIAL_BACKOFF: Final = Backoff(0.3, 4.0, jitter=0.5)  # before a connection in trouble gets a rival
-UNHURRIED_FACTOR: Final = 10  # that pause is so much longer while calls have another node to go to
-HEAD_START_STEPS: Final = 25  # the first handshake's time is slept in steps, whose lag shows how busy the machine is
+# The pauses between dials of a disconnected node while another node is healthy. They are long, because hundreds of
+# handshakes would disturb a node that is starting.
+SPARE_BACKOFF: Final = Backoff(2.0, 5.0, jitter=0.75)
+# With TLS, the pauses of `SPARE_BACKOFF` are this many times longer, because a handshake costs both sides several times
+# as much.
+TLS_FACTOR: Final = 3
+# The pauses before the client dials a new connection to replace one that is silent, or whose node does not serve.
+REDIAL_BACKOFF: Final = Backoff(0.3, 4.0, jitter=0.5)
+# While calls can use another healthy node, a redial waits for an extra time of this many `REDIAL_BACKOFF` pauses.
+UNHURRIED_FACTOR: Final = 10
+# The client sleeps in this many steps while it waits for its first TLS handshake. The total delay of those timers shows
+# how busy the machine is.
+HEAD_START_STEPS: Final = 25
 
-STATUS_BACKOFF: Final = Backoff(0.05, 2.0, factor=3, jitter=0.5)  # while a node's status is inconclusive
-MEMBERS_BACKOFF: Final = Backoff(1.0, 30.0, factor=3, jitter=0.5)  # between two member lists, since the last event
-MEMBERS_SPREAD_S: Final = 8.0  # the lists of many clients after one event are spread over this time, unless urgent
-FAILOVER_PAUSE_S: Final = 0.4  # even an urgent list waits this long, so as not to compete with the failover
-HOLD_WRITES_S: Final = 3.0  # writes wait at most this long for an etcd election, which takes 1 to 2 s
-HANDOVER_S: Final = 0.1  # they wait at least this long for a handover, during which etcd drops forwarded writes
+# The pauses between status requests to a node while its status is inconclusive, for example without a leader.
+STATUS_BACKOFF: Final = Backoff(0.05, 2.0, factor=3, jitter=0.5)
+# The pauses between two reads of the member list. They grow for as long as no event suggests a membership change.
+MEMBERS_BACKOFF: Final = Backoff(1.0, 30.0, factor=3, jitter=0.5)
+# Unless it is urgent, each client delays its read of the member list by a random part of this time, so that the clients
+# do not all read it at once after an event.
+MEMBERS_SPREAD_S: Final = 8.0
+# After an event such as a lost connection, even an urgent read of the member list waits about this long, so that it
+# does not compete with the failover.
+FAILOVER_PAUSE_S: Final = 0.4
+# Writes wait at most this long for an etcd election, which takes 1 to 2 s.
+HOLD_WRITES_S: Final = 3.0
+# Writes that the client holds back wait at least this long before they go to an etcd follower, because etcd drops
+# forwarded writes while it transfers its leadership.
+HANDOVER_S: Final = 0.1
 
 
 class AdaptiveTimeout:
-    """How long a response may take before it is late: twice as long as the slowest recent ones."""
+    """The time after which a response counts as late: about twice the time of the slowest recent responses."""
 
     def __init__(self) -> None:
         self.seconds = ADAPTIVE_TIMEOUT_MIN_S
@@ -50,13 +86,17 @@ class AdaptiveTimeout:
         self._learned_at = 0.0
 
     def on_term(self, term: int) -> None:
-        """Forget the delays of an earlier term, and of the failover that ended it."""
+        """Reset the timeout in a new Raft term, to forget the delays of the old term and of the failover."""
         if term != self._term:
             self._term = term
             self.seconds = ADAPTIVE_TIMEOUT_MIN_S
 
     def learn(self, took_s: float, now: float) -> None:
-        """Grow in steps, so that one outage teaches little. Shrink by the second, or quick reads hide slow writes."""
+        """Adapt the timeout to a response that took `took_s`.
+
+        The timeout at most triples in one step, so that a single outage changes it little. It shrinks at most once per
+        second, because otherwise many quick reads would make it too short for the slower writes.
+        """
         if 2 * took_s > self.seconds or now > self._learned_at + 1:
             wanted_s = max(2 * took_s, 0.9 * self.seconds, ADAPTIVE_TIMEOUT_MIN_S)
             self.seconds = min(wanted_s, 3 * self.seconds, ADAPTIVE_TIMEOUT_MAX_S)
@@ -64,18 +104,22 @@ class AdaptiveTimeout:
 
 
 class ProbeMargin:
-    """The extra time for the probes of an overloaded node: twice the time of the slowest recent ones."""
+    """Extra time for the probe timeout of an overloaded node: twice the time of its slowest recent probes."""
 
     def __init__(self) -> None:
         self._seconds = self._learned_at = 0.0
         self._slow_at = -math.inf
 
     def seconds(self, now: float) -> float:
-        """Return the margin, which fades."""
+        """Return the current margin, which halves every `PROBE_MARGIN_HALF_LIFE_S`."""
         return self._seconds * float(0.5 ** (abs(now - self._learned_at) / PROBE_MARGIN_HALF_LIFE_S))
 
     def learn(self, took_s: float, round_trip_s: float, now: float) -> None:
-        """Learn from a probe. After a freeze, `round_trip_s` is its length, and the next probe replaces the margin."""
+        """Adapt the margin to a probe that took `took_s`.
+
+        A single freeze of the node must not leave a large margin. After a freeze, `round_trip_s` is as long as the
+        freeze was, so the next probe discards the old margin.
+        """
         kept_s = before_s if (before_s := self.seconds(now)) > 2 * round_trip_s else 0.0
         self._seconds = min(max(2 * took_s, kept_s), ADAPTIVE_TIMEOUT_MAX_S)
         self._learned_at = now
@@ -83,28 +127,39 @@ class ProbeMargin:
             self._slow_at = now
 
     def has_lost_login(self, waited_s: float, now: float) -> bool:
-        """Return whether an etcd has answered all probes at once while a login waited, and so is not hashing.
+        """Return whether an etcd node seems to have lost a login that has been waiting for `waited_s`.
 
-        If it is cut off, or has forwarded the login to a leader that has died, it would say so only after 7 s.
+        That is so if the node has responded quickly to all probes during a long wait, and therefore is not busy hashing
+        passwords. A node that is cut off, or has forwarded the login to a leader that has died, would report that only
+        after 7 s.
         """
         return LOGIN_SILENCE_S < waited_s < now - self._slow_at
 
 
 def spare_pause_s(failures: int, *, uses_tls: bool) -> float:
-    """Return the pause before a lost node is dialed, while another one serves."""
+    """Return the pause before a disconnected node is dialed again, for use while another node is healthy."""
     return SPARE_BACKOFF.pause_s(failures) * (TLS_FACTOR if uses_tls else 1)
 
 
 def head_start_extension_s(lag_s: float) -> float:
-    """Return how much longer the first handshake may take on a machine whose timers were late by `lag_s` in all."""
+    """Return the extra time for a client's first TLS handshake, before the other endpoints are dialed.
+
+    `lag_s` is the total delay of the client's recent timers, which shows how busy the machine is.
+    """
     return min(3 * lag_s, SPARE_BACKOFF.first_s)
 
 
 def stagger_s(handshake_s: float) -> float:
-    """Return the pause between a new client's first TLS handshake and the others. A slow one suggests a crowd."""
+    """Return the pause between a new client's first TLS handshake and its handshakes with the other nodes.
+
+    The pause grows with `handshake_s`, because a slow handshake suggests that many clients are connecting at once.
+    """
     return min(handshake_s, SPARE_BACKOFF.max_s) * RANDOM.uniform(1, 6)
 
 
 def status_pause_s(retries: int, *, is_raftkv: bool) -> float:
-    """Return the pause before a node is asked again. raftkv also reports its recovery through its health."""
+    """Return the pause before a node is asked for its status again.
+
+    The pause is longer for raftkv, whose nodes also report their recovery on the health stream.
+    """
     return STATUS_BACKOFF.pause_s(retries + 1 if is_raftkv else retries - 1)

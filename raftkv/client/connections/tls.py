@@ -77,7 +77,8 @@ class TLS:
         for name, marker in _MARKERS.items():
             source = getattr(self, name)
             object.__setattr__(self, name, _load_pem(f"tls.{name}", source, marker))
-            if isinstance(source, str | os.PathLike) and Path(source).is_file():  # a pipe can be read only once
+            # Remember only regular files for rereading, because a pipe can be read only once.
+            if isinstance(source, str | os.PathLike) and Path(source).is_file():
                 self._paths[name] = Path(source).absolute()
 
     def secured(self) -> ClientTls:
@@ -89,7 +90,8 @@ class TLS:
         return ClientTls(self._context(), self.server_name, _Renewal(self).context)
 
     def _context(self) -> ssl.SSLContext:
-        field_name = "tls.ca"  # the field to blame if the next step fails
+        # The field that the error names if the next step fails.
+        field_name = "tls.ca"
         try:
             if self.ca is None:
                 context = ssl.create_default_context()
@@ -98,7 +100,8 @@ class TLS:
                     context.load_verify_locations(roots)
             else:
                 assert isinstance(self.ca, bytes)
-                context = ssl.create_default_context(cadata=self.ca.decode("ascii", "ignore"))  # from comments
+                # Drop non-ASCII bytes, which may occur in the comments of a PEM file.
+                context = ssl.create_default_context(cadata=self.ca.decode("ascii", "ignore"))
             field_name = "tls.cert"
             if self.cert is not None:
                 assert isinstance(self.cert, bytes)
@@ -108,7 +111,8 @@ class TLS:
             raise ConfigError(field_name, f"OpenSSL cannot use it: {error}") from None
         # Like gRPC, accept certificates without the extensions that strict X.509 checking requires.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, trust an intermediate CA without its root
+        # As etcd does, trust an intermediate CA without its root.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         context.set_alpn_protocols(["h2"])
         return context
 
@@ -125,7 +129,7 @@ class TLS:
 
 
 class _Renewal:
-    """Reads the files of a `TLS` again."""
+    """Rereads the files of a `TLS` object, so that new connections use renewed certificates."""
 
     def __init__(self, tls: TLS) -> None:
         self._paths = tls._paths
@@ -134,14 +138,15 @@ class _Renewal:
         self._problem = ""
 
     def context(self) -> ssl.SSLContext | None:
-        """Return the context for the latest usable files, or None if they have never changed."""
+        """Reread the files. Return an SSL context for their latest valid contents, or None if they never changed."""
         try:
             pems = {name: _load_pem(f"tls.{name}", path, _MARKERS[name]) for name, path in self._paths.items()}
             if any(pem != getattr(self._settings, name) for name, pem in pems.items()):
                 settings = replace(self._settings, **pems)  # type: ignore[arg-type]
                 self._context = settings._context()
                 self._settings = settings
-        except ConfigError as error:  # for example, the certificate is renewed and its key is not yet
+        except ConfigError as error:
+            # The files may be in the middle of a renewal, for example with a new certificate but still the old key.
             if self._problem != str(error):
                 self._problem = str(error)
                 LOG.warning("raftkv client: keeping the previous TLS files: %s", error)

@@ -1,21 +1,25 @@
 """`ClusterView`: what a client knows about its cluster, and where a call should go. It does no I/O and has no clock.
 
-The *generation* increases on every cluster event: a new leader, a broken connection, or an unresponsive node. A node is
-*proven* once it has responded in the current generation, and a follower gets writes only then. This keeps writes away
-from a frozen former leader, whose open connections make it look like a healthy follower. A node is probed for
-that proof only when a decision depends on it, so that a failover does not make every client probe every node.
+The *generation* is a counter that increases on every cluster event: a new leader, a broken connection, or an
+unresponsive node. A node is *proven* once it has responded in the current generation, and a follower gets writes only
+then. This keeps writes away from a frozen former leader, whose open connections make it look like a healthy follower. A
+node is probed for that proof only when a decision depends on it, so that a failover does not make every client probe
+every node.
 
 The client belongs to the cluster of the first node that knows a leader. Within a term, a report of "no leader" is
 ignored, because the reporting node may be cut off.
 
-While raftkv has no quorum, a write that is close to its deadline is not sent. A node would keep it until the deadline,
-and if its refusal came too late, the caller would get an unknown outcome for a write that was never executed.
+While a raftkv cluster has no quorum, a write that is close to its deadline is not sent. A node would keep the write
+until the deadline. If its rejection then came too late, the caller would get `OutcomeUnknown` for a write that was
+never executed.
 
-While etcd's leader is out of reach, writes are *held*, because a follower would forward them to a leader that may be
-dead. The hold ends when there is a new leader, or when a follower has shown that the old one still works.
-That takes a linearizable read there. If the leader is draining after SIGTERM, and other clients keep it waiting, writes
-go through a follower after 0.1 s. etcd 3.5.30 names its leader only to root, so other users write to any member. They
-hold their writes whenever a member fails, until a linearizable request has succeeded.
+While etcd's leader is unreachable, writes are *held* in the client, because a follower would forward them to a leader
+that may be dead. The hold ends when there is a new leader, or when a linearizable read at a follower has shown that the
+old leader still works. So if the leader is shutting down after SIGTERM, but is still waiting for other clients to
+leave, writes go through a follower after 0.1 s.
+
+etcd 3.5.30 names its leader only to root, so the clients of other users write to any member. They hold their writes
+whenever a member fails, until a linearizable request has succeeded.
 """
 
 from __future__ import annotations
@@ -38,9 +42,12 @@ LOG: Final = logging.getLogger("raftkv")
 NodeT = TypeVar("NodeT", bound=Node)
 NodeT_contra = TypeVar("NodeT_contra", bound=Node, contravariant=True)
 
-ROUND_TRIP_MAX_S: Final = 5.0  # at this point, keepalive ends the connection
-UNSENT_WITHIN_S: Final = 10.0  # a write with more time is sent, because by default a node refuses it after 7 s
-# Python 3.11 looks up the members of an enum slowly.
+# The upper limit of a node's estimated round-trip time. With a longer round trip, keepalive would close the connection.
+ROUND_TRIP_MAX_S: Final = 5.0
+# Without a quorum, the client holds back writes that have at most this long left. It sends the other writes, because by
+# default a node rejects them after 7 s, which is before their deadline.
+UNSENT_WITHIN_S: Final = 10.0
+# These aliases are faster, because Python 3.11 looks up enum members slowly.
 _UNKNOWN = ServerKind.UNKNOWN
 _RAFTKV = ServerKind.RAFTKV
 _ETCD = ServerKind.ETCD
@@ -48,7 +55,7 @@ _CLOSED = BreakerState.CLOSED
 
 
 class Effects(Protocol[NodeT_contra]):
-    """The I/O that a view asks for; see `ClusterMonitor`."""
+    """The I/O operations that a `ClusterView` can request. `ClusterMonitor` implements them."""
 
     def probe(self, node: NodeT_contra) -> None: ...
     def find_leader(self) -> None: ...
@@ -58,35 +65,45 @@ class Effects(Protocol[NodeT_contra]):
 
 
 class ClusterView(Generic[NodeT]):
-    """Takes events (`on_...`) and answers questions. An `epoch` is the node's `breaker.connection_epoch` at sending."""
+    """A client's knowledge of its cluster. The `on_...` methods update it, and the other methods query it.
+
+    An `epoch` argument is the value that the node's `breaker.connection_epoch` had when the request was sent.
+    """
 
     def __init__(self, routing: Routing, rng: random.Random, effects: Effects[NodeT]) -> None:
         self.nodes: tuple[NodeT, ...] = ()
         self.kind = _UNKNOWN
-        self.cluster_id = 0  # 0 if not known yet
-        self.highest_revision = 0  # the highest seen in any response
-        self.term = self.leader_id = 0  # the highest term seen, and its leader if that is known
-        self.is_leader_hidden = False  # etcd does not tell this user who leads
+        # The cluster ID is 0 until it is known.
+        self.cluster_id = 0
+        # The highest revision that any response has reported.
+        self.highest_revision = 0
+        # The highest Raft term seen so far, and the member ID of that term's leader, or 0 if the leader is unknown.
+        self.term = self.leader_id = 0
+        # True if etcd has a leader, but does not reveal to this user which member it is.
+        self.is_leader_hidden = False
         self.generation = 0
-        self.lacks_quorum = False  # no node serves, and those that were asked know no leader
+        # True if no node is serving, and the nodes that have reported their status know no leader.
+        self.lacks_quorum = False
         self._routing: Final = routing
         self._random: Final = rng
         self._effects: Final = effects
-        self._choices: dict[RoutingPurpose, NodeT] = {}  # kept until something changes
+        # The node that `pick` has chosen for each purpose, cached until the view changes.
+        self._choices: dict[RoutingPurpose, NodeT] = {}
         self._last_choices: dict[RoutingPurpose, NodeT] = {}
         self._none_served = False
-        self._released_for = (0, 0)  # writes are not held for this term and leader
+        # The term and the leader's ID for which `release_writes` has ended the hold on writes to etcd.
+        self._released_for = (0, 0)
 
     # --- questions --------------------------------------------------------------------------------------------------
 
     @property
     def is_raftkv(self) -> bool:
-        """Whether sessions and raftkv's other services are available."""
+        """Whether the cluster is known to be raftkv, so that sessions and raftkv's other services are available."""
         return self.kind is _RAFTKV
 
     @property
     def is_etcd(self) -> bool:
-        """Whether only etcd's API is available. At first, neither this nor `is_raftkv` is true."""
+        """Whether the cluster offers only etcd's API. Until that is known, both this and `is_raftkv` are False."""
         return self.kind is _ETCD
 
     def leader(self) -> NodeT | None:
@@ -107,14 +124,18 @@ class ClusterView(Generic[NodeT]):
 
     def _reporting_nodes(self) -> list[NodeT]:
         nodes = [node for node in self.nodes if node.health is not Health.UNKNOWN and node.is_usable()]
-        return [node for node in nodes if not node.suspect] or nodes  # a frozen node still seems to serve
+        # Ignore unresponsive nodes unless all are unresponsive, because a frozen node's last report still says SERVING.
+        return [node for node in nodes if not node.suspect] or nodes
 
     def must_keep_unsent(self, remaining_s: float) -> bool:
         """Return whether a write with this much time left has to wait in the client for a quorum."""
         return self.lacks_quorum and remaining_s <= UNSENT_WITHIN_S
 
     def has_better_node(self, node: NodeT) -> bool:
-        """Return whether a proven node is healthier than this one."""
+        """Return whether a node that has responded since the last cluster event is healthier than `node`.
+
+        If healthier nodes exist but none of them has responded since then, probe them.
+        """
         flags = node.unhealthy_flags()
         return any(flags) and self._any_proven(
             [
@@ -132,16 +153,16 @@ class ClusterView(Generic[NodeT]):
         return any(node.is_usable() and not any(node.unhealthy_flags()) for node in self.nodes)
 
     def lacks_spare(self) -> bool:
-        """Return whether one more failure would leave no connected node that is healthy."""
+        """Return whether fewer than two connected nodes are healthy, so that one more failure would leave none."""
         return sum(node.is_usable() and not any(node.unhealthy_flags()) for node in self.nodes) < 2
 
     def has_alternative(self, tried: Collection[NodeT]) -> bool:
-        """Return whether a node that was not tried is as sound as any other."""
+        """Return whether a connected node that is not in `tried` is at least as healthy as every other node."""
         usable = [node for node in self.nodes if node.is_usable()]
         return bool(usable) and min(usable, key=lambda node: self._rank(node, None, tried)) not in tried
 
     def is_status_inconclusive(self, node: NodeT) -> bool:
-        """Return whether the node's status is worth asking for again."""
+        """Return whether the node should be asked for its status again, for example because no leader is known."""
         has_leader = self.leader_id or self.is_leader_hidden
         return not has_leader or node.is_leaderless or node.is_learner or self._none_served or self.must_hold_writes()
 
@@ -164,7 +185,10 @@ class ClusterView(Generic[NodeT]):
         return self._any_proven([each for each in targets if each.is_healthy()])
 
     def pick(self, purpose: RoutingPurpose, avoid: Collection[NodeT] = ()) -> NodeT | None:
-        """Choose a node, or return None if none is connected. Among equally sound nodes, those in `avoid` come last."""
+        """Choose the node for a request, or return None if no node is connected.
+
+        Among equally healthy nodes, those in `avoid` are chosen last.
+        """
         previous = self._choices.get(purpose)
         if previous and not avoid and previous.breaker.state is _CLOSED and previous.is_ready():
             return previous
@@ -173,9 +197,11 @@ class ClusterView(Generic[NodeT]):
         if not ranks:
             return None
         best = [node for node, rank in ranks.items() if rank == min(ranks.values())]
-        last = self._last_choices.get(purpose)  # streams that stay together need fewer probes
+        # Prefer the node that was chosen last time, because streams that share one node need fewer probes.
+        last = self._last_choices.get(purpose)
         choice = self._last_choices[purpose] = last if last is not None and last in best else self._random.choice(best)
-        # A better node may lack only the proof, which the next call should have.
+        # The chosen node is not ideal. If no other healthy node has responded since the last cluster event, probe those
+        # nodes now, so that the next call can use one of them.
         if not choice.is_healthy() or (wants_leader is False and choice is self.leader()):
             self._any_proven([node for node in ranks if node is not choice and node.member_id and node.is_healthy()])
         if not avoid and not choice.suspect:
@@ -183,10 +209,15 @@ class ClusterView(Generic[NodeT]):
         return choice
 
     def _rank(self, node: NodeT, wants_leader: bool | None, avoid: Collection[NodeT]) -> tuple[int, ...]:
-        """The lowest rank wins. An open breaker excludes no node, so that a request is tried even if all are open."""
+        """Return the sort key by which `pick` chooses a node. The lowest key wins.
+
+        An open circuit breaker only makes a node less preferred, so that a request is still sent if all breakers are
+        open.
+        """
         is_leader = node.member_id == self.leader_id != 0
         is_unproven = node.alive_generation != self.generation
-        # While another node reports an election, a leader that has not responded may be frozen.
+        # A node that reports NOT_SERVING may be in an election. The leader may then be frozen, unless it has responded
+        # since the last cluster event.
         may_be_frozen = (
             is_unproven
             and is_leader
@@ -210,7 +241,10 @@ class ClusterView(Generic[NodeT]):
         )
 
     def _any_proven(self, nodes: Sequence[NodeT]) -> bool:
-        """Return whether one of the nodes is proven. If none is, probe them: an answer changes the view."""
+        """Return whether any of `nodes` has responded since the last cluster event.
+
+        If none has, probe them all. A response to a probe then updates the view.
+        """
         if any(node.alive_generation == self.generation for node in nodes):
             return True
         for node in nodes:
@@ -220,12 +254,15 @@ class ClusterView(Generic[NodeT]):
     # --- events of connections --------------------------------------------------------------------------------------
 
     def set_nodes(self, nodes: Sequence[NodeT]) -> None:
-        """Choose among these nodes from now on."""
+        """Replace the set of nodes among which `pick` chooses."""
         self.nodes = tuple(nodes)
         self._changed()
 
     def on_connected(self, node: NodeT, took_s: float) -> None:
-        """The node has answered a handshake. It may be another server than the last one at its address."""
+        """Record a new connection to the node, whose handshake took `took_s`.
+
+        Reset the node's state, because a different server may now be listening at its address.
+        """
         node.breaker.connection_ready()
         node.suspect = False
         node.is_leaderless = False
@@ -237,38 +274,47 @@ class ClusterView(Generic[NodeT]):
         self._mark_alive(node)
 
     def on_disconnected(self, node: NodeT) -> None:
-        """The connection has broken, or the node is draining it."""
+        """Record that the connection to the node has broken, or that the node is closing it gracefully."""
         node.health = Health.UNKNOWN
         if node.kind is _ETCD and self.any_ready():
-            self._effects.move_streams(node)  # etcd waits for them before it hands over its leadership
+            # Move the streams away, because a stopping etcd waits for them to end before it transfers its leadership.
+            self._effects.move_streams(node)
         if {other.kind for other in self.nodes if other.is_usable()} == {_ETCD}:
-            self.kind = _ETCD  # only a proxy is left
+            # Every node that is still connected offers only etcd's API, as a proxy in front of raftkv may do.
+            self.kind = _ETCD
         self._new_generation()
 
     def on_health(self, node: NodeT, health: Health) -> None:
-        """The node has reported its health."""
+        """Record the health status that the node has reported."""
         if health is node.health:
             return
         node.health = health
         node.knows_leader = None
         if health is Health.NOT_SERVING:
-            self._new_generation()  # a frozen leader cannot report, so it still seems to serve
+            # The leader may be frozen. It could not report that and would still look healthy, so require a new response
+            # from every node.
+            self._new_generation()
         node.alive_generation = self.generation
         self._changed()
 
     def on_probe_answered(self, node: NodeT, took_s: float, *, was_suspect: bool = False) -> None:
-        """The node has answered a health check. If it `was_suspect` then, a call may have been answered first."""
+        """Record that the node has responded to a probe after `took_s`.
+
+        `was_suspect` says that the node was suspect during the probe. The response to a call may already have cleared
+        `node.suspect`.
+        """
         if node.suspect or was_suspect:
             node.round_trip_s = min(took_s, ROUND_TRIP_MAX_S)
             node.suspect = False
             node.breaker.connection_ready()
-            self._effects.probe(node)  # tells a slow link from a node that has just woken up
+            # A second probe shows whether the link is slow, or the node was only paused.
+            self._effects.probe(node)
             self._changed()
         node.round_trip_s = min(node.round_trip_s, took_s)
         self._mark_alive(node)
 
     def on_probe_unanswered(self, node: NodeT, epoch: int) -> None:
-        """The node has ignored a health check."""
+        """Record that a probe got no response, and mark the node as suspect."""
         node.breaker.failed(epoch)
         if self._suspect(node, epoch):
             LOG.info("raftkv client: %s has stopped responding", node.label)
@@ -276,7 +322,7 @@ class ClusterView(Generic[NodeT]):
     # --- events of calls --------------------------------------------------------------------------------------------
 
     def on_response(self, node: NodeT, epoch: int) -> None:
-        """A request has got a response, which may be an error."""
+        """Record that the node has responded to a request, even if with an error."""
         node.response_count += 1
         node.breaker.succeeded(epoch)
         if node.suspect:
@@ -284,35 +330,38 @@ class ClusterView(Generic[NodeT]):
             self._changed()
 
     def on_no_response(self, node: NodeT, epoch: int, *, timed_out: bool) -> None:
-        """A request has timed out or lost its connection."""
-        # A timeout may be due to a slow cluster or an impatient caller, so only a probe can make it count.
+        """Record that a request to the node has timed out or lost its connection."""
+        # A timeout may be due to a slow cluster or a short deadline. So it does not count against a closed circuit
+        # breaker, whereas an unanswered probe does.
         if not timed_out or node.breaker.state is not _CLOSED:
             node.breaker.failed(epoch)
-        if timed_out and not self.is_etcd:  # there, each further write to a frozen leader would lose its outcome
+        # On raftkv, a timeout only clears the cached choice of node. On etcd, it marks the node as suspect, because
+        # each further write to a frozen leader would raise `OutcomeUnknown`.
+        if timed_out and not self.is_etcd:
             self._choices.clear()
             self._last_choices.clear()
         elif self._suspect(node, epoch):
             self._effects.probe(node)
 
     def on_session_message(self, node: NodeT) -> None:
-        """The node has sent something on a session stream, which only raftkv serves."""
+        """Record a message on a session stream, which shows that the node is alive and is a raftkv node."""
         if node.kind is not _RAFTKV:
             self._set_kind(node, _RAFTKV)
         if node.alive_generation != self.generation:
             self._mark_alive(node)
 
     def on_no_sessions(self, node: NodeT) -> None:
-        """The node does not know the session stream."""
+        """Record that the node does not implement the session stream, and so offers only etcd's API."""
         self._set_kind(node, _ETCD)
 
     def on_learner(self, node: NodeT) -> None:
-        """The node has refused a request because it is a learner."""
+        """Record that the node has rejected a request because it is a learner, and move its streams to other nodes."""
         node.is_learner = True
         self._changed()
         self._effects.move_streams(node)
 
     def on_draining(self, node: NodeT) -> None:
-        """The node has refused a request because it is shutting down."""
+        """Record that the node has rejected a request because it is shutting down, and move its streams away."""
         # The node counts as not serving until it reports otherwise or reconnects.
         node.health = Health.NOT_SERVING
         node.knows_leader = None
@@ -320,7 +369,10 @@ class ClusterView(Generic[NodeT]):
         self._effects.move_streams(node)
 
     def on_no_leader(self, node: NodeT) -> None:
-        """The node has refused a request for lack of a leader. Unlike raftkv, etcd keeps that out of its health."""
+        """Record that the node has rejected a request because it has no leader.
+
+        A raftkv node also reports that in its health status. An etcd node does not, so it is marked as `is_leaderless`.
+        """
         if self.is_etcd and not node.is_leaderless:
             node.is_leaderless = True
             self._new_generation()
@@ -328,35 +380,40 @@ class ClusterView(Generic[NodeT]):
             self._effects.find_leader()
 
     def on_header(self, node: NodeT, header: ResponseHeader) -> None:
-        """The node has sent a response with this header."""
-        if node.is_in_other_cluster:  # `cluster.status()` asks such nodes too
+        """Update the view from the header of a response: the member ID, the revision, the term and the leader."""
+        # Ignore a node of another cluster. Its responses can arrive here, because `cluster.status()` asks every
+        # endpoint.
+        if node.is_in_other_cluster:
             return
         member_id = header.member_id
         term = header.raft_term
         leader_id = header.leader
         revision = header.revision
-        if revision > self.highest_revision:  # `max` is slower
+        # This comparison is faster than `max`.
+        if revision > self.highest_revision:
             self.highest_revision = revision
         if member_id != node.member_id and member_id:
             node.member_id = member_id
             self._changed()
-        # etcd's proxy passes on raftkv's header, but not its health service.
+        # Only raftkv names the leader in a header. But `etcd grpc-proxy` forwards that header while it offers only
+        # etcd's API. Such a proxy is recognized by its lack of raftkv's health service.
         if node.kind is _UNKNOWN and leader_id and node.health is not Health.SERVICE_UNKNOWN:
             self._set_kind(node, _RAFTKV)
         if term != self.term or leader_id != self.leader_id:
             if term > self.term and not leader_id:
                 self._effects.find_leader()
             self.on_leader(term, leader_id)
-        if node.alive_generation != self.generation and term >= self.term:  # an older response proves nothing
+        # A response from an earlier term does not prove that the node is up to date and alive now.
+        if node.alive_generation != self.generation and term >= self.term:
             self._mark_alive(node)
 
     def on_revision(self, revision: int) -> None:
-        """The cluster has reached this revision."""
+        """Record that the cluster has reached `revision`."""
         if revision > self.highest_revision:
             self.highest_revision = revision
 
     def on_history_replaced(self, revision: int) -> None:
-        """The cluster has lost its data, and is now at `revision`."""
+        """Record that the cluster was wiped or restored and is now at `revision`, and search for its leader again."""
         self.highest_revision = revision
         self._forget_leader()
         self._effects.find_leader()
@@ -364,7 +421,7 @@ class ClusterView(Generic[NodeT]):
     # --- events of discovery ----------------------------------------------------------------------------------------
 
     def on_leader(self, term: int, leader_id: int) -> None:
-        """A node has named the leader of `term`, or 0 if it knows none."""
+        """Record a node's report that `leader_id` leads `term`. `leader_id` is 0 if the node knows no leader."""
         if term < self.term or (term == self.term and leader_id in (0, self.leader_id)):
             return
         is_new = leader_id not in (0, self.leader_id)
@@ -375,19 +432,23 @@ class ClusterView(Generic[NodeT]):
         if is_new:
             self._effects.on_new_leader()
         if former is not None and former.is_healthy():
-            self._effects.probe(former)  # it may be frozen
+            # Probe the former leader, because it may have been replaced for being frozen.
+            self._effects.probe(former)
 
     def on_status(self, node: NodeT, status: StatusResponse, generation: int, *, has_hidden_leader: bool) -> None:
-        """The node has answered a request for its status, which was sent in `generation`.
+        """Update the view from a node's response to a status request.
 
         Args:
+            generation: the value of `self.generation` when the request was sent.
             has_hidden_leader: etcd has shown that it has a leader, without naming it.
         """
         is_current = generation == self.generation
         header = status.header
         knows_leader = bool(status.leader or has_hidden_leader)
         node.cluster_id = header.cluster_id
-        if not self.cluster_id and knows_leader:  # a node without a leader may have been given other members
+        # Adopt the cluster ID only from a node that knows a leader. A node without one may have been configured with a
+        # different member list, and so have a different cluster ID.
+        if not self.cluster_id and knows_leader:
             self.cluster_id = header.cluster_id
             self._forget_leader()
         for each in self.nodes:
@@ -402,8 +463,10 @@ class ClusterView(Generic[NodeT]):
         if node.health is Health.NOT_SERVING and node.knows_leader is not knows_leader:
             node.knows_leader = knows_leader
             self._changed()
-        if knows_leader and not header.leader and node.kind is not _RAFTKV:  # etcd's headers never name the leader
-            node.reports_progress = has_hidden_leader or orders_progress(status.version)  # only recent ones hide it
+        # The node is etcd if it knows a leader but its header names none, because etcd's headers never name the leader.
+        if knows_leader and not header.leader and node.kind is not _RAFTKV:
+            # An etcd that hides its leader from this user is recent enough to send progress notifications in order.
+            node.reports_progress = has_hidden_leader or orders_progress(status.version)
             self._set_kind(node, _ETCD)
         self.on_header(node, header)
         self.on_leader(max(status.raftTerm, header.raft_term), status.leader)
@@ -415,7 +478,11 @@ class ClusterView(Generic[NodeT]):
                 self.release_writes()
 
     def release_writes(self) -> None:
-        """Stop holding writes, because the leader works although this client cannot reach it, or time is up."""
+        """Stop holding back writes to etcd.
+
+        Call this when the leader has proved to work although this client cannot reach it, or when the hold has timed
+        out.
+        """
         if self.must_hold_writes():
             self._released_for = (self.term, self.leader_id)
             self._changed()
@@ -426,7 +493,8 @@ class ClusterView(Generic[NodeT]):
         self._choices.clear()
         was_known, self._none_served = self._none_served, self.none_serves()
         if self._none_served and not was_known:
-            self._effects.find_leader()  # their statuses show whether a leader is what they lack
+            # No node is serving. Ask the nodes for their status, which shows whether the cause is the lack of a leader.
+            self._effects.find_leader()
         self.lacks_quorum = self._none_served and {node.knows_leader for node in self._reporting_nodes()} - {None} == {
             False
         }
@@ -434,7 +502,8 @@ class ClusterView(Generic[NodeT]):
 
     def _new_generation(self) -> None:
         self.generation += 1
-        if self.is_leader_hidden:  # any node that has failed may have been the leader
+        # If etcd hides its leader, any node that has failed may have been the leader, so hold back writes again.
+        if self.is_leader_hidden:
             self._released_for = (0, 0)
         self._changed()
 
@@ -450,7 +519,11 @@ class ClusterView(Generic[NodeT]):
             self._changed()
 
     def _suspect(self, node: NodeT, epoch: int) -> bool:
-        """Return whether the node has become suspect. A failure on an earlier connection says nothing about it."""
+        """Mark the node as suspect after a failure, and return whether it was not suspect before.
+
+        Ignore a failure from an earlier `epoch`, and return False, because it says nothing about the current
+        connection.
+        """
         if node.suspect or epoch != node.breaker.connection_epoch:
             return False
         node.suspect = True
@@ -467,20 +540,23 @@ class ClusterView(Generic[NodeT]):
 
     def _exclude(self, node: NodeT) -> None:
         text = "raftkv client: %s belongs to another cluster (%x, not %x); it will not be used"
-        cluster_ids = {each.address: each.cluster_id for each in self.nodes}  # for the command line's warning
+        # The command line reads these IDs from the log record, to warn that the endpoints span several clusters.
+        cluster_ids = {each.address: each.cluster_id for each in self.nodes}
         LOG.error(text, node.address, node.cluster_id, self.cluster_id, extra={"cluster_ids": cluster_ids})
         node.is_in_other_cluster = True
         self._effects.move_streams(node)
-        if node.member_id:  # its responses have been used, so the term and the leader may be the other cluster's
+        # If the view has already used this node's responses, its term and leader may be those of the other cluster.
+        if node.member_id:
             node.member_id = 0
             self._forget_leader()
         self._changed()
 
 
 def orders_progress(etcd_version: str) -> bool:
-    """Return whether this etcd answers a progress request only after the events before it, as Kubernetes requires too.
+    """Return whether this etcd version responds to a watch's progress request only after all earlier events.
 
-    Earlier releases may send the answer first, and a watch that relied on it would skip those events.
+    Earlier releases may send the response first, and a watch that relied on it would skip those events. Kubernetes has
+    the same requirement.
     """
     version = tuple(map(int, re.findall(r"[0-9]{1,9}", etcd_version)[:3]))
     return version >= (3, 5, 13) or (3, 4, 31) <= version < (3, 5)

@@ -1,11 +1,12 @@
-"""`Watchdog`: judges one connection by what arrives on it, and replaces it if a new one does better.
+"""`Watchdog` checks that one connection works, and replaces it if a new connection works better.
 
 A *probe* is sent when a response is late, or when open streams have been silent for a while. It is a ping, or a health
 check if no data has arrived since the last ping. It is not repeated while it is unanswered. A connection is *in
-trouble* if a probe finds it silent, or if its node does not serve. The remedies follow in the order of their cost:
+trouble* if a probe finds it silent, or if its node does not serve. The watchdog then applies these *remedies*, the
+cheapest first:
 
 1. New calls go to a better connection, if there is one.
-2. The open streams move there.
+2. The open streams move to that connection.
 3. The address is dialed again. A NAT may have forgotten the connection, or a load balancer may choose another node.
 """
 
@@ -31,7 +32,7 @@ from raftkv.rpc.grpc_library import rpc_errors
 
 
 class WatchdogPool(Protocol):
-    """What `Watchdog` uses of the pool."""
+    """The parts of `Pool` that `Watchdog` uses."""
 
     view: ClusterView[Endpoint]
     budget: Budget
@@ -43,7 +44,7 @@ class WatchdogPool(Protocol):
 
 
 class Watchdog:
-    """Watches the current connection of an endpoint. Its tasks run in `group` until `stop`."""
+    """Monitors the current connection of an endpoint. Its tasks run in the TaskGroup `group` until `stop` is called."""
 
     def __init__(
         self,
@@ -53,7 +54,11 @@ class Watchdog:
         redials: int,
         dial_all: Callable[[], None],
     ) -> None:
-        """`redials` counts the earlier replacements that have not lasted."""
+        """Start the tasks that monitor the connection.
+
+        `redials` counts the recent attempts to replace this endpoint's connection. A higher count delays the next
+        attempt.
+        """
         self._pool = pool
         self._endpoint = endpoint
         self._group = group
@@ -66,42 +71,51 @@ class Watchdog:
         self._must_move_streams = self._is_draining = False
         self._timer = asyncio.get_running_loop().call_later(timing.ADAPTIVE_TIMEOUT_MAX_S, self._check_streams)
         self._remedy: asyncio.Task[None] | None = None
-        self.replacement: Endpoint | None = None  # it belongs to the caller once it is set
+        # A new connection that works better than the monitored one. Once it is set, the watchdog's owner must use it or
+        # close it.
+        self.replacement: Endpoint | None = None
         self.ended: Final = group.create_task(endpoint.wait_for_state_change(READY))
         self._tasks = [self.ended, group.create_task(self._read_health()), group.create_task(self._send_probes())]
 
     @property
     def extra_s(self) -> float:
-        """What each timeout gets on top, so that a node that is far away or overloaded is not taken for a dead one."""
+        """The seconds added to each probe timeout, so that a distant or overloaded node is not taken for a dead one."""
         return max(self._endpoint.round_trip_s, self._probe_margin.seconds(self._endpoint.clock()))
 
     def stop(self) -> None:
-        """End the tasks."""
+        """Cancel the watchdog's timer and tasks."""
         self._timer.cancel()
         for task in filter(None, (*self._tasks, self._remedy)):
             task.cancel()
 
     def probe(self, timeout_s: float | None = None) -> None:
-        """Request a probe. If a late response is the reason, the probe gets as much time as that had."""
+        """Request a probe of the connection.
+
+        If the reason is a late response, `timeout_s` is the timeout that this response has missed. The probe then gets
+        the same timeout, but at least `PROBE_MIN_S`.
+        """
         if timeout_s is not None:
             self._endpoint.late_at = self._endpoint.clock()
             self._probe_timeout_s = max(timing.PROBE_MIN_S, timeout_s)
         self._probe_requested.set()
 
     def review(self) -> None:
-        """Begin, continue or end the remedies, because the view has changed."""
+        """After a change of the view, start, continue or stop moving calls off this connection and redialing it."""
         endpoint = self._endpoint
         if not (endpoint.suspect or endpoint.is_leaderless or endpoint.health is Health.NOT_SERVING):
             if self._remedy is not None:
                 self._remedy.cancel()
             self._remedy = None
             self._must_move_streams = False
-        elif endpoint not in self._pool.view.nodes:  # a bypass is simply given up
+        # A secondary connection (a bypass) is not among the view's nodes. If it is in trouble, it is closed instead of
+        # being repaired.
+        elif endpoint not in self._pool.view.nodes:
             self.ended.cancel()
         elif self._remedy is None and not self.ended.cancelling():
             self._remedy = self._group.create_task(self._apply_remedies())
         elif self._must_move_streams:
-            # A large read may itself silence a node, but one that answers and does not serve would keep it waiting.
+            # Reads that were already moved once stay at a silent node, because a large read may itself be what keeps
+            # the node silent. But they leave a node that responds and cannot serve, which would keep them waiting.
             has_stuck_reads = bool(endpoint.moved_reads) and not endpoint.suspect
             if (has_stuck_reads or any(endpoint.open_streams.values())) and self._pool.view.has_better_node(endpoint):
                 endpoint.cancel_streams()
@@ -112,7 +126,9 @@ class Watchdog:
         while True:
             call = self._endpoint.health_watch(KV_SERVICE)
             try:
-                while isinstance(status := await call.read(), Health):  # grpc.aio iterates with a generator
+                # Use `read` instead of `async for`, which grpc.aio implements with an asynchronous generator.
+                # `asyncio.run` closes all such generators at its end, even while the client still runs.
+                while isinstance(status := await call.read(), Health):
                     self._is_draining = False
                     self._pool.view.on_health(self._endpoint, status)
             except rpc_errors() as error:
@@ -122,7 +138,8 @@ class Watchdog:
                     self._pool.view.on_health(self._endpoint, Health.SERVICE_UNKNOWN)
                     return
             finally:
-                call.cancel()  # grpc.aio does not cancel abandoned streams (grpc #43462)
+                # grpc.aio does not cancel abandoned streams (grpc #43462).
+                call.cancel()
             is_spare = self._is_draining and self._pool.view.has_healthy_node()
             await asyncio.sleep(timing.DRAINING_HEALTH_PAUSE_S if is_spare else timing.SILENCE_S)
             await self._pool.budget.spend()
@@ -144,7 +161,9 @@ class Watchdog:
     async def _send_probes(self) -> None:
         while await self._probe_requested.wait():
             if (connection := self._endpoint.connection) is not None and not connection.has_free_stream:
-                await asyncio.sleep(timing.SILENCE_S)  # a probe would wait in the client, and prove nothing
+                # The connection has reached its limit of concurrent streams. A probe would only wait in the client's
+                # queue, and so would prove nothing about the node.
+                await asyncio.sleep(timing.SILENCE_S)
             else:
                 await self._pool.budget.spend(is_vital=True)
                 await self._probe()
@@ -157,15 +176,17 @@ class Watchdog:
         was_suspect = endpoint.suspect
         self._probed_at = endpoint.clock()
         timeout_s = self._probe_timeout_s + self.extra_s
-        must_reach_node = was_suspect or endpoint.pinned_reads  # a proxy may answer a ping itself
+        # A proxy may respond to a ping itself, so in these cases send a health check, which must reach the node.
+        must_reach_node = was_suspect or endpoint.pinned_reads
         pong = None if connection is None or must_reach_node else connection.try_ping()
         answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS))
 
         def arrivals() -> int:
             if connection is None:
                 return 0
-            # After a partition, TCP may resume in one direction long before the other. The node then goes on feeding
-            # the streams that the client has cancelled, which must not make a silent connection look sound again.
+            # After a partition, TCP may resume in one direction long before the other. The node then keeps sending data
+            # on streams that the client has cancelled. So once a probe has timed out, that data does not count as a
+            # sign that the connection works.
             return connection.wanted_bytes if endpoint.ignores_probe else connection.socket_read_count
 
         try:
@@ -179,7 +200,9 @@ class Watchdog:
                     was_suspect = endpoint.ignores_probe = True
                     if not endpoint.suspect or waits % timing.SILENT_WAITS_PER_FAILURE == 0:
                         view.on_probe_unanswered(endpoint, epoch)
-                else:  # the answer is stuck behind other data
+                else:
+                    # Other data has arrived, so the node is alive, and the probe's response is only queued behind that
+                    # data.
                     if connection is not None and responses != endpoint.response_count and waits:
                         connection.carries_bulk = True
                     view.on_response(endpoint, epoch)
@@ -210,7 +233,8 @@ class Watchdog:
         if endpoint.clock() > self._started_at + timing.SETTLED_S:
             self.redials = 0
         silence_s = timing.LOGIN_SILENCE_S if pool.login.is_required else timing.SILENCE_S
-        # Always yield, because an eager task would otherwise call `review` from within `review`.
+        # Always yield to the event loop here, even for 0 seconds. `review` starts this task, and with an eager task
+        # factory the task would otherwise call `review` again before the first call has returned.
         await asyncio.sleep(self._probed_at + silence_s - endpoint.clock() if endpoint.suspect else 0)
         if self._is_draining:
             turn_s = timing.DRAIN_SPREAD_S * RANDOM.random()
@@ -223,7 +247,8 @@ class Watchdog:
         while self.replacement is None:
             pause_s = timing.REDIAL_BACKOFF.pause_s(self.redials) + 2 * self.extra_s
             await asyncio.sleep(pause_s)
-            view.has_better_node(endpoint)  # probes the others, which may be silent too
+            # This call is made for its side effect: it probes the other nodes, which may be unresponsive too.
+            view.has_better_node(endpoint)
             unhurried_s = timing.UNHURRIED_FACTOR * pause_s
             await pool.wait_until(lambda: endpoint.pinned_reads or not view.has_healthy_node(), unhurried_s)
             if endpoint.suspect or (not view.has_healthy_node() and pool.members.may_be_balanced(endpoint)):
@@ -250,10 +275,12 @@ class Watchdog:
 
 
 async def _check(endpoint: Endpoint, service: str, metadata: tuple[tuple[str, str], ...] = ()) -> bool | None:
-    """Return whether the node serves, or None if the check has not reached it."""
+    """Send a health check. Return whether the node is serving, or None if the check did not reach the node."""
     try:
         return await endpoint.health_check(service, metadata=metadata) is Health.SERVING
     except rpc_errors() as error:
         if error.code().name == "UNAVAILABLE" and "no leader" not in (error.details() or ""):
             return None
-        return error.code().name in ("NOT_FOUND", "UNIMPLEMENTED")  # etcd knows no services, and its proxy no health
+        # These errors count as serving. etcd returns NOT_FOUND for any named service, and its proxy has no health
+        # service at all.
+        return error.code().name in ("NOT_FOUND", "UNIMPLEMENTED")
