@@ -6,11 +6,11 @@ the event loop. Its `run` method executes a coroutine in that thread and waits f
 
 from __future__ import annotations
 
-from raftkv.client.auth import Access, Auth, AuthStatus, Role, User  # `Access` is "read", "write" or "readwrite"
+from raftkv.client.auth import Access, Auth, AuthStatus, Role, User
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.blocking.twins import Wrapper
-from raftkv.client.keys import Text  # str or bytes
-from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT` selects the client's timeout
+from raftkv.client.keys import Text
+from raftkv.client.options import DEFAULT, TimeoutArg
 from raftkv.client.quotas import Quota, Quotas
 
 

@@ -1,8 +1,9 @@
-"""Closes a blocking client that the program has dropped.
+"""Closes a blocking client that the program no longer refers to.
 
-Every blocking object that can make a call holds the client's `LoopThread`, so the client is *dropped* once that is
-garbage collected. It may still work for the program: for example, it renews a lock that nobody refers to. So it is
-closed about a second after it has no lease, `state` listener, unfinished release or buffered writes left.
+Every blocking object that can make a call holds the client's `LoopThread`, so the client is *dropped* once that
+`LoopThread` is garbage collected. A dropped client may still work for the program: for example, it renews a lock that
+nobody refers to. So it is closed about a second after it has no lease, `state` listener, unfinished release or buffered
+writes left.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ _tasks: Final[set[asyncio.Task[None]]] = set()
 
 
 def keep_open_during(client: AsyncClient, task: asyncio.Task[None]) -> None:
-    """Count `client` as busy until `task` ends. Unlike `delay_close`, this does not hold up a call of `close`."""
+    """Keep `client` from being closed automatically until `task` ends, even if the program no longer refers to it.
+
+    Unlike `delay_close`, this does not delay an explicit call of `close`.
+    """
     work = client._context.pool.shared(_work_of)
     work.add(task)
     task.add_done_callback(work.discard)
@@ -41,7 +45,8 @@ def close_when_idle(client: AsyncClient) -> None:
 
 
 async def _close_when_idle(client: AsyncClient) -> None:
-    # The first pause is for a `__del__` method that was collected together with the client, and still uses it.
+    # Always wait once, because the `__del__` method of an object that was garbage collected together with the client
+    # may still use the client.
     await asyncio.sleep(CHECK_INTERVAL_S)
     while _is_busy(client):  # noqa: ASYNC110 - it has many causes, and the delay does no harm
         await asyncio.sleep(CHECK_INTERVAL_S)

@@ -8,7 +8,8 @@ from typing import Final
 from raftkv.client.coordination.base_lock import Acquisition, LockState
 from raftkv.host_process import ctrl_c, real_time
 
-CHECK_INTERVAL_MIN_S: Final = 0.01  # the minimum time between two checks for expiry
+# The minimum time between two checks of whether the lease has expired.
+CHECK_INTERVAL_MIN_S: Final = 0.01
 
 
 class LostEvent(ctrl_c.Event):
@@ -43,7 +44,8 @@ class LostEvent(ctrl_c.Event):
                 return False
             lease_remaining_s = self._remaining()
             timeouts_s = [timeout_remaining_s] if timeout_remaining_s is not None else []
-            if lease_remaining_s > 0:  # a lease that is not held cannot expire
+            # A lease that is not held cannot expire.
+            if lease_remaining_s > 0:
                 timeouts_s.append(max(CHECK_INTERVAL_MIN_S, lease_remaining_s))
             super().wait(min(timeouts_s, default=None))
         return True
@@ -57,7 +59,8 @@ def lost_event_of(acquisition: Acquisition) -> LostEvent:
     """
 
     def remaining() -> float:
-        is_held = acquisition.state in (LockState.HELD, LockState.AT_RISK)  # AT_RISK: held, but a renewal is overdue
+        # AT_RISK means that the lock is held, but a renewal is overdue.
+        is_held = acquisition.state in (LockState.HELD, LockState.AT_RISK)
         return acquisition.lease.remaining() if is_held else 0.0
 
     return LostEvent(lambda: acquisition.state is LockState.LOST, remaining)

@@ -1,7 +1,8 @@
 """Renews a lease from another thread while the application's event loop is blocked.
 
-Work that calls a blocking library is still running, so nobody else may take it over. The stand-in connects only once
-the loop has stopped answering.
+Work that blocks the loop, for example by calling a blocking library, is still running. Its lease must stay alive, so
+that no other worker takes over the work. The *stand-in*, which does these renewals, connects to the cluster only once
+the application's loop has stopped responding.
 """
 
 from __future__ import annotations
@@ -23,8 +24,11 @@ from raftkv.client.options import DEFAULT
 
 CHECK_INTERVAL_MAX_S: Final = 0.25
 CHECKS_PER_TTL: Final = 10
-OVERDUE_FRACTION: Final = 0.4  # of the TTL; the client renews after a third
-# The stand-in tries for as long as a lease lasts, however impatient the application's calls are.
+# A renewal is overdue once this fraction of the lease's TTL has passed. The client normally renews after a third of the
+# TTL.
+OVERDUE_FRACTION: Final = 0.4
+# These settings override those of the application's client. The stand-in must retry a renewal for as long as the lease
+# lasts, even if the application uses short timeouts.
 SETTINGS: Final = {"event_hooks": None, "timeout": None, "retry": Retry()}
 
 _stand_ins: Final = weakref.WeakKeyDictionary[AsyncClient, "_StandIn | None"]()
@@ -41,20 +45,27 @@ def keep_while_blocked(client: AsyncClient, lease: Lease) -> None:
 
 
 def _start(client: AsyncClient) -> _StandIn | None:
-    if has_green_threads():  # a green thread cannot run a second loop
+    # Under gevent or eventlet, there is no real thread in which a second event loop could run.
+    if has_green_threads():
         return None
     loop = asyncio.get_running_loop()
     other_loop = LoopThread().loop
-    if loop is other_loop:  # a blocking client's work runs in other threads
+    # A blocking client needs no stand-in, because the application's work runs in other threads and does not block this
+    # loop.
+    if loop is other_loop:
         return None
     stand_in = _StandIn(client, loop)
-    # It serves all later claims, so it must not inherit the deadline or the trace of the first.
+    # Start the stand-in in an empty context. It serves all later leases of the client too, so it must not inherit the
+    # current caller's deadline or trace.
     contextvars.Context().run(asyncio.run_coroutine_threadsafe, stand_in.run(), other_loop)
     return stand_in
 
 
 class _StandIn:
-    """Runs in the thread of the blocking clients, for one asynchronous client."""
+    """Renews the leases of one `AsyncClient` while that client's event loop is blocked.
+
+    It runs in the loop thread of the blocking clients.
+    """
 
     def __init__(self, client: AsyncClient, loop: asyncio.AbstractEventLoop) -> None:
         self.leases: Final[set[Lease]] = set()
@@ -82,7 +93,10 @@ class _StandIn:
         ]
 
     def _is_loop_blocked(self) -> bool:
-        """Return whether the loop has yet to answer the previous call of this method."""
+        """Return whether the application's event loop has not yet run the callback that the previous check scheduled.
+
+        If no such callback is pending, schedule a new one and return False.
+        """
         if self._is_waiting_for_loop:
             return self._loop.is_running()
         self._is_waiting_for_loop = True
@@ -94,7 +108,8 @@ class _StandIn:
         copies: dict[Lease, Lease] = {}
         grants: list[asyncio.Task[None]] = []
         try:
-            # The client's own renewal needs several turns of the loop, so a single answer does not end this.
+            # Continue while any lease is overdue, even if the application's loop has run once. The client's own renewal
+            # needs several iterations of that loop.
             while self._is_loop_blocked() or (self._overdue() and self._loop.is_running()):
                 for lease in self._overdue():
                     if lease not in copies:
@@ -111,7 +126,8 @@ class _StandIn:
                 grant.cancel()
             await asyncio.gather(*grants, return_exceptions=True)
             for copy in copies.values():
-                copy.let_run_out()  # closing the client would revoke it
+                # Stop renewing the lease without revoking it. Closing the stand-in's client would otherwise revoke it.
+                copy.let_run_out()
             await client.close()
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 
 class Wrapper:
-    """A base class that gives a blocking object the repr of its twin."""
+    """The base class of the blocking classes. It derives their `repr` from that of the wrapped asyncio object."""
 
     __slots__ = ()
 

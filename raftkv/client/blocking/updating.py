@@ -1,4 +1,4 @@
-"""The blocking `update`, which calls the user's function in the caller's thread."""
+"""Implements the blocking `Client.update`, which calls the user's function in the caller's thread."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ class _Call:
     stage: _Stage = _Stage.WAITING
 
 
-# These calls enclose the running code. A copy of the context may still list a call that has ended.
+# The `update` calls inside which the current code is running. A copy of the context may still list a call that has
+# ended.
 _enclosing_calls: Final[ContextVar[tuple[_Call, ...]]] = own_variable("raftkv updates", default=())
 
 
@@ -41,7 +42,8 @@ def run_update(loop_thread: LoopThread, update: Update, change: Callable[[KeyVal
     call = _Call(update)
     try:
         _enclosing_calls.set((*enclosing, call))
-        # A signal handler cannot wait for the update that it has interrupted. That one meets a conflict instead.
+        # If a signal handler has interrupted an update of the same key, its own update must not wait for the key's
+        # mutex, which would deadlock. The interrupted update gets a conflict instead.
         loop_thread.run(update.begin(takes_mutex=_Stage.WAITING not in outer_stages))
         while True:
             call.stage = _Stage.IN_FUNCTION
