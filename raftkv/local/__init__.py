@@ -24,7 +24,7 @@ if TYPE_CHECKING:
         UpgradeFailed,
     )
     from raftkv.local.faults.kinds import Fault
-    from raftkv.local.status import NodeRow  # the status of one node
+    from raftkv.local.status import NodeRow
     from raftkv.local.supervisor import AsyncLocalCluster
     from raftkv.local.upgrade import UpgradeStep
 
@@ -54,7 +54,8 @@ _MODULES = {
 }
 
 
-if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+# `__getattr__` is hidden from type checkers, because it would make them accept every misspelt name.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> Any:
         if name not in __all__:
@@ -62,7 +63,8 @@ if not TYPE_CHECKING:  # a type checker would accept every misspelt name
         try:
             module = import_module(f"{__name__}.{_MODULES.get(name, 'errors')}")
         except ModuleNotFoundError as error:
-            if error.name != "fcntl":  # `fcntl` is missing on Windows
+            # The module `fcntl` is missing on Windows, which gets a clearer error below.
+            if error.name != "fcntl":
                 raise
             raise ImportError(
                 "the nodes of raftkv need Linux or macOS; on Windows, run them in WSL or Docker"

@@ -106,12 +106,13 @@ class LocalCluster:
             NotReady: the nodes did not agree on a leader in time.
             LocalClusterError: a file in the directory has a name that a new cluster needs.
         """
-        was_running = self._cluster._layout is not None  # only a started cluster has a layout
+        # Only a cluster that has been started has a layout.
+        was_running = self._cluster._layout is not None
         try:
             self._run(self._cluster.start(timeout_s=timeout_s))
         except BaseException:
-            # One cause of failure is that the cluster was already running. In that case the thread must keep running,
-            # because its exit would kill the nodes.
+            # `start` also fails if the cluster is already running. In that case the background thread must keep
+            # running, because its exit would kill the nodes.
             if not was_running:
                 self._stop_loop()
             raise

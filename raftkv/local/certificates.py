@@ -52,7 +52,8 @@ def cluster_certificates(directory: Path, host: str) -> tuple[CertificateFiles, 
     client = CertificateFiles.named(directory, "root")
     if not all(path.exists() for path in (node.ca, node.cert, node.key, client.cert, client.key)):
         authority = Authority(directory)
-        authority.issue(NODE_NAME, hosts=(*LOOPBACK, host.strip("[]")))  # an IPv6 address may come in brackets
+        # An IPv6 address may be given in brackets, which must not appear in the certificate.
+        authority.issue(NODE_NAME, hosts=(*LOOPBACK, host.strip("[]")))
         authority.issue("root", hosts=())
     return node, client
 
@@ -113,7 +114,8 @@ class Authority:
             .issuer_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, self._name)]))
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - timedelta(days=365))  # fault injection may set a node's clock back
+            # The certificate is backdated, because fault injection may set a node's clock back.
+            .not_valid_before(now - timedelta(days=365))
             .not_valid_after(now + valid_for)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)

@@ -1,7 +1,8 @@
-"""Which files in a local cluster's directory are raftkv's: the check before the first start, and the removal.
+"""Distinguishes raftkv's files from the user's files in the directory of a local cluster.
 
-The directory may be a project or a home directory, so it may have a `code` or an `n1` of the user's. The module
-`layout` lists what raftkv puts there.
+Before the first start, this module checks that no file of the user would be overwritten. When a cluster is removed, it
+deletes only raftkv's files. The directory may be a project or a home directory, so the user may have a folder named
+`code` or `n1` in it. The module `layout` lists the files that raftkv creates.
 """
 
 from __future__ import annotations
@@ -42,24 +43,32 @@ _AUTHORITY = Names(r"ca\.pem")
 _SOCKETS = Names(r"cluster(-[1-9][0-9]*)?\.sock")
 _NEW_STATE_FILE = f"{STATE_FILE}.new"
 _REMAINS = {LOCK_FILE: rb"\Z", _NEW_STATE_FILE: rb'\Z|\0|\{\n  "version": \d+,\n  "host": '}
-"""The files that an interrupted or failed start leaves without a state file, with the beginning of their content."""
+"""The files that an interrupted or failed start can leave in a directory that has no state file (cluster.json).
+
+Each file name maps to a regular expression that matches the beginning of the file if raftkv wrote it.
+"""
 _REMAINS_OF_COMMAND = {UPGRADE_LOCK_FILE: rb"\Z", **node_code.ORIGIN_BEGINNINGS}
 _LOG_LINE = rb'(.*\n)?\{"ts": ?"[^"]+", ?"level": ?"\w+", ?"event": ?"\w+", ?"node": ?"%b"'
-# Versions up to 0.8.0 kept the supervisor's log of a failed first start. These errors came before the lock file.
+# Versions up to 0.8.0 left supervisor.log behind after a failed first start. This pattern recognizes such a log if the
+# start failed before the lock file was created.
 _EARLY_ERRORS = (
     rb"\Z|Usage: raftkv cluster|Traceback .*/raftkv/__main__\.py|(.*\n)?Error: (--python|the node command|base_port)\b"
 )
 
 
 def check_first_use(directory: Path, node_names: Iterable[str], *, for_command: bool = False) -> None:
-    """Unless the directory has a cluster, make sure that a new one would overwrite or delete no file of the user's.
+    """Check that a new cluster would not overwrite or delete any of the user's files in the directory.
+
+    The check is skipped if the directory already has a cluster.
 
     Args:
-        for_command: whether to include the files that only `raftkv cluster` writes, and `LocalCluster` does not.
+        for_command: whether to also check the files that `raftkv cluster` writes but `LocalCluster` does not.
+
     Raises:
-        FileInTheWay: there is such a file.
+        FileInTheWay: one of the user's files has a name that the cluster needs.
     """
-    if not (directory / STATE_FILE).is_file():  # `read_state_file` rejects a foreign one
+    # An existing state file needs no check here, because `read_state_file` rejects a file from another program.
+    if not (directory / STATE_FILE).is_file():
         for path in _in_the_way(directory, node_names, for_command):
             raise FileInTheWay(path)
 
@@ -86,7 +95,10 @@ def _in_the_way(directory: Path, node_names: Iterable[str], for_command: bool) -
 
 
 def _has_our_log(node_folder: Path) -> bool:
-    """Return whether a node has written the folder's node.log. Without the lock file, a line must name that node."""
+    """Return whether the folder's node.log was written by a raftkv node.
+
+    If the cluster's directory has no lock file, the check is stricter: a log record must contain the name of this node.
+    """
     log = node_folder / "node.log"
     if has_lock_file(node_folder.parent):
         return begins_with(log, rb'\Z|.*"event": ?"')
@@ -94,7 +106,7 @@ def _has_our_log(node_folder: Path) -> bool:
 
 
 def check_first_use_of_tls(directory: Path) -> None:
-    """Raise `FileInTheWay` if the cluster's certificates would take the place of the user's own."""
+    """Raise `FileInTheWay` if writing the cluster's certificates would overwrite one of the user's files."""
     folder = directory / TLS_FOLDER
     if os.path.lexists(folder) and not folder.is_dir():
         raise FileInTheWay(folder)
@@ -105,7 +117,10 @@ def check_first_use_of_tls(directory: Path) -> None:
 
 
 def _has_our_authority(folder: Path) -> bool:
-    """Return whether raftkv has written ca.pem, which comes first. An interrupted write leaves that file empty."""
+    """Return whether the folder's ca.pem was written by raftkv, which writes it before the other certificates.
+
+    An empty ca.pem counts as raftkv's, because an interrupted write leaves the file empty.
+    """
     with contextlib.suppress(OSError, ValueError):
         if is_plain_file(folder / "ca.pem"):
             text = (folder / "ca.pem").read_text()
@@ -114,41 +129,50 @@ def _has_our_authority(folder: Path) -> bool:
 
 
 def has_lock_file(directory: Path) -> bool:
-    """Return whether a cluster has been started in the directory, or has tried to start."""
+    """Return whether the directory has raftkv's lock file, which shows that a cluster start was attempted there."""
     return begins_with(directory / LOCK_FILE, rb"\Z")
 
 
 def nodes_with_data(directory: Path, node_names: Iterable[str]) -> list[str]:
-    """Return those of the nodes whose data directory has been used."""
+    """Return the names of the given nodes whose data directories contain data."""
     return [name for name in node_names if node_files.is_used_by_node(directory / name / "data")]
 
 
 def remove_nodes(directory: Path, node_names: Iterable[str]) -> None:
-    """Remove the logs and the data of these nodes. The caller must hold the directory's lock, as for all removals."""
+    """Remove the logs and the data of the given nodes.
+
+    Like all removals in this module, this requires the caller to hold the lock on the cluster's directory.
+    """
     names = tuple(node_names)
     remove_own_files(directory, Names(folders=dict.fromkeys(names, NODE_FOLDER), fixed=names))
 
 
 def remove_certificates(directory: Path, *, uses_tls: bool) -> None:
-    """Remove the certificates. A cluster without TLS may have ours from an earlier start, or the user's."""
+    """Remove the certificates that raftkv has generated for the cluster.
+
+    If the cluster does not use TLS, any certificates are either left from an earlier start or belong to the user. They
+    are then removed only if raftkv created their CA.
+    """
     folder = directory / TLS_FOLDER
     if uses_tls or _has_our_authority(folder):
         remove_own_files(folder, _ISSUED)
-        remove_own_files(folder, _AUTHORITY)  # last, because it shows whose the others are
+        # ca.pem is removed last, because it is the evidence that the other certificates belong to raftkv.
+        remove_own_files(folder, _AUTHORITY)
         remove_if_empty(folder)
 
 
 def remove_files_of_command(directory: Path) -> None:
-    """Remove what `raftkv cluster` has added: the copies of the code, the supervisor's log, and control sockets."""
+    """Remove the files that only `raftkv cluster` creates: the code copies, supervisor.log and control sockets."""
     node_code.remove_all(directory)
     remove_own_files(directory, _SOCKETS)
     remove_own_file(directory / SUPERVISOR_LOG_FILE)
 
 
 def remove_state_and_locks(directory: Path, *lock_files: str) -> None:
-    """Remove the state file, and then the lock files that the caller holds.
+    """Remove the state file (cluster.json), and then the lock files that the caller holds.
 
-    Call this last. Until then, an interrupted removal can be repeated, and no other supervisor can start here.
+    This must be the last step in removing a cluster. While these files exist, an interrupted removal can be repeated,
+    and no other supervisor can start in the directory.
     """
     for name in (_NEW_STATE_FILE, STATE_FILE, *lock_files):
         remove_own_file(directory / name)

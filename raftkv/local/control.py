@@ -33,7 +33,8 @@ from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import AsyncLocalCluster
 
 _LINE_BYTES_MAX = 1 << 20  # maximum request size
-_SOCKET_PATH_MAX = 100  # in bytes; Unix socket paths are limited to 104 bytes on macOS and 108 on Linux
+# The paths of Unix sockets are limited to 104 bytes on macOS and to 108 bytes on Linux.
+_SOCKET_PATH_MAX = 100
 SOCKET_FILE = "cluster.sock"
 
 
@@ -56,7 +57,8 @@ class ControlServer:
         self._server: asyncio.Server | None = None
         self._path: Path | None = None
         self._handlers: set[asyncio.Task[None]] = set()  # one task per connection
-        self._operation_lock = asyncio.Lock()  # two restarts of one node must not overlap
+        # This lock runs operations one at a time, because two restarts of the same node must not overlap.
+        self._operation_lock = asyncio.Lock()
         self._down_clients: list[asyncio.StreamWriter] = []  # clients waiting for `confirm_down`
 
     async def __aenter__(self) -> Self:
@@ -65,12 +67,14 @@ class ControlServer:
         if len(os.fsencode(self._path)) > _SOCKET_PATH_MAX:
             self._path = Path(tempfile.mkdtemp(prefix="raftkv-control-")) / self._socket_file
         self._path.unlink(missing_ok=True)
-        previous_umask = os.umask(0o177)  # create the socket with mode 0600
+        # Create the socket with mode 0600.
+        previous_umask = os.umask(0o177)
         try:
             self._server = await asyncio.start_unix_server(self._serve, self._path, limit=_LINE_BYTES_MAX)
         finally:
             os.umask(previous_umask)
-        self.cluster.announce(str(self._path))  # records this process and its socket in the state file
+        # Record this process and its socket in the state file.
+        self.cluster.announce(str(self._path))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -97,7 +101,9 @@ class ControlServer:
     def _remove_socket(self) -> None:
         if self._path is not None:
             self._path.unlink(missing_ok=True)
-            if self._path.parent != self._directory:  # the temporary directory for a long path
+            # A socket outside the cluster's directory is in a temporary directory, which was created because the usual
+            # path was too long.
+            if self._path.parent != self._directory:
                 remove_if_empty(self._path.parent)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -168,7 +174,8 @@ async def execute_operation(cluster: AsyncLocalCluster, request: dict[str, Any])
             return await cluster.start_nodes(target)
         case "power-cut":
             return await cluster.power_cut(target)
-        case "inject":  # for example, a fault of kind "delay" with the amount "200ms"
+        # For example, a request may have the kind "delay" and the amount "200ms".
+        case "inject":
             return (await cluster.inject(request["kind"], target, request.get("amount"))).as_dict()
         case "heal":
             return [fault.as_dict() for fault in await cluster.heal(request.get("id"))]
@@ -245,7 +252,7 @@ def start_nodes(directory: Path, target: str) -> list[str]:
     except LocalClusterError as error:
         if "op 'start'" not in str(error):
             raise
-    # A supervisor from before 0.6.0 only has "restart".
+    # Supervisors older than 0.6.0 lack the "start" operation, so use "restart" on the target nodes that have exited.
     rows = fetch_status(directory)
     words = {word.strip() for word in target.split(",")}
     known = tuple(row.name for row in rows)

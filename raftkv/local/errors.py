@@ -13,12 +13,14 @@ class LocalClusterError(Exception):
     """Base of all errors of a local cluster."""
 
     def __reduce__(self) -> tuple[object, ...]:
-        # By default, pickle passes the message to `__init__`, where the subclasses expect its parts.
+        # By default, unpickling calls `__init__` with the finished message, but the subclasses take other arguments. So
+        # restore the exception without calling `__init__`.
         return Exception.__new__, (type(self), *self.args), vars(self)
 
 
 def _command(subcommand: str, directory: Path) -> str:
-    from raftkv.local.layout import command_text  # that module imports this one
+    # This import is lazy because `layout` imports this module.
+    from raftkv.local.layout import command_text
 
     return f"`{command_text(subcommand, Path(directory))}`"
 
@@ -39,7 +41,8 @@ class PortInUse(LocalClusterError):
 class NodeExited(LocalClusterError):
     """A node's process exited unexpectedly. `last_line` is the last line of its log.
 
-    A failed first start removes the log. The message then has the last lines of `output` in place of the log's path.
+    If the first start of a cluster fails, the log file is removed. The message then quotes the node's last lines of
+    output, given as `output`, instead of the log's path.
     """
 
     def __init__(self, name: str, exit_code: int, last_line: str, log: Path, *, output: tuple[str, ...] = ()) -> None:
@@ -55,7 +58,7 @@ class NodeExited(LocalClusterError):
 
 
 class FileInTheWay(LocalClusterError):
-    """A file of the user's has a name that the cluster needs."""
+    """One of the user's files has a name that the cluster needs for a file of its own."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -13,7 +13,7 @@ DIR/cluster-tls/    with TLS: the certificates of the nodes and of a client (see
 DIR/n1/node.log     the node's log, one JSON object per line
 DIR/n1/data/        the node's data directory
 
-The directory may hold the user's files too. The module `cluster_files` tells them from these.
+The directory may also hold the user's files. The module `cluster_files` distinguishes them from raftkv's files.
 """
 
 from __future__ import annotations
@@ -104,7 +104,10 @@ class Layout(StoredCluster):
         return TLS(ca=files["cacert"], cert=files["cert"], key=files["key"])
 
     def client_flags(self) -> str:
-        """Return the flags that point a printed client command here, each after a space, or "" if it needs none."""
+        """Return the flags with which a client command reaches this cluster, for use in printed hints.
+
+        Each flag is preceded by a space. The result is "" if commands reach this cluster by default.
+        """
         variables = (read_env_variable(f"{prefix}_ENDPOINTS") for prefix in ("RAFTKV", "ETCDCTL"))
         if is_default_everywhere(self.directory) and not any(variables):
             return ""
@@ -135,7 +138,8 @@ class Layout(StoredCluster):
         with open(temporary, "w", opener=private_file_opener) as file:
             file.write(json.dumps(content, indent=2) + "\n")
             file.flush()
-            sync_descriptor(file.fileno())  # otherwise a power failure could leave an empty file
+            # Without this sync, a power failure could leave an empty state file.
+            sync_descriptor(file.fileno())
         temporary.replace(target)
 
 
@@ -155,7 +159,7 @@ class Topology:
     """Extra arguments for every `raftkv node`."""
     tls: bool | None = None
     settings: NodeSettings = dataclasses.field(default_factory=NodeSettings)
-    """Where `arguments` come from."""
+    """The path of the --config file from which `arguments` were read, and the names of the settings in it."""
 
     def with_options(self, nodes: int | None, base_port: int | None, tls: bool | None = None) -> Topology:
         """Return a copy with these settings overridden. Arguments that are None are ignored."""
@@ -198,7 +202,8 @@ def read_topology(path: Path) -> Topology:
             raise LocalClusterError(f"{path}: node.{key}: the supervisor sets it for each node; leave it out")
         flag = f"--{key.replace('_', '-')}"
         if isinstance(value, bool):
-            arguments += [flag] if value else []  # boolean flags take no value
+            # Boolean flags take no value.
+            arguments += [flag] if value else []
         else:
             arguments += [flag, str(value)]
     settings = NodeSettings(str(path.absolute()), tuple(key for key, value in table.items() if value is not False))
@@ -237,7 +242,8 @@ def read_state_file(directory: Path) -> tuple[Layout | None, dict[str, Any] | No
 def command_text(subcommand: str, directory: Path, *, for_any_terminal: bool = False) -> str:
     """Return the command line `raftkv cluster SUBCOMMAND` for use in hints, adding --dir if it is needed.
 
-    A supervisor passes `for_any_terminal`, because the reader of its message may have other variables.
+    With `for_any_terminal`, the command does not rely on RAFTKV_CLUSTER_DIR. A supervisor needs this, because its
+    message may be read in a terminal with different environment variables.
     """
     is_default = is_default_everywhere(directory) if for_any_terminal else _is_default(directory)
     option = "" if is_default else f" --dir {shell_word(directory.absolute())}"
@@ -245,12 +251,13 @@ def command_text(subcommand: str, directory: Path, *, for_any_terminal: bool = F
 
 
 def is_default_everywhere(directory: Path) -> bool:
-    """Return whether commands find this directory without --dir, also in a terminal that lacks RAFTKV_CLUSTER_DIR."""
+    """Return whether commands find this directory without --dir, even if RAFTKV_CLUSTER_DIR is not set."""
     return not read_env_variable("RAFTKV_CLUSTER_DIR") and _is_default(directory)
 
 
 def _is_default(directory: Path) -> bool:
-    with contextlib.suppress(LocalClusterError):  # a user without a home directory has no default directory
+    # A user without a home directory has no default cluster directory.
+    with contextlib.suppress(LocalClusterError):
         return directory == default_directory().absolute()
     return False
 
@@ -273,7 +280,7 @@ def create_directory(directory: Path) -> None:
 
 
 def default_directory() -> Path:
-    """Return the directory of a cluster for which none is given.
+    """Return the cluster directory that is used when the user does not specify one.
 
     Raises:
         LocalClusterError: the user has no home directory.

@@ -22,7 +22,8 @@ import threading
 from collections.abc import MutableMapping
 
 ENVIRONMENT_VARIABLE = "RAFTKV_LIFELINE"
-_PR_SET_PDEATHSIG = 1  # the option's number in Linux's <sys/prctl.h>
+# This is the number of the `prctl` option in Linux's <sys/prctl.h>.
+_PR_SET_PDEATHSIG = 1
 
 
 def variable_value(parent_pid: int, pipe_fd: int | None = None, fault_socket_fd: int | None = None) -> str:
@@ -45,7 +46,8 @@ def attach(environment: MutableMapping[str, str] = os.environ) -> bool:
 
     If the supervisor has already died, exit immediately.
     """
-    value = environment.pop(ENVIRONMENT_VARIABLE, "")  # child processes must not inherit the variable
+    # The variable is removed so that child processes do not inherit it.
+    value = environment.pop(ENVIRONMENT_VARIABLE, "")
     if not value:
         return False
     fields = _parse_fields(value)

@@ -28,9 +28,9 @@ class Gap:
     """
 
     start: float
-    """The time of the last acknowledgement before the gap. Without such an acknowledgement, the window's start."""
+    """The time of the last acknowledged write before the gap, or else the start of the period that was searched."""
     end: float
-    """The time of the first acknowledgement after the gap. Without such an acknowledgement, the window's end."""
+    """The time of the first acknowledged write after the gap, or else the end of the period that was searched."""
 
     @property
     def length_ms(self) -> float:
@@ -84,22 +84,28 @@ class Load:
     ) -> None:
         assert clients, "Load requires at least one client"
         self.prefix = prefix
-        # Times are values of time.monotonic().
-        self.writes: list[tuple[float, float]] = []  # (sent at, acknowledged at), in order of acknowledgement
+        # Each entry is (sent at, acknowledged at), in order of acknowledgement. All times in this class are values of
+        # time.monotonic().
+        self.writes: list[tuple[float, float]] = []
         self.reads: list[tuple[float, float]] = []  # (sent at, completed at)
-        self.errors: Counter[str] = Counter()  # error label, such as "put: Unavailable" -> count
-        self.error_texts: list[str] = []  # full messages of the first few errors
+        # The number of errors for each label, such as "put: Unavailable".
+        self.errors: Counter[str] = Counter()
+        # The full messages of the first few errors.
+        self.error_texts: list[str] = []
         self._clients = clients
         self._writer_count = writers
         self._reader_count = readers
         self._pause_s = pause_s
         self._value_bytes = value_bytes
         self._acknowledged: dict[str, tuple[bytes, int]] = {}  # key -> (value, revision)
-        self._acknowledged_keys: list[str] = []  # a list, so that readers can pick a random key
-        self._unconfirmed_writes: dict[str, bytes] = {}  # key -> value, for writes in flight or with an unknown outcome
+        # The keys are also kept in a list, so that readers can pick one at random.
+        self._acknowledged_keys: list[str] = []
+        # The value of each write that is in flight or has an unknown outcome, by key.
+        self._unconfirmed_writes: dict[str, bytes] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._write_acknowledged = asyncio.Event()
-        self._random = random.Random(1)  # chooses the keys to read
+        # This generator chooses the keys to read.
+        self._random = random.Random(1)
 
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
@@ -230,5 +236,6 @@ def percentile(values: list[float], share: float) -> float:
     if not values:
         return 0.0
     ordered = sorted(values)
-    rank = math.ceil(share * len(ordered) - 1e-9)  # the 1e-9 keeps a rounding error from raising the rank by one
+    # Subtracting 1e-9 keeps a floating-point error from raising the rank by one.
+    rank = math.ceil(share * len(ordered) - 1e-9)
     return ordered[min(len(ordered), max(1, rank)) - 1]

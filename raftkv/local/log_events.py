@@ -11,8 +11,10 @@ from typing import Any
 
 # The log event names that indicate each phase of an election.
 SUSPICION_EVENTS = (
-    "leader_suspected",  # the node suspects that the leader is gone
-    "pre_campaign",  # the node requests pre-votes
+    # The node suspects that the leader is gone.
+    "leader_suspected",
+    # The node requests pre-votes.
+    "pre_campaign",
 )
 CAMPAIGN_EVENTS = ("campaign",)  # the node requests votes
 ELECTION_WON_EVENTS = ("became_leader",)
@@ -35,8 +37,9 @@ class NodeLogReader:
     """Marks the end of each log, and later reads the events after the marks."""
 
     def __init__(self, logs: Mapping[str, Path]) -> None:
-        self._logs = dict(logs)  # node name -> log file
-        self._offsets: dict[str, int] = {}  # node name -> the log's length in bytes at the mark
+        self._logs = dict(logs)  # by node name
+        # The length in bytes that each log had when `mark` was last called, by node name.
+        self._offsets: dict[str, int] = {}
         self.mark()
 
     def mark(self) -> None:
@@ -74,7 +77,8 @@ def _read_events(node: str, path: Path, offset: int) -> Iterator[NodeLogEvent]:
             fields = json.loads(line)
             yield NodeLogEvent(_parse_timestamp(fields["ts"]), node, str(fields["event"]), fields)
         except (ValueError, KeyError, TypeError):
-            continue  # a line cut short when the node was killed, or non-JSON output such as a traceback
+            # Skip a line that was cut short when the node was killed, and output that is not JSON, such as a traceback.
+            continue
 
 
 def _parse_timestamp(value: str | float) -> float:

@@ -14,12 +14,14 @@ _MARK_BYTES = 256
 
 
 class _OpenLog:
-    """One file, whatever its name is by now."""
+    """An open log file, which can still be read after log rotation has renamed it."""
 
     def __init__(self, path: Path) -> None:
         self.file = path.open("rb")
         self.unfinished_line = b""
-        self._mark = b""  # the last bytes read; if they are gone, the file was truncated, even if it has grown again
+        # The bytes that were read last. If the file no longer has them at the same position, it has been truncated,
+        # even if it has grown again since.
+        self._mark = b""
 
     def new_lines(self) -> Iterator[bytes]:
         """Yield the lines that were completed since the last call."""
@@ -47,7 +49,8 @@ def tail(path: Path, count: int, follow: bool) -> Iterator[str]:
         while follow:
             time.sleep(POLL_INTERVAL_S)
             _open_if_new(path, logs)
-            # A node writes to a renamed log until it restarts, so a file is finished only once a later one has data.
+            # After rotation, a node keeps writing to the renamed file until it restarts. So an old file is closed only
+            # once a newer file has data.
             written = [index for index, log in enumerate(logs) if os.fstat(log.file.fileno()).st_size]
             for log in logs:
                 yield from map(_text, log.new_lines())

@@ -40,7 +40,7 @@ from raftkv.local.errors import FileInTheWay, LocalClusterError
 CODE_FOLDER = "code"
 _ORIGIN_FILE = "origin.json"
 ORIGIN_BEGINNINGS = {f"{CODE_FOLDER}/{_ORIGIN_FILE}{suffix}": rb'\{"python": ".*"command": ' for suffix in ("", ".new")}
-"""The paths of the files that hold the origin, each with the beginning of its content."""
+"""The paths of origin.json and of its temporary file, each with a pattern that matches the start of its content."""
 _ORIGINS = Names(r"origin\.json(\.new)?")
 _COPIES = Names(folders={rf"\d+\.\d+[\w.+!-]*-[0-9a-f]{{12}}|new-{RANDOM_SUFFIX}": Names()})
 _PACKAGE = Names(r"\w+\.py|py\.typed", {r"\w+": Names()})
@@ -101,7 +101,10 @@ class NodeCode:
 
 
 def remove_all(directory: Path) -> None:
-    """Remove the copies and the origin from the cluster's `directory`, and their folder if it is then empty."""
+    """Remove all copies of the raftkv package and origin.json from the cluster's `directory`.
+
+    Also remove their folder if it is then empty.
+    """
     folder = directory / CODE_FOLDER
     for copy in _copies_in(folder):
         remove_tree(copy)
@@ -110,7 +113,7 @@ def remove_all(directory: Path) -> None:
 
 
 def _copies_in(folder: Path) -> list[Path]:
-    """Return the copies of the package, including those that were interrupted while they were made or removed."""
+    """Return the copies of the raftkv package in `folder`, including partly created or partly removed copies."""
     return [path for path in entries(folder, _COPIES).folders if os.access(path, os.R_OK | os.X_OK) and _is_copy(path)]
 
 
@@ -120,11 +123,13 @@ def _is_copy(path: Path) -> bool:
     if begins_with(script, re.escape(_MAIN_SCRIPT.encode()) + rb"\Z"):
         return True
     package = path / "raftkv"
-    # A name such as new-features may be the user's, and may even hold a checkout of raftkv.
+    # Unfinished copies are named "new-…". But a folder such as new-features may belong to the user, and may even hold a
+    # checkout of raftkv, so the name alone proves nothing.
     is_unfinished = path.name.startswith("new-")
     if script.name in names and not begins_with(script, rb"\0*\Z") and (is_unfinished or package.name not in names):
         return False
-    # An unfinished copy has the private mode of a temporary directory, or at least the start of a package.
+    # Accept a folder as an unfinished copy only if it has the owner-only permissions that `mkdtemp` sets, or if it
+    # already contains raftkv/__init__.py.
     if is_unfinished and path.stat().st_mode & 0o077 and not (package / "__init__.py").exists():
         return False
     has_other_files = bool(entries(package, _PACKAGE).foreign)
@@ -180,11 +185,13 @@ def _copy_package(package: Path, version: str, code_folder: Path) -> Path:
             return copy
         if copy not in _copies_in(code_folder):
             raise FileInTheWay(copy)
-        remove_tree(copy)  # the copy is corrupt, for example after a power failure
+        # The existing copy is corrupt, for example after a power failure.
+        remove_tree(copy)
     code_folder.mkdir(parents=True, exist_ok=True)
     temporary = Path(tempfile.mkdtemp(prefix="new-", dir=code_folder))
     try:
-        shutil.copytree(package, temporary / "raftkv")  # this preserves mtimes, so __pycache__ stays valid
+        # `copytree` preserves modification times, so the files in __pycache__ stay valid.
+        shutil.copytree(package, temporary / "raftkv")
         (temporary / "__main__.py").write_text(_MAIN_SCRIPT)
         try:
             temporary.rename(copy)

@@ -24,23 +24,28 @@ from typing import NamedTuple
 from raftkv.common.randomness import RANDOM
 from raftkv.local.errors import LocalClusterError, PortInUse
 
-_LOWEST_PORT = 10240  # most registered services use lower ports
+# Most registered services use ports below this number.
+_LOWEST_PORT = 10240
 _HIGHEST_PORT = 65535  # exclusive
 # The kernel takes the local ports of outgoing connections from this range.
 _EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_EPHEMERAL_DEFAULT = (32768, 65535)  # if the file cannot be read; this covers the defaults of Linux and macOS
+# The range that is assumed if `_EPHEMERAL_RANGE` cannot be read. It covers the defaults of Linux and macOS.
+_EPHEMERAL_DEFAULT = (32768, 65535)
 
 # POSIX record locks belong to the process, which has two consequences:
 # - Closing any descriptor of the file releases all locks. So the file is opened once and never closed.
 # - A process can lock the same byte twice. Without `_locked_ports`, two callers in one process could reserve the
 #   same port.
-_mutex = threading.Lock()  # protects the next two variables
-_locked_ports: set[int] = set()  # ports locked by this process
-_lock_file: _LockFile | None = None  # None until the file is first needed
+#
+# `_mutex` protects `_locked_ports` and `_lock_file`.
+_mutex = threading.Lock()
+_locked_ports: set[int] = set()  # locked by this process
+_lock_file: _LockFile | None = None  # opened on first use
 
 
 class _LockFile(NamedTuple):
-    pid: int  # the process that opened the file; a forked child inherits no locks, and opens the file again
+    # The process that opened the file. A forked child inherits no locks, and opens the file again.
+    pid: int
     descriptor: int
 
 
@@ -160,7 +165,8 @@ def _lock(port: int) -> bool:
     if port in _locked_ports:
         return False
     try:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)  # one byte at offset `port`
+        # Lock one byte, at the offset `port`.
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
     except OSError:
         return False
     _locked_ports.add(port)

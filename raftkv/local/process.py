@@ -25,15 +25,18 @@ from pathlib import Path
 
 from raftkv.common.own_files import private_file_opener, restrict_folder
 from raftkv.common.private_files import OWNER_ONLY_UMASK
-from raftkv.local import lifeline  # makes a node exit when the supervisor dies
+from raftkv.local import lifeline
 from raftkv.local.cluster_files import NODE_FOLDER
 from raftkv.local.errors import NodeExited
 from raftkv.local.faults.channel import FaultChannel
 
-_POLL_S = 0.005  # polling interval while waiting for a process to exit or pause
+# The polling interval while waiting for a process to exit or pause.
+_POLL_S = 0.005
 _PROC = Path("/proc")
 _HAS_PROC = _PROC.exists()
-_USAGE_LINES = ("Usage: raftkv node", "Try 'raftkv node")  # they precede an error in the settings, and add nothing
+# A node prints usage lines with these beginnings before an error about its settings. `error_output` omits them, because
+# they do not help to explain the error.
+_USAGE_LINES = ("Usage: raftkv node", "Try 'raftkv node")
 
 
 class NodeProcess:
@@ -51,14 +54,19 @@ class NodeProcess:
         self.command = tuple(command)
         self.log = log
         self.environment = environment or {}
-        self.fault_channel = FaultChannel()  # sends fault injection settings to the node
-        self.starts = 0  # number of times the process has been started
-        self.paused = False  # whether `pause` has stopped the process; see also `is_stopped`
-        self._popen: subprocess.Popen[bytes] | None = None  # the most recently started process
+        # This channel sends fault injection settings to the node.
+        self.fault_channel = FaultChannel()
+        # The number of times that the process has been started.
+        self.starts = 0
+        # True if `pause` has stopped the process. See also `is_stopped`.
+        self.paused = False
+        # The most recently started process.
+        self._popen: subprocess.Popen[bytes] | None = None
         # The write end of a pipe to the node. If the supervisor dies, the node reads EOF and exits. Linux needs no
         # pipe, because there the node asks the kernel to kill it when the supervisor dies.
         self._lifeline_pipe: int | None = None
-        self._log_offset = 0  # the log's size in bytes when the process was last started
+        # The log's size in bytes when the process was last started.
+        self._log_offset = 0
 
     @property
     def pid(self) -> int | None:
@@ -83,7 +91,8 @@ class NodeProcess:
         read_end = self._open_lifeline()
         fault_socket = self.fault_channel.open()
         environment = {
-            # A node would take ETCD_* variables as settings, but they are meant for the developer's own etcd.
+            # Remove the ETCD_* variables. They are meant for the developer's own etcd, but the node would read them as
+            # its settings.
             **{name: value for name, value in os.environ.items() if not name.startswith("ETCD_")},
             "PYTHONUNBUFFERED": "1",
             **self.environment,
@@ -200,8 +209,10 @@ class NodeProcess:
             stat = (_PROC / str(self.pid) / "stat").read_text()
         except OSError:
             return False
-        state = stat.rpartition(")")[2].split()[0]  # the field after the command name; see proc(5)
-        return state in ("T", "t")  # stopped by a signal, or by a debugger
+        # The state is the field after the command name, which is in parentheses. See proc(5).
+        state = stat.rpartition(")")[2].split()[0]
+        # "T" means stopped by a signal, and "t" means stopped by a debugger.
+        return state in ("T", "t")
 
     def rss_bytes(self) -> int | None:
         """Return the resident memory size, or None if the process is not running or the size is unavailable."""
@@ -212,7 +223,8 @@ class NodeProcess:
             if _HAS_PROC:
                 resident_pages = int((_PROC / str(pid) / "statm").read_text().split()[1])
                 return resident_pages * os.sysconf("SC_PAGE_SIZE")
-            import psutil  # running `ps` would stall the event loop, and the clients on it
+            # Use psutil, because running `ps` would block the event loop and any clients that run on it.
+            import psutil
 
             with contextlib.suppress(psutil.Error):
                 return psutil.Process(pid).memory_info().rss
@@ -224,7 +236,10 @@ class NodeProcess:
         return lines[-1].strip()[:length_max] if lines else ""
 
     def error_output(self, lines_max: int = 20) -> tuple[str, ...]:
-        """Return the error that has ended the process: the lines after its last log record, or else that record."""
+        """Return the lines of the log that explain why the process exited.
+
+        These are the plain-text lines after the last JSON log record. If there are none, return that record.
+        """
         lines = self._last_lines()
         text = list(itertools.takewhile(lambda line: not line.startswith("{"), reversed(lines)))[::-1] or lines[-1:]
         return tuple(line for line in text[-lines_max:] if not line.startswith(_USAGE_LINES)) or ("no output",)
@@ -239,7 +254,10 @@ class NodeProcess:
             return []
 
     def _open_lifeline(self) -> int | None:
-        """Return the node's end of a new pipe, if this system needs one."""
+        """Create the pipe through which the node notices that the supervisor has died, and return its read end.
+
+        Return None on Linux, where the kernel kills the node instead.
+        """
         read_end = None
         if sys.platform != "linux":
             self._close_descriptors()

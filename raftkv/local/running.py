@@ -1,4 +1,7 @@
-"""Finds the local cluster that is running. Every client command without `--endpoints` asks, so this imports little."""
+"""Finds the running local cluster.
+
+Every client command that is run without `--endpoints` uses this module, so its imports are kept small.
+"""
 
 from __future__ import annotations
 
@@ -14,5 +17,8 @@ def running_endpoints() -> list[str]:
 
 
 def running_layout(directory: Path | None = None) -> layouts.Layout | None:
-    """Return the nodes and ports of the cluster running in `directory` or the default one, or None. Never raises."""
+    """Return the nodes and ports of the cluster that is running in `directory`, or None. Never raises.
+
+    If `directory` is None, look in the default cluster directory.
+    """
     return layouts.Layout.find_running(directory)

@@ -93,7 +93,7 @@ class NodeRow:
 
 
 class Probe:
-    """Makes single calls to one node, over the SDK's transport. It also works with the benchmarks' etcd clusters."""
+    """Makes single RPCs to one node, using the SDK's gRPC transport. The benchmarks also use it for etcd nodes."""
 
     def __init__(self, address: str, tls: TLS | None = None) -> None:
         self._tls: ClientTls | None = None if tls is None else tls.secured()
@@ -157,7 +157,8 @@ class Probe:
         from raftkv.rpc.channel import SHUTDOWN, TRANSIENT_FAILURE, Channel
         from raftkv.rpc.grpc_library import rpc_errors
 
-        # A new channel connects at once, without a backoff. One whose event loop has ended is shut down.
+        # Replace a channel that has failed, because a new channel connects at once, without a backoff. Also replace a
+        # channel that was shut down because its event loop ended.
         if self._channel is None or self._channel.get_state() in (TRANSIENT_FAILURE, SHUTDOWN):
             self.close()
             self._channel = Channel(self.address, LIMITS, self._tls)
@@ -212,7 +213,8 @@ def is_healthy(statuses: Mapping[str, maintenance_pb2.StatusResponse | None]) ->
         and responses[0].leader != 0
         and leader_of(statuses) is not None
         and all(status.raftAppliedIndex > 0 for status in responses)
-        # That alarm is about the past; the nodes serve.
+        # A LOST_WRITES alarm does not make the cluster unhealthy. It reports a past loss, and the nodes still serve
+        # requests.
         and all(error.endswith("alarm:LOST_WRITES") for status in responses for error in status.errors)
     )
 

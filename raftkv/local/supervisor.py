@@ -63,14 +63,21 @@ if TYPE_CHECKING:
 
 NODE_COMMAND = (sys.executable, "-m", "raftkv", "node")
 NODES_DEFAULT = 5
-_POLL_S = 0.025  # polling interval while waiting for the cluster to reach a state
-_STATUS_TIMEOUT_S = 0.5  # timeout of one Status call
-_LEADER_TIMEOUT_S = 10.0  # how long to wait for a leader; also the timeout for clearing the NOSPACE alarm
-_DISK_CHECK_S = 0.5  # time that a node needs to notice that its disk has free space again
-_PORT_ATTEMPTS = 3  # the maximum number of attempts in `start`, which retries if another process takes a chosen port
-_TEMPORARY_PREFIX = "raftkv-"  # temporary cluster directories are named raftkv-PID-RANDOM
+# The polling interval while waiting for the cluster to reach a state.
+_POLL_S = 0.025
+# The timeout of one Status call.
+_STATUS_TIMEOUT_S = 0.5
+# The timeout for waiting for a leader, and also for clearing the NOSPACE alarm.
+_LEADER_TIMEOUT_S = 10.0
+# The time that a node needs to notice that its disk has free space again.
+_DISK_CHECK_S = 0.5
+# The maximum number of attempts in `start`, which retries if another process takes a chosen port.
+_PORT_ATTEMPTS = 3
+# Temporary cluster directories are named raftkv-PID-RANDOM.
+_TEMPORARY_PREFIX = "raftkv-"
 
-_clusters_to_kill: weakref.WeakSet[AsyncLocalCluster] = weakref.WeakSet()  # clusters that the atexit handler kills
+# The clusters whose nodes the atexit handler kills.
+_clusters_to_kill: weakref.WeakSet[AsyncLocalCluster] = weakref.WeakSet()
 
 
 class AsyncLocalCluster:
@@ -92,7 +99,7 @@ class AsyncLocalCluster:
 
     Args:
         nodes: the number of nodes. Defaults to the size of the existing cluster in `directory`, or five.
-        directory: where the nodes store logs and data. `close` keeps this directory, and other files in it are
+        directory: where the nodes store their logs and data. `close` keeps this directory, and your own files in it are
             never touched. With None, the cluster uses a temporary directory, which `close` deletes.
         base_port: the first of the nodes' consecutive ports. Each node takes a client port and then a peer port. With
             None or 0, free ports are chosen and reserved so that other local clusters do not use them.
@@ -128,16 +135,23 @@ class AsyncLocalCluster:
         self._environment = environment or {}
         self._tls = tls
         self._command = tuple(command)
-        self._layout: Layout | None = None  # None unless the cluster is started
+        # The layout is None unless the cluster is started.
+        self._layout: Layout | None = None
         self._processes: dict[str, NodeProcess] = {}
-        self._probes: dict[str, Probe] = {}  # node name -> gRPC client for that node
-        self._injector: Injector | None = None  # None until the first fault
+        self._probes: dict[str, Probe] = {}  # by node name
+        # The injector is None until it is first needed.
+        self._injector: Injector | None = None
         self._port_reservation: ports.PortReservation | None = None
-        self._lock_fd: int | None = None  # descriptor of the cluster directory's lock file
-        self._new_nodes: list[str] = []  # the nodes that had no data before the first start
+        # The descriptor of the lock file in the cluster's directory.
+        self._lock_fd: int | None = None
+        # The nodes that had no data before this start. If the first start of a cluster fails, only their files are
+        # removed.
+        self._new_nodes: list[str] = []
         self._is_new_directory = False
-        self._upgrade_task: asyncio.Task[Any] | None = None  # the task in which `upgrade` runs
-        self.owner_pid = os.getpid()  # only this process may stop the nodes, not a forked child
+        # The task in which `upgrade` runs.
+        self._upgrade_task: asyncio.Task[Any] | None = None
+        # Only the process with this pid may stop the nodes. A forked child must not.
+        self.owner_pid = os.getpid()
 
     # ---- nodes and addresses ----
 
@@ -183,7 +197,8 @@ class AsyncLocalCluster:
 
     def log(self, name: str) -> Path:
         """Return the path of a node's log file."""
-        self.process(name)  # raises UnknownNode for an invalid name
+        # This call raises `UnknownNode` for an invalid name.
+        self.process(name)
         return self.layout.log(name)
 
     # ---- start and stop ----
@@ -204,7 +219,7 @@ class AsyncLocalCluster:
             TopologyMismatch: the directory holds a cluster with a different node count or base port.
             NodeExited: a node exited during startup. The message includes the last line of its log.
             NotReady: the nodes did not agree on a leader in time.
-            LocalClusterError: a file in the directory has a name that a new cluster needs.
+            LocalClusterError: one of your files in the directory has a name that the new cluster needs.
         """
         check_asyncio()
         for attempt in range(1, _PORT_ATTEMPTS + 1):
@@ -236,7 +251,8 @@ class AsyncLocalCluster:
         """
         if self.owner_pid != os.getpid():
             return
-        await self.end_upgrade()  # a running upgrade would otherwise restart the nodes
+        # End any running upgrade first, because it would restart the nodes.
+        await self.end_upgrade()
         try:
             await self.stop_all(grace_s=(5.0 if self._directory else 0.0) if grace_s is None else grace_s)
         finally:
@@ -417,11 +433,13 @@ class AsyncLocalCluster:
         Running and paused nodes are left alone. This waits until the started nodes know a leader. With active faults
         or without a quorum, it waits only until they accept connections. It raises the same errors as `restart`.
         """
-        # A node that is down does not lead, so `followers` need not wait for a leader.
+        # Treat `followers` as `all`, to avoid waiting for a leader. The result is the same, because only nodes that are
+        # down get started, and such a node is never the leader.
         words = ["all" if word.strip() == "followers" else word for word in target.split(",")]
         names = [name for name in await self.resolve(",".join(words)) if not self._processes[name].alive]
 
-        async def have_joined() -> bool:  # unlike `wait_healthy`, this is not held up by an alarm
+        # This check is used instead of `wait_healthy`, which would keep waiting while an alarm is active.
+        async def have_joined() -> bool:
             if not await self._all_listening(names):
                 return False
             if self.faults or not self._is_majority_running():
@@ -608,7 +626,8 @@ class AsyncLocalCluster:
 
     def probe(self, name: str) -> Probe:
         """Return the gRPC client for a node."""
-        self.process(name)  # raises UnknownNode for an invalid name
+        # This call raises `UnknownNode` for an invalid name.
+        self.process(name)
         return self._probes[name]
 
     # ---- internal ----
@@ -639,7 +658,8 @@ class AsyncLocalCluster:
         """Return whether all these nodes accept connections. Raise NodeExited if any has exited."""
         for name in names:
             self._processes[name].check_alive()
-        for name in names:  # one at a time, because polling takes CPU time from the nodes that are starting
+        # Check one node at a time, because polling takes CPU time from the nodes that are starting.
+        for name in names:
             if not await self._is_listening(name):
                 return False
         return True
@@ -685,7 +705,8 @@ class AsyncLocalCluster:
         self._is_new_directory = not directory.exists()
         is_new_lock = not cluster_files.has_lock_file(directory)
         self._lock_fd = take_lock(directory)
-        # A node's folder may be older than the cluster, for example after a restore into it.
+        # A node may already have data although the cluster is new, for example after a backup was restored into its
+        # folder. A failed start must not delete that data.
         self._new_nodes = sorted({*names} - {*cluster_files.nodes_with_data(directory, names)})
         try:
             saved_layout, _ = layouts.read_state_file(directory)
@@ -786,20 +807,24 @@ class AsyncLocalCluster:
 
 
 def note_settings(cluster: AsyncLocalCluster, settings: NodeSettings) -> None:
-    """Keep the names of the nodes' settings in a running cluster's state file, from the next time that it is saved."""
+    """Record the names of the nodes' settings in the cluster's layout.
+
+    They are written to the state file (cluster.json) the next time that it is saved.
+    """
     cluster._layout = dataclasses.replace(cluster.layout, settings=settings)
 
 
 def check_directory(directory: Path, names: Sequence[str], *, tls: bool | None, for_command: bool = False) -> None:
-    """Raise LocalClusterError if a start would overwrite a file of the user's. Change nothing.
+    """Raise LocalClusterError if starting a cluster would overwrite one of the user's files. Change nothing.
 
     Args:
-        names: the nodes of a new cluster.
-        tls: the requested setting, or None for the saved one.
-        for_command: whether `raftkv cluster up` starts the cluster, which writes further files.
+        names: the names that the nodes get if the cluster is new.
+        tls: whether TLS is requested, or None to keep the setting that is saved in the directory.
+        for_command: whether the cluster is started by `raftkv cluster up`, which writes additional files.
     """
     if not os.path.isdir(directory) or not os.access(directory, os.W_OK | os.X_OK):  # noqa: PTH112 - it never raises
-        return  # `create_directory` creates it, or says what is wrong with it
+        # Later, `create_directory` creates the directory or reports why it cannot be used.
+        return
     try:
         cluster_files.check_first_use(directory, names, for_command=for_command)
         saved_layout, _ = layouts.read_state_file(directory)
@@ -810,8 +835,9 @@ def check_directory(directory: Path, names: Sequence[str], *, tls: bool | None, 
 
 
 def remove_failed_command(directory: Path) -> None:
-    """After a failed `raftkv cluster up`, remove the command's own files, unless the directory has a cluster."""
-    with contextlib.suppress(LocalClusterError, OSError):  # the error of the start matters more
+    """Remove the files that a failed `raftkv cluster up` has left, unless the directory holds a cluster."""
+    # Ignore errors during the cleanup, so that they do not hide the error that made the start fail.
+    with contextlib.suppress(LocalClusterError, OSError):
         lock = take_lock(directory)
         try:
             if not os.path.lexists(directory / STATE_FILE):
@@ -857,7 +883,8 @@ def take_lock(directory: Path, file: str = layouts.LOCK_FILE) -> int:
         try:
             descriptor = private_file_opener(directory / file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
         except FileNotFoundError:
-            continue  # `remove_cluster` of another process has just deleted the directory
+            # `remove_cluster` in another process has just deleted the directory.
+            continue
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -878,11 +905,12 @@ def _remove_temporary_directories() -> None:
     for directory in Path(tempfile.gettempdir()).glob(f"{_TEMPORARY_PREFIX}*"):
         # Match only names generated by `mkdtemp`. A directory such as raftkv-2026-12-21 may be a user's backup.
         name_match = re.fullmatch(rf"{_TEMPORARY_PREFIX}(\d{{1,9}})-{RANDOM_SUFFIX}", directory.name, re.ASCII)
-        # Unlike `Path.exists`, this does not raise for another user's directory.
+        # Unlike `Path.exists`, `os.path.exists` does not raise an error for another user's directory.
         if name_match is None or not os.path.exists(directory / layouts.LOCK_FILE):  # noqa: PTH110
             continue
         try:
-            os.kill(int(name_match[1]), 0)  # signal 0 only checks whether the supervisor's pid exists
+            # Signal 0 only checks whether the supervisor's pid exists.
+            os.kill(int(name_match[1]), 0)
         except ProcessLookupError:
             if not _is_of_another_supervisor(directory, int(name_match[1])):
                 remove_tree(directory)
@@ -891,7 +919,10 @@ def _remove_temporary_directories() -> None:
 
 
 def _is_of_another_supervisor(directory: Path, pid: int) -> bool:
-    """Return whether the state file shows that a user chose the directory, and its name only looks temporary."""
+    """Return whether the directory holds a cluster whose state file does not name `pid` as its supervisor.
+
+    In that case the user chose the directory, and its name only looks like that of a temporary directory.
+    """
     try:
         layout, supervisor = layouts.read_state_file(directory)
     except (LocalClusterError, OSError):
@@ -915,5 +946,7 @@ os.register_at_fork(after_in_child=_leave_clusters_to_parent)
 def _kill_remaining_nodes() -> None:
     for cluster in list(_clusters_to_kill):
         cluster.kill_now()
-        cluster._probes = {}  # their connections belong to an event loop, and end with the process
+        # Drop the probes without closing them. Their connections belong to an event loop, and end with the process
+        # anyway.
+        cluster._probes = {}
         cluster._release(remove=False)

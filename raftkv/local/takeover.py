@@ -28,7 +28,7 @@ from typing import Any
 import psutil
 
 from raftkv.common import supervisor_record
-from raftkv.local import layout as layouts  # the alias leaves the name `layout` free for variables
+from raftkv.local import layout as layouts
 from raftkv.local import ports
 from raftkv.local.control import ask_supervisor, supervisor_records
 from raftkv.local.errors import ClusterNotRunning, ClusterRunning, FaultsActive, LocalClusterError
@@ -37,7 +37,8 @@ from raftkv.local.process import NodeProcess
 from raftkv.local.status import Probe
 from raftkv.local.supervisor import AsyncLocalCluster, take_lock
 
-_DOWN_TIMEOUT_S = 10.0  # how long the former supervisor may take to exit before it is killed
+# The time that the former supervisor may take to exit before it is killed.
+_DOWN_TIMEOUT_S = 10.0
 _POLL_S = 0.025
 # The options whose values are generated per node. All other arguments are identical on every node.
 _NODE_OPTIONS = ("--name", "--data-dir", "--listen-client", "--listen-peer", "--initial-cluster")
@@ -169,8 +170,10 @@ class SuccessorSupervisor(AsyncLocalCluster):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory=directory)
         self._cluster_directory = directory
-        self._former: FormerSupervisor | None = None  # None before `start` and after the former supervisor exits
-        self._former_record: dict[str, Any] | None = None  # the former supervisor's record in the state file
+        # This is None before `start`, and after the former supervisor has exited.
+        self._former: FormerSupervisor | None = None
+        # The former supervisor's record in the state file.
+        self._former_record: dict[str, Any] | None = None
 
     @property
     def has_nodes(self) -> bool:
@@ -196,18 +199,16 @@ class SuccessorSupervisor(AsyncLocalCluster):
         try:
             node_statuses, self._former = await self._find_supervisor()
             if await self._former.has_faults():
-                # The error names the CLI command `heal`, which ends the injected faults.
                 raise FaultsActive(layouts.command_text("heal", self._cluster_directory, for_any_terminal=True))
             self._former_record = record
             for status in node_statuses:
                 name = status["name"]
                 self._processes[name] = AdoptedProcess(name, layout.log(name), status["pid"], self._former)
-                # A probe is a gRPC client for one node. `status["client"]` is the node's client address.
                 self._probes[name] = Probe(status["client"], layout.client_tls())
             # The nodes that this supervisor starts get the same command-line arguments as the running nodes.
             self._arguments = _common_arguments([status["pid"] for status in node_statuses if status["pid"]])
             self._layout, self._host = layout, layout.host
-            self.kill_at_exit()  # registers an atexit handler for the nodes that this supervisor starts
+            self.kill_at_exit()
         except BaseException:
             self.release_upgrade_lock()
             raise
@@ -221,7 +222,10 @@ class SuccessorSupervisor(AsyncLocalCluster):
         raise ClusterNotRunning(self._cluster_directory)
 
     def announce(self, socket: str) -> None:
-        """Add this process and its control socket to the state file, keeping a running former supervisor's record."""
+        """Add this process and its control socket to the state file.
+
+        If the former supervisor is still running, its record stays in the file too.
+        """
         record = supervisor_record.of_this_process(socket)
         self.layout.save(record if self._former is None else _with_successor(self._former_record, record))
 
@@ -229,8 +233,9 @@ class SuccessorSupervisor(AsyncLocalCluster):
         """Replace the former supervisor, which has no nodes left."""
         assert self._former is not None
         await self._former.shut_down(successor_pid=os.getpid())
-        # `_lock_fd` changes from the upgrade lock to the directory lock. Hold the first until the second is acquired.
-        # If both locks were free for a moment, `cluster down --remove` could delete the data of running nodes.
+        # `_lock_fd` changes from the upgrade lock to the directory lock. Keep the upgrade lock until the directory lock
+        # is acquired. If both locks were free for a moment, `cluster down --remove` could delete the data of running
+        # nodes.
         upgrade_lock, self._lock_fd = self._lock_fd, None
         try:
             while self._lock_fd is None:
@@ -250,7 +255,8 @@ class SuccessorSupervisor(AsyncLocalCluster):
 
     async def close(self, *, grace_s: float | None = None) -> None:
         """Stop the nodes that this supervisor has started, and release ports and files. Safe to call repeatedly."""
-        await self.end_upgrade()  # cancels a running upgrade and waits for its rollback
+        # Cancel any running upgrade, and wait for its rollback.
+        await self.end_upgrade()
         self._processes = {
             name: process for name, process in self._processes.items() if not isinstance(process, AdoptedProcess)
         }
@@ -263,7 +269,8 @@ class SuccessorSupervisor(AsyncLocalCluster):
             self._former, self._former_record = None, None
 
     def _remove_from_state_file(self, layout: Layout) -> None:
-        layout.save(self._former_record)  # if the former supervisor still runs, its record stays
+        # If the former supervisor is still running, its record stays in the state file.
+        layout.save(self._former_record)
 
     def release_upgrade_lock(self) -> None:
         """Release the lock on the upgrade, so that another upgrade can begin."""

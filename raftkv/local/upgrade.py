@@ -30,7 +30,8 @@ ROLL_BACK_TIMEOUT_S = 60.0
 
 It is generous because giving up on a node that is merely slow would leave the cluster with mixed versions.
 """
-_CALL_TIMEOUT_S = 2.0  # timeout of one leadership transfer request or test write
+# The timeout of one request to transfer leadership, or of one test write.
+_CALL_TIMEOUT_S = 2.0
 _POLL_S = 0.025
 
 
@@ -111,7 +112,7 @@ class Upgrade:
         """Raise LocalClusterError unless all nodes are running and the cluster is serving requests."""
         statuses = await self._cluster.status()
         for status in statuses:
-            if status.process != "running":  # the state of the node's process
+            if status.process != "running":
                 remedy = f"{'resume' if status.process == 'paused' else 'restart'} {status.name}"
                 raise LocalClusterError(
                     f"{status.name} is {status.process}: an upgrade needs every node, because it stops each in turn; "
@@ -126,7 +127,8 @@ class Upgrade:
         followers = [name for name in remaining_names if name != leader]
         if followers:
             return followers[0]
-        if self._old_processes:  # an upgraded node exists to take over; a single-node cluster has none
+        # Transfer leadership only if an upgraded node exists to take over. A single-node cluster has no such node.
+        if self._old_processes:
             await self._transfer_leadership(leader)
         return leader
 
@@ -142,14 +144,14 @@ class Upgrade:
             candidate = max(candidates, key=lambda status: status.commit or 0, default=None)
             if candidate is not None and candidate.member_id is not None:
                 try:
-                    # `probe` returns a gRPC client for one node.
                     await self._cluster.probe(leader).move_leader(candidate.member_id, _CALL_TIMEOUT_S)
                 except NotAllowed:
-                    # Authentication is enabled, and we have no credentials. The request can be skipped, because the
-                    # leader also transfers leadership when it shuts down.
+                    # Authentication is enabled, and the supervisor has no credentials. The transfer can be skipped,
+                    # because the leader also transfers leadership when it shuts down.
                     return
                 except NoAnswer as error:
-                    reason = str(error)  # the request failed: the leader was too busy, or has lost leadership
+                    # The request failed, because the leader was too busy or has lost its leadership.
+                    reason = str(error)
             new_leader = await self._cluster.leader()
             if new_leader not in (None, leader):
                 self._report(UpgradeStep("handed_over", leader, time.monotonic() - started_at, new_leader or ""))

@@ -20,7 +20,8 @@ class FaultChannel:
         """The faults that the node should simulate. Assign a new dict to change them: a change in place is not sent."""
         self._socket: socket.socket | None = None
         self._sent_settings: dict[str, Any] | None = None
-        self._pending_acks = 0  # updates sent but not yet acknowledged
+        # The number of updates that have been sent but not yet acknowledged.
+        self._pending_acks = 0
         self.has_acknowledged = False
         """Whether the process has acknowledged any update, as of the last `send_and_poll` call.
 

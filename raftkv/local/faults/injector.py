@@ -6,8 +6,8 @@ Network faults use one TCP proxy per link, where a link is an ordered pair of no
 Raft messages only over connections that it opened itself. Each proxy therefore carries messages in one direction only,
 and can disrupt that direction without parsing the traffic.
 
-Nodes connect directly until the first network fault starts the proxies, and moves the connections there one at a time.
-The proxies then stay in place.
+Nodes connect to each other directly until the first network fault. That fault starts the proxies, and the connections
+are then rerouted through them in several rounds. The proxies stay in place afterwards.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ from raftkv.local.faults import power
 from raftkv.local.faults.kinds import Fault
 from raftkv.local.faults.proxy import Conditions
 from raftkv.local.faults.proxy_process import ProxyProcess
-from raftkv.local.layout import Layout  # the cluster's directory, host and nodes
+from raftkv.local.layout import Layout
 from raftkv.local.process import NodeProcess
 
 _POLL_S = 0.005
-_ACK_TIMEOUT_S = 30.0  # generous, because a node that is still starting is slow to acknowledge its settings
+# This timeout is generous, because a node that is still starting is slow to acknowledge its settings.
+_ACK_TIMEOUT_S = 30.0
 # How long to wait for nodes to reconnect through new proxies. The wait needs a limit, because a node that was removed
 # from the cluster never reconnects.
 _RECONNECT_TIMEOUT_S = 1.0
@@ -56,8 +57,10 @@ class Injector:
         self._lock = asyncio.Lock()
         self._links = list(itertools.permutations(layout.names, 2))  # (sender, receiver) pairs
         self._proxies: ProxyProcess | None = None
-        self._proxy_ports: dict[tuple[str, str], int] = {}  # link -> port of its proxy
-        self._unsynced_writes: dict[str, power.UnsyncedWrites] = {}  # keyed by node name; only used during `cut_power`
+        # The port of each link's proxy.
+        self._proxy_ports: dict[tuple[str, str], int] = {}
+        # The unsynced writes of each node, by node name. This is empty except during `cut_power`.
+        self._unsynced_writes: dict[str, power.UnsyncedWrites] = {}
 
     async def add(self, fault: Fault) -> Fault:
         """Activate a fault, and return a copy with its assigned id and its start time (`since`)."""
@@ -65,7 +68,8 @@ class Injector:
             self._forget_dead_proxies()
             previous_faults = self.faults
             try:
-                if self._proxies is None and fault.links:  # only network faults have links
+                # Only network faults have links.
+                if self._proxies is None and fault.links:
                     await self._insert_proxies()
                 fault = dataclasses.replace(fault, id=next(self._ids), since=time.time())
                 self.faults += (fault,)
@@ -101,8 +105,10 @@ class Injector:
                 await asyncio.sleep(power.TRACKING_WINDOW_S)
                 for name in names:
                     self._get_process(name).kill()
-                for name in names:  # this loop must not await, or a node could restart before its writes are discarded
-                    self._get_process(name).kill_now()  # unlike `kill`, this blocks until the process has exited
+                # This loop must not await, or a node could restart before its writes are discarded.
+                for name in names:
+                    # Unlike `kill`, `kill_now` blocks until the process has exited.
+                    self._get_process(name).kill_now()
                     self._unsynced_writes[name].discard()
             finally:
                 self._unsynced_writes = {}
@@ -121,13 +127,16 @@ class Injector:
         for fault in self.faults:
             match fault.kind if name in fault.nodes else None:
                 case "slow-disk":
-                    settings["sync_s"] = fault.amount  # the delay of each disk sync
+                    # The amount is the delay of each disk sync.
+                    settings["sync_s"] = fault.amount
                 case "full-disk":
                     settings["disk_is_full"] = True
-                case "clock":  # the clock is either shifted or runs at a different rate
+                case "clock":
+                    # A clock fault either shifts the clock or changes its rate.
                     settings["clock_offset_s" if fault.is_offset else "clock_rate"] = fault.amount
                 case "memory":
-                    settings["ballast_bytes"] = int(fault.amount)  # how much extra memory the node allocates
+                    # The amount is the extra memory that the node allocates.
+                    settings["ballast_bytes"] = int(fault.amount)
         return settings
 
     def close(self) -> None:
@@ -137,7 +146,7 @@ class Injector:
         self._proxies, self._proxy_ports = None, {}
 
     def _forget_dead_proxies(self) -> None:
-        """If the proxy process has died, drop its routes and all network faults."""
+        """If the proxy process has died, forget the proxies' ports and remove all network faults."""
         if self._proxies is not None and not self._proxies.alive:
             self.close()
             self.faults = tuple(fault for fault in self.faults if not fault.links)
@@ -151,7 +160,7 @@ class Injector:
         """
         layout = self._layout
         names = self._layout.names
-        peers = {node.name: layout.peer(node) for node in layout.nodes}  # node name -> peer address
+        peers = {node.name: layout.peer(node) for node in layout.nodes}
         self._proxies = ProxyProcess()
         try:
             ports = await self._proxies.listen([peers[receiver] for _, receiver in self._links], layout.host)
@@ -160,7 +169,7 @@ class Injector:
                 self._proxy_ports |= {link: ports[self._links.index(link)] for link in rerouted_links}
                 deadline = time.monotonic() + _RECONNECT_TIMEOUT_S
                 expected_links = {link for link in rerouted_links if all(map(self._is_running, link))}
-                # Wait until each of these links has a connection through its proxy.
+                # Wait until each link in `expected_links` has a connection through its proxy.
                 while expected_links - await self._apply() and time.monotonic() < deadline:  # noqa: ASYNC110
                     await asyncio.sleep(_POLL_S)
         except BaseException:
@@ -190,9 +199,9 @@ class Injector:
         """
         pending_nodes = []
         for name in self._layout.names:
-            channel = self._get_process(name).fault_channel  # the socket to `raftkv.injected` in the node
+            channel = self._get_process(name).fault_channel
             channel.settings = self.settings(name)
-            is_acknowledged = channel.send_and_poll()  # sends only changed settings, and never blocks
+            is_acknowledged = channel.send_and_poll()
             # A node that has never acknowledged any settings might not support fault injection. So if its settings are
             # empty, do not wait for such a node.
             if not is_acknowledged and (channel.settings or channel.has_acknowledged) and self._is_running(name):

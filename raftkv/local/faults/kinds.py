@@ -29,7 +29,8 @@ class Unit:
     format: Callable[[float], str]
     minimum: float  # inclusive
     maximum: float  # inclusive
-    expected: str  # describes the valid values, for help and error messages
+    # A description of the valid values, for help texts and error messages.
+    expected: str
 
     def parse_checked(self, label: str, amount: object) -> float:
         """Parse `amount` and check its range. On failure, raise a LocalClusterError prefixed with `label`."""
@@ -43,7 +44,8 @@ class Unit:
 def _parse_offset(text: str) -> float | None:
     """Parse a signed duration, such as "+1h" or "-30s", into seconds."""
     seconds = parse_seconds(text[1:])
-    return seconds and (-seconds if text[0] == "-" else seconds)  # None and 0 are returned unchanged
+    # The `and` returns None and 0 unchanged.
+    return seconds and (-seconds if text[0] == "-" else seconds)
 
 
 def _parse_bytes(text: str) -> float | None:
@@ -95,7 +97,7 @@ class InjectedFaultKind:
     """The format string for `Fault.text`. `{where}` stands for the affected nodes and `{amount}` for the amount."""
     is_network: bool = False
     unit: Unit | None = None
-    """None if this kind takes no amount."""
+    """The unit of the fault's amount, or None if this kind of fault takes no amount."""
     default: str = ""
     """The default amount."""
 

@@ -1,7 +1,8 @@
 """Simulates a power cut by discarding a killed node's unsynced writes.
 
-It truncates each LevelDB's newest log file to its last sync, and rolls back the watermark. It trusts LevelDB to sync,
-and does not tear sectors or undo renames.
+The simulation truncates the newest write-ahead log of each LevelDB database to its size at the last sync, and restores
+the earlier content of the file log.watermark. It assumes that LevelDB syncs its other files correctly, and it does not
+simulate torn sectors or lost renames.
 """
 
 from __future__ import annotations
@@ -38,9 +39,11 @@ class UnsyncedWrites:
 
     def discard(self) -> None:
         """Discard the unsynced writes. The node must have exited."""
-        durable_bytes: dict[int, int] = defaultdict(int)  # inode -> file size at the last sync
+        # The size of each file at its last sync, by inode.
+        durable_bytes: dict[int, int] = defaultdict(int)
         databases = []
-        for record in map(json.loads, self.journal.read_text().split("\n")[:-1]):  # the last line may be unfinished
+        # The last line is skipped, because it may be unfinished.
+        for record in map(json.loads, self.journal.read_text().split("\n")[:-1]):
             if "database" in record:
                 databases.append(Path(record["database"]))
             else:

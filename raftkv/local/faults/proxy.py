@@ -22,9 +22,12 @@ from raftkv.local import ports
 
 RETRANSMIT_S = 0.2
 """The simulated TCP retransmission timeout. It doubles each time the same packet is lost."""
-_POLL_S = 0.02  # interval for checking whether the target is listening again
-_PACKET_BYTES = 1 << 16  # the MTU of the loopback interface
-_PACKETS_MAX = 1024  # maximum packets in flight per connection and direction; beyond this, the sender blocks
+# The interval for checking whether the target is listening again.
+_POLL_S = 0.02
+# This is the MTU of the loopback interface.
+_PACKET_BYTES = 1 << 16
+# The maximum number of packets in flight per connection and direction. Beyond this, the sender blocks.
+_PACKETS_MAX = 1024
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,7 +50,8 @@ class ProxiedLink:
         self.conditions = Conditions()
         self.connections = 0
         """How many connections have reached the target and are still open."""
-        self._changed = asyncio.Event()  # each change sets this event and replaces it with a new one
+        # Each change of the conditions sets this event and replaces it with a new one.
+        self._changed = asyncio.Event()
 
     def set(self, conditions: Conditions) -> None:
         """Change the conditions. The change also affects packets that are already in flight."""
@@ -68,9 +72,11 @@ class ProxiedLink:
         """
         now = asyncio.get_running_loop().time
         retransmit_s = RETRANSMIT_S
-        while RANDOM.random() < self.conditions.drop:  # the packet is lost, so wait for its retransmission
+        while RANDOM.random() < self.conditions.drop:
+            # The packet is lost, so wait for its retransmission.
             if await self._wait_for_change(sent_at + retransmit_s):
-                continue  # decide again under the new conditions
+                # The conditions have changed, so decide again whether the packet is lost.
+                continue
             sent_at = sent_at + retransmit_s
             retransmit_s = 2 * retransmit_s
         while (arrival_time := sent_at + self.conditions.delay_s) > now() and await self._wait_for_change(arrival_time):
@@ -105,7 +111,8 @@ class Proxy:
         self.address = join_host_port(host, port)
         self.link = ProxiedLink()
         """The link that new connections use."""
-        self._server: asyncio.Server | None = None  # None while connections are refused
+        # The server is None while the proxy refuses connections.
+        self._server: asyncio.Server | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     @classmethod
@@ -130,8 +137,10 @@ class Proxy:
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks)
-        self.refuse()  # again, in case `_resume_listening` reopened the port in the meantime
-        await asyncio.sleep(0)  # `refuse` closes the port only in the next iteration
+        # Call `refuse` again, in case `_resume_listening` has reopened the port in the meantime.
+        self.refuse()
+        # `refuse` closes the port only in the next iteration of the event loop, so wait for that iteration.
+        await asyncio.sleep(0)
 
     async def link_of(self, port: int) -> ProxiedLink:
         """Return the link for a new connection from source port `port`. Override this to use per-client links."""
@@ -145,7 +154,8 @@ class Proxy:
     def refuse(self) -> None:
         """Refuse new connections. Existing connections stay open."""
         if self._server is not None:
-            # asyncio leaks a connection that it has just accepted, if its server closes before the next iteration.
+            # Stop accepting now, but close the server only in the next iteration of the event loop. Otherwise asyncio
+            # would leak a connection that it has just accepted.
             loop = asyncio.get_running_loop()
             for listening in self._server.sockets:
                 loop.remove_reader(listening.fileno())
@@ -169,7 +179,9 @@ class Proxy:
         return task
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self._server is None:  # a task that began now could outlive the proxy
+        if self._server is None:
+            # The proxy has stopped listening. Drop the connection, because a task that started now could outlive the
+            # proxy.
             writer.transport.abort()
         else:
             self._spawn(self._serve(reader, writer)).add_done_callback(lambda _: writer.transport.abort())
@@ -177,7 +189,8 @@ class Proxy:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         client_address = writer.get_extra_info("peername")
         if client_address is None:
-            return  # the client has already disconnected
+            # The client has already disconnected.
+            return
         link = await self.link_of(client_address[1])
         requests = _PacketQueue(link)
         responses = _PacketQueue(link)
@@ -188,7 +201,8 @@ class Proxy:
                     link_restored = tasks.create_task(link.wait_until_restored())
                     await asyncio.wait([read_task, link_restored], return_when=asyncio.FIRST_COMPLETED)
                     if read_task.done():
-                        raise ConnectionAbortedError  # the client gave up during the cut, so do not contact the target
+                        # The client gave up while the link was cut, so do not contact the target.
+                        raise ConnectionAbortedError
                 target_reader, target_writer = await asyncio.open_connection(*self._target)
                 stack.callback(target_writer.transport.abort)
                 link.connections += 1
@@ -203,7 +217,8 @@ class Proxy:
                 self.refuse()
                 self._spawn(self._resume_listening())
         except* OSError:
-            pass  # either side closed the connection, or the link reset it
+            # One side has closed the connection, or the simulated link has reset it.
+            pass
 
 
 class _PacketQueue:
@@ -229,7 +244,8 @@ class _PacketQueue:
             if not data:
                 writer.close()
                 await writer.wait_closed()
-                raise ConnectionAbortedError  # ends the opposite direction too
+                # This exception also ends the forwarding in the opposite direction.
+                raise ConnectionAbortedError
             # Ignore write errors. The receiver may have disconnected while packets that it sent are still queued in the
             # opposite direction. An error here would drop them. The connection closes when that queue reaches its EOF.
             if not writer.is_closing():

@@ -46,7 +46,8 @@ class ProxyProcess:
             )
         self._socket.setblocking(False)
         self._receive_buffer = b""
-        self._pending_responses = 0  # responses not yet read, including those to cancelled requests
+        # The number of responses that have not been read yet, including responses to cancelled requests.
+        self._pending_responses = 0
 
     @property
     def alive(self) -> bool:
@@ -79,9 +80,9 @@ class ProxyProcess:
                     self._receive_buffer += data
         except OSError as error:
             self.close()
-            # `heal` is the local cluster's operation that removes faults.
             raise LocalClusterError("the proxy process is not responding; `heal` reconnects the nodes") from error
-        response: list[int] = json.loads(self._receive_buffer.splitlines()[-1])  # skip older responses
+        # Only the last line is the response to this request. Any earlier lines belong to cancelled requests.
+        response: list[int] = json.loads(self._receive_buffer.splitlines()[-1])
         self._receive_buffer, self._pending_responses = b"", 0
         return response
 
@@ -94,7 +95,7 @@ async def _serve() -> None:
         writer.write(json.dumps([proxy.port for proxy in proxies]).encode() + b"\n")
         async for line in reader:
             for proxy, conditions in zip(proxies, json.loads(line), strict=True):
-                proxy.link.set(Conditions(**conditions))  # `link` is the simulated network link to the target
+                proxy.link.set(Conditions(**conditions))
             writer.write(json.dumps([proxy.link.connections for proxy in proxies]).encode() + b"\n")
 
 
