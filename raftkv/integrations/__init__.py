@@ -1,1 +1,1 @@
-"""Adapters for other libraries. Each is a module of its own, and only that module imports its host."""
+"""Adapters for other libraries. Each adapter is a separate module, and only that module imports its library."""

@@ -1,7 +1,9 @@
-"""The stored state of one entry of Celery beat, and how it changes with the entry. No I/O.
+"""The state that the cluster stores for one entry of Celery beat's schedule, and its transitions. This does no I/O.
 
-Celery decides when an entry is due, from `last_run_at`. After a change, `owing.settle` decides what that must be.
-The stored JSON has the fields of `State` that are neither None nor False, and a random `claim`.
+Celery decides from `last_run_at` when an entry is due. After the entry's schedule has changed, `owing.settle` decides
+which runs are still due, and `last_run_at` is set accordingly.
+
+The stored JSON has the fields of `State` that are neither None nor False, and a random value named `claim`.
 """
 
 from __future__ import annotations
@@ -29,22 +31,29 @@ _INSTANT: Final = timedelta(seconds=1)
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """The value of an entry's key."""
+    """The state of one entry of beat's schedule, as stored in the entry's key in the cluster."""
 
     last_run_at: datetime
     total_run_count: int
-    crontab: str | None  # a digest; "" for another kind of schedule, and None if release 0.4.0 has written the state
-    times: Settings | None  # of a crontab or an interval
+    # A digest of the entry's crontab. It is "" for other kinds of schedule, and None if release 0.4.0 wrote the state.
+    crontab: str | None
+    # The settings of the entry's crontab or fixed interval. None for other kinds of schedule.
+    times: Settings | None
     added_at: datetime | None = None
-    is_moved: bool = False  # whether `last_run_at` was set without a run
-    last_run: datetime | None = None  # the scheduled time of the last real run, if `last_run_at` does not tell
-    is_awaited: bool = False  # the entry is retired, but only by an instance that is older than the entry
-    skip_until: datetime | None = None  # these two are as in `owing.Ledger`, until the next claim
+    # True if `last_run_at` was set without a run, for example for a new, changed or paused entry.
+    is_moved: bool = False
+    # The scheduled time of the last real run, for cases in which it cannot be derived from `last_run_at`.
+    last_run: datetime | None = None
+    # True if the entry was retired by a beat instance that started before the entry was added, as in a rolling
+    # deployment. The entry then does not count as removed on purpose.
+    is_awaited: bool = False
+    # `skip_until` and `kept` have the same meaning as in `owing.Ledger`. Both are cleared when the next run is claimed.
+    skip_until: datetime | None = None
     kept: datetime | None = None
 
     @classmethod
     def of_new(cls, entry: Any) -> State:
-        """Return the first state of an entry, which counts from now."""
+        """Return the state of a new entry, whose schedule starts at the current time."""
         return cls(_now(entry), 0, _digest(entry), _settings(entry), datetime.now(UTC), is_moved=True)
 
     @classmethod
@@ -68,23 +77,27 @@ class State:
             return None
 
     def encode(self) -> str:
-        """Return a value that differs from all others, as `JobGroup.claim` needs it."""
+        """Encode the state as JSON, adding a random field because `JobGroup.claim` requires a unique value."""
         members = {name: value for name, value in asdict(self).items() if value is not None and value is not False}
         return json.dumps(members | {"claim": uuid.uuid4().hex}, default=datetime.isoformat)
 
     def describes(self, entry: Any) -> bool:
-        """Return whether this state was written for the entry's schedule."""
+        """Return whether this state was written for the schedule that the entry has now."""
         return self.crontab == _digest(entry) and self.times == _settings(entry)
 
     def copy_to(self, entry: Any) -> None:
-        """Make Celery count from this state."""
+        """Copy the last run time and the run count into Celery's `entry`, which computes its next run from them."""
         # A crontab compares hours and days, so the time must be in the schedule's zone.
         entry.last_run_at = self.last_run_at.astimezone(entry.default_now().tzinfo or entry.app.timezone)
         entry.total_run_count = self.total_run_count
 
     def owed(self, entry: Any) -> tuple[datetime | None, JobRun | None]:
-        """For a crontab that is due, return its scheduled time, and an entry for the earlier ones that it replaces."""
-        # An interval has no fixed times, and a subclass may leave some out.
+        """Return the scheduled time of a crontab entry's due run, and a record of the earlier runs that were missed.
+
+        Each value is None if there is no such run. Both are None unless the schedule is a plain crontab.
+        """
+        # Only a plain crontab has known run times. An interval has no fixed times, and a subclass of crontab may skip
+        # some times.
         if type(entry.schedule) is not schedules.crontab or (timetable := self._timetable()) is None:
             return None, None
         time = self._ledger().due(timetable, _now(entry))
@@ -92,30 +105,35 @@ class State:
         return time, entry_for(missed) if missed else None
 
     def after_time(self, entry: Any, scheduled: datetime | None, *, is_sent: bool) -> State:
-        """Return the state once the due time is claimed. A paused entry is not sent."""
+        """Return the state to store when the due run is claimed. `is_sent` is False if the entry is paused."""
         count = self.total_run_count + is_sent
         last_run = scheduled if is_sent else self._last_run(self._timetable())
         state = replace(self, last_run_at=_now(entry), total_run_count=count, is_moved=not is_sent, last_run=last_run)
         return replace(state, skip_until=None, kept=None)
 
     def retired_by(self, started_at: datetime) -> State:
-        """Return the state for an instance that lacks the entry, and has started at this time."""
+        """Return the state to store when the active beat instance does not have this entry in its schedule.
+
+        `started_at` is the time at which that instance started.
+        """
         return replace(self, is_awaited=self.added_at is not None and started_at < self.added_at)
 
     def adapted_to(
         self, entry: Any, started_at: datetime, *, is_retired: bool, skip_after_change: bool
     ) -> tuple[State, list[JobRun]]:
-        """Return the state for an entry that has changed or come back, and the times that this cancels."""
+        """Return the new state of an entry that was changed or added again, and records of the runs that it skips."""
         was_removed = is_retired and not self.is_awaited
         added_at = datetime.now(UTC) if was_removed or self.added_at is None else self.added_at
         state = replace(self, crontab=_digest(entry), times=_settings(entry), added_at=added_at, is_awaited=False)
         is_changed = self.crontab not in (None, state.crontab)
-        if not (was_removed or is_changed):  # another interval counts from the same last run
+        # A changed interval needs no adjustment, because the new interval counts from the same last run.
+        if not (was_removed or is_changed):
             return state, []
 
         now = _now(entry)
         old = self._timetable() if is_changed else state._timetable()
-        known_since = now - (datetime.now(UTC) - started_at)  # the entry may have a clock of its own
+        # Convert the instance's start time to the entry's clock, which may differ from the system clock.
+        known_since = now - (datetime.now(UTC) - started_at)
         last_run = self._last_run(old)
         ledger = self._ledger()
         if self.is_moved and self.last_run_at > now:
@@ -131,12 +149,17 @@ class State:
             old or partial(_never, ledger.done),
             new,
             now,
-            last_run=last_run if old else None,  # without the old period, no time can be called too soon
-            known_since=known_since if was_removed else known_since - owing.HANDOVER,  # a restart is a handover too
+            # If the old schedule is unknown, its period is unknown too, so no run is skipped for coming too soon after
+            # the last run.
+            last_run=last_run if old else None,
+            # A restart with a changed schedule counts as a handover between instances. So the new schedule may take
+            # effect up to `owing.HANDOVER` before this instance started.
+            known_since=known_since if was_removed else known_since - owing.HANDOVER,
             skip_after_change=skip_after_change,
             was_removed=was_removed,
         )
-        # Celery's times may differ from `new`, as in a subclass. None from before the change must become due.
+        # Celery may compute other times than `new` does, for example for a subclass of crontab. So `last_run_at` of a
+        # crontab is at least `began`, which keeps times from before the change from becoming due.
         state = replace(state, last_run_at=max(ledger.settled, began) if state.crontab else ledger.settled)
         if ledger.kept:
             state = replace(state, last_run_at=ledger.kept - _INSTANT, skip_until=ledger.settled, kept=ledger.kept)
@@ -160,7 +183,7 @@ class State:
 
 
 def _never(done: datetime, _: datetime) -> Times:
-    """A timetable with no time after `done`."""
+    """Act as a timetable that has no run times after `done`."""
     return Times(done - _INSTANT, done, datetime.max.replace(tzinfo=UTC))
 
 
@@ -172,7 +195,8 @@ def _now(entry: Any) -> datetime:
 def _settings(entry: Any) -> Settings | None:
     schedule = entry.schedule
     if not isinstance(schedule, schedules.crontab):
-        every = schedule.run_every if type(schedule) is schedules.schedule else None  # a subclass may vary it
+        # Subclasses of `schedule` are excluded, because they may vary the interval.
+        every = schedule.run_every if type(schedule) is schedules.schedule else None
         return Settings(every.total_seconds()) if isinstance(every, timedelta) and every >= _INSTANT / 100 else None
     sets = ((getattr(schedule, name), size) for name, size in _CRON_FIELDS.items())
     fields = ("*" if len(values) == size else ",".join(map(str, sorted(values))) for values, size in sets)
@@ -180,8 +204,12 @@ def _settings(entry: Any) -> Settings | None:
 
 
 def _zone(crontab: Any) -> tzinfo:
-    """Ask Celery in which zone it reads a crontab. Some releases take that of `nowfun`, and others `tz`."""
-    every_minute = schedules.crontab(nowfun=crontab.now, app=crontab.app)  # `crontab` itself may have no next time
+    """Return the time zone in which Celery evaluates the crontab.
+
+    This asks Celery itself, because some of its releases use the zone of `nowfun`, and others use `tz`.
+    """
+    # Use a crontab that fires every minute, because the given crontab may have no next run time.
+    every_minute = schedules.crontab(nowfun=crontab.now, app=crontab.app)
     every_minute.tz = crontab.tz
     *_, now = every_minute.remaining_delta(crontab.now())
     zone: tzinfo = now.tzinfo

@@ -1,7 +1,7 @@
 """A scheduler for several instances of Celery beat: `celery beat -S raftkv`. See docs/build/celery.md.
 
-The leader of a `JobGroup` claims each due entry by writing its new last run time, and only then sends it. An instance
-campaigns only while its broker answers.
+The instances elect a leader through a `JobGroup`. The leader *claims* each due entry by storing its new last run time,
+and only then sends the task. An instance takes part in the election only while its broker responds.
 """
 
 from __future__ import annotations
@@ -29,40 +29,58 @@ from raftkv.recipes.blocking import JobGroup, JobPlan
 
 __all__ = ["Scheduler"]
 
-LOG: Final = logging.getLogger("celery.beat.raftkv")  # below Celery's logger, which beat configures
-TICK_MAX_S: Final = 1.0  # beat notices a request to stop only between ticks
+# This logger is a child of Celery's logger, which beat configures.
+LOG: Final = logging.getLogger("celery.beat.raftkv")
+# The longest wait within one `tick`. It is short because beat notices a request to stop only between ticks.
+TICK_MAX_S: Final = 1.0
 RETRY_AFTER_REFUSAL_S: Final = 5.0
 CLOSE_WAIT_S: Final = 5.0
-PROBE_AFTER_S: Final = 2.0  # a broker that has not been heard from for this long must answer before the next claim
-ABANDON_AFTER_S: Final = 60.0  # when a call that hangs is left behind for a new connection
-STEP_ASIDE_EVERY_S: Final = 30.0  # at most, after sends that have failed for an unclear reason
-RETIRED_S: Final = 7 * 86400  # how long the state of an entry stays that the leaders lack
+# If no send has succeeded for this long, the scheduler tests the broker with a new connection before it claims an
+# entry.
+PROBE_AFTER_S: Final = 2.0
+# If a call to the broker hangs for this long, the scheduler abandons the call and opens a new connection.
+ABANDON_AFTER_S: Final = 60.0
+# The minimum time between two resignations that are caused by sends which failed for an unclear reason.
+STEP_ASIDE_EVERY_S: Final = 30.0
+# The time for which the cluster keeps the state of an entry that is missing from the active instance's schedule.
+RETIRED_S: Final = 7 * 86400
 
 
 class _Forecast(NamedTuple):
-    basis: tuple[int, str]  # the revision of the entry's state, and its schedule
+    # The revision of the entry's stored state and the `repr` of its schedule. The forecast is valid only while both are
+    # unchanged.
+    basis: tuple[int, str]
     time: datetime
     ask_at: datetime
 
 
 class _Work(NamedTuple):
     name: str
-    entry: Any  # None if it is not in this instance's schedule
+    # Celery's schedule entry, or None if this instance's schedule has no entry with this name.
+    entry: Any
     state: KeyValue | None
     is_due: bool
 
 
 class _BrokerLost(Exception):
-    """The text is the reason to resign."""
+    """This instance cannot send to its broker and must resign as leader. The exception's message gives the reason."""
 
 
 class _Sender(threading.Thread):
-    """Beat's signal handlers raise SystemExit in its own thread, which must not come between a claim and its send."""
+    """The thread that claims due entries and sends their tasks to the broker.
 
-    waiting_since = math.inf  # for the broker
-    run_number: int | None = None  # in the history, during a send
-    error: Exception | None = None  # of the last send
-    trouble = ""  # why this instance cannot work
+    This work needs its own thread because beat's signal handlers raise SystemExit in beat's thread. That exception must
+    not occur between claiming an entry and sending it.
+    """
+
+    # The `time.monotonic()` at which the current call to the broker began, or infinity if there is no such call.
+    waiting_since = math.inf
+    # During a send, the number that `JobGroup.begin` returned for the run. Otherwise None.
+    run_number: int | None = None
+    # The error that the last send raised, if any.
+    error: Exception | None = None
+    # The reason why this instance cannot send tasks and must resign, or "" if there is no problem.
+    trouble = ""
 
     @contextlib.contextmanager
     def waiting_for_broker(self) -> Iterator[None]:
@@ -101,7 +119,9 @@ class Scheduler(beat.Scheduler):
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
         self._name = app.conf.get("raftkv_name") or f"celery/{app.main or 'default'}"
-        self._client = Client()  # connects at its first call, which a lazy instance never makes
+        # The client connects only at its first call. A scheduler that Celery creates with `lazy=True` makes no calls,
+        # so it never connects.
+        self._client = Client()
         ttl = app.conf.get("raftkv_ttl", 10.0)
         try:
             self._group = JobGroup(self._client, self._name, ttl=ttl)
@@ -117,22 +137,31 @@ class Scheduler(beat.Scheduler):
         self._retry_at: dict[str, float] = {}
         self._sender: _Sender | None = None
         self._step_aside_at = -math.inf
-        self._heard_at = -math.inf  # when the broker last answered
-        self._probe_at: float | None = -math.inf  # None while this instance campaigns
+        # The `time.monotonic()` at which the broker last accepted a message.
+        self._heard_at = -math.inf
+        # The `time.monotonic()` at which to test the broker next. It is None while this instance takes part in the
+        # election.
+        self._probe_at: float | None = -math.inf
         super().__init__(app, *args, **kwargs)
 
     @property
     def info(self) -> str:
-        """A line for beat's banner."""
+        """The line that describes this scheduler in the banner that beat prints at startup."""
         return f"    . raftkv -> {self._name} at {','.join(self._client.endpoints)}"
 
     def setup_schedule(self) -> None:
-        """Load the entries. The base class would drop Celery's own entry, which deletes expired results."""
+        """Load the entries of `beat_schedule`, and then add Celery's default entry, which deletes expired results.
+
+        The base class would drop that default entry.
+        """
         self.merge_inplace(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
 
     def tick(self, *_: object, **__: object) -> float:
-        """Send what is due, or wait a short while. It waits here because beat's own sleep cannot be woken."""
+        """Start sending the entries that are due, or wait briefly if none is due.
+
+        This method does the waiting itself, because beat's own sleep between ticks cannot be interrupted.
+        """
         if self._is_closed:
             return TICK_MAX_S
         if not self._is_ready():
@@ -165,7 +194,7 @@ class Scheduler(beat.Scheduler):
         return 0
 
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
-        """Keep the error, which `apply_entry` only logs."""
+        """Send an entry's task, and save any error for the sending thread, because `apply_entry` only logs errors."""
         try:
             return super().apply_async(*args, **kwargs)
         except Exception as error:
@@ -174,8 +203,9 @@ class Scheduler(beat.Scheduler):
             raise
 
     def close(self) -> None:
-        """Finish the send in progress, and hand over to another instance."""
-        if self._is_closed:  # beat calls this in its signal handler, and again on its way out
+        """Wait briefly for a send that is in progress, and then let another instance take over."""
+        # Beat calls `close` twice: in its signal handler, and again when it exits.
+        if self._is_closed:
             return
         self._is_closed = True
         if self._sender is not None and self._sender.is_alive():
@@ -186,7 +216,10 @@ class Scheduler(beat.Scheduler):
         super().close()
 
     def _is_ready(self) -> bool:
-        """Wait a short while for the sender. Campaign if the broker answers, and resign if it does not."""
+        """Return whether `tick` may look for due entries now. If the sender thread is busy, wait briefly for it.
+
+        This also joins the leader election when the broker responds, and resigns when it does not.
+        """
         if (sender := self._sender) is None:
             if self._probe_at is None:
                 return True
@@ -213,7 +246,8 @@ class Scheduler(beat.Scheduler):
             self._is_active, self._heard_at = False, -math.inf
             self.__dict__.pop("producer", None)
             if (connection := self.__dict__.pop("connection", None)) is not None and not is_alive:
-                connection.collect()  # `release` would wait for the broker
+                # Use `collect` to free the connection, because `release` would wait for the broker.
+                connection.collect()
         elif self._probe_at is not None:
             LOG.info("beat: Standing by for %s", self._name)
             if self._campaign is None:
@@ -229,12 +263,19 @@ class Scheduler(beat.Scheduler):
         self._sender = sender
 
     def _must_retire(self, state: KeyValue) -> bool:
-        """Return whether the state of an entry that this instance lacks has yet to say so."""
+        """Return whether the stored state of an entry that is missing from this instance's schedule must be rewritten.
+
+        That is the case if the state is not marked as retired yet, or if this instance must clear its `is_awaited`
+        flag.
+        """
         stored = State.decode(state.value)
         return not state.lease or bool(stored and stored.is_awaited > stored.retired_by(self._started_at).is_awaited)
 
     def _needs_claim(self, name: str, entry: Any, state: KeyValue | None) -> bool:
-        """Bring `entry` and its forecast up to date. Return whether it is due, or needs a new state."""
+        """Return whether the entry is due, or its stored state must be created or replaced.
+
+        This also updates `entry` from the stored state, and refreshes the forecast of its next run.
+        """
         if state is None or state.lease:
             return True
         now = datetime.now(UTC)
@@ -252,10 +293,12 @@ class Scheduler(beat.Scheduler):
             then = now + timedelta(seconds=0 if is_due else self.max_interval if delay_s is None else delay_s)
         except Exception:
             LOG.exception("beat: Cannot calculate the next run of %s", name)
-            since = known.time if known else now  # so that it becomes overdue
+            # Keep the previously forecast time, so that the entry is eventually shown as overdue.
+            since = known.time if known else now
             self._forecasts[name] = _Forecast(basis, since, now + timedelta(seconds=self.max_interval))
             return False
-        if not (is_due and known):  # a due entry keeps its time, so that it can become overdue
+        # A due entry keeps its previously forecast time, so that it is shown as overdue if it is not sent.
+        if not (is_due and known):
             shown = datetime.fromtimestamp(math.floor(then.timestamp() + 0.5), UTC)
             self._forecasts[name] = _Forecast(basis, shown, then)
         return bool(is_due)
@@ -285,7 +328,11 @@ class Scheduler(beat.Scheduler):
             sender.trouble = sender.trouble or str(error)
 
     def _connect(self, sender: _Sender) -> Any:
-        """Return the producer. A connection that was cut in silence would only show in a send, after its claim."""
+        """Return Celery's producer, after testing the broker unless it has accepted a message recently.
+
+        Without the test, a silently broken connection would be noticed only by a send, when the entry is already
+        claimed.
+        """
         try:
             with sender.waiting_for_broker():
                 if time.monotonic() - self._heard_at > PROBE_AFTER_S:
@@ -302,7 +349,9 @@ class Scheduler(beat.Scheduler):
         group = self._group
         revision = state.mod_revision if state else 0
         stored = State.decode(state.value) if state else None
-        if entry is None:  # another version of the application may have it
+        if entry is None:
+            # This instance does not have the entry, but another version of the application may. So keep the entry's
+            # state for `RETIRED_S` instead of deleting it.
             assert state is not None
             value = stored.retired_by(self._started_at).encode() if stored else state.value
             group.claim(name, revision, value, ttl=RETIRED_S)
@@ -330,7 +379,9 @@ class Scheduler(beat.Scheduler):
                 if group.claim(name, revision, claimed) and not is_paused:
                     if missed is not None:
                         group.note(name, missed)
-                        stored = replace(stored, skip_until=missed.scheduled, kept=None)  # a retry adds no second entry
+                        # If the send fails and this state is restored, the retry must not record the same missed runs
+                        # again.
+                        stored = replace(stored, skip_until=missed.scheduled, kept=None)
                     give_back = partial(self._give_back, name, claimed, stored.encode())
                     self._send(sender, producer, name, entry, scheduled or self._forecasts[name].time, give_back)
 
@@ -346,7 +397,8 @@ class Scheduler(beat.Scheduler):
         run = self._group.begin(name, scheduled or datetime.now(UTC), manual=scheduled is None)
         sender.run_number = run
         with sender.waiting_for_broker():
-            self.apply_entry(entry, producer=producer)  # monitoring such as Sentry's hooks into it
+            # Send through `apply_entry`, because monitoring tools such as Sentry hook into that method.
+            self.apply_entry(entry, producer=producer)
         sender.run_number = None
         error, sender.error = sender.error, None
         if error is None:
@@ -355,13 +407,17 @@ class Scheduler(beat.Scheduler):
             return
         self._group.end(run, "failed", error)
         if isinstance(cause := error.__context__, OperationalError):
-            # If the broker has taken the message after all, this repeats it, just as Celery's own retries would.
+            # Undo the claim so that the task is sent again. If the broker did accept the message, this duplicates it,
+            # just as Celery's own retries would.
             if entry.options.get("retry", self.app.conf.task_publish_retry):
-                self._retry_at[name] = time.monotonic() + RETRY_AFTER_REFUSAL_S  # the other entries go first
+                # Delay the retry, so that the other entries are sent first.
+                self._retry_at[name] = time.monotonic() + RETRY_AFTER_REFUSAL_S
                 with contextlib.suppress(RaftkvError):
                     give_back()
             raise _BrokerLost(f"its broker has failed: {cause}")
-        if time.monotonic() >= self._step_aside_at:  # the cause may be the entry, or this instance's transport
+        # The error may be caused by the entry, or by this instance's transport. Resign so that another instance can
+        # try, but at most once per `STEP_ASIDE_EVERY_S`.
+        if time.monotonic() >= self._step_aside_at:
             self._step_aside_at = time.monotonic() + STEP_ASIDE_EVERY_S
             raise _BrokerLost(f"it cannot send {name}: {cause}")
 

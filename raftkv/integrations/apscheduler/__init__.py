@@ -1,4 +1,7 @@
-"""A job store with which several APScheduler 3 processes run each firing once. See docs/build/apscheduler.md."""
+"""A job store that several APScheduler 3 processes can share, so that only one of them starts each scheduled run.
+
+See docs/build/apscheduler.md.
+"""
 
 from __future__ import annotations
 
@@ -55,11 +58,12 @@ class JobStore(BaseJobStore):
         name: schedulers that use the same name share the jobs. All keys begin with `<name>/`.
         client: a blocking client, which you must close. By default, the job store creates a client from the `RAFTKV_`
             variables.
-        ttl: the seconds until a dead or hung process is replaced.
+        ttl: the number of seconds after which another process takes over from a dead or hung active process.
         pickle_protocol: the protocol for storing jobs. All processes must be able to read it.
 
-    A job never runs for a scheduled time at or before that of its last run, even if a worker stores such a time again.
-    The job store remembers the last run for a day after a job has finished or was removed.
+    The job store remembers the scheduled time of each job's last run. The job never runs again for that time or an
+    earlier one, even if a process stores such a time as the job's next run time. After a job has finished or was
+    removed, its last run is remembered for a day.
 
     The active process keeps all jobs in memory. Whenever a job changes, the process scans all jobs except finished
     one-off jobs.
@@ -78,40 +82,53 @@ class JobStore(BaseJobStore):
         pickle_protocol: int | str = 5,
     ) -> None:
         self._name = name
-        # Options from a configuration file are text.
+        # Options that come from a configuration file arrive as strings, so convert them.
         self._protocol = int(pickle_protocol)
         self._ttl = float(ttl) if isinstance(ttl, str) else ttl
         self._client = client or Client()
         self._owns_client = client is None
         self._key = JobGroup(self._client, name, ttl=self._ttl).key
         self._dispatcher: Dispatcher | None = None
-        self._offered: dict[str, Any] = {}  # from `get_due_jobs` to `get_next_run_time`, under the scheduler's lock
+        # The jobs that `get_due_jobs` has returned, by ID, until the scheduler calls `get_next_run_time`. The scheduler
+        # holds its lock between these two calls.
+        self._offered: dict[str, Any] = {}
         host_process.register_for_fork(self)
 
     def __repr__(self) -> str:
         return f"<raftkv JobStore {self._name!r}>"
 
     def start(self, scheduler: Any, alias: str) -> None:
-        """Compete to be the active process whenever the scheduler is running and not paused."""
-        self.shutdown()  # the scheduler's last start may have failed halfway
+        """Start the job store.
+
+        Whenever the scheduler is running and not paused, this process competes to be the one that runs the jobs.
+        """
+        # Clean up first, because the scheduler's previous start may have failed halfway.
+        self.shutdown()
         super().start(scheduler, alias)
         self._dispatch()
 
     def shutdown(self) -> None:
-        """Hand over to another process. Jobs that are still running count toward `max_instances` there."""
+        """Stop starting jobs, and let another process take over.
+
+        Jobs that are still running in this process count toward `max_instances` in the process that takes over.
+        """
         dispatcher, self._dispatcher = self._dispatcher, None
         if dispatcher is not None:
             dispatcher.stop(close_client=self._owns_client)
             if self._owns_client:
-                self._client = copy.copy(self._client)  # for another start
+                # The client is being closed, so keep a new copy in case the job store is started again.
+                self._client = copy.copy(self._client)
 
     def get_due_jobs(self, now: datetime) -> list[Any]:
-        """Return the firings that this process has claimed, and that have not begun."""
+        """Return the jobs with a due run that this process has claimed in the cluster but has not started yet."""
         self._offered = self._dispatcher.offer(now) if self._dispatcher else {}
         return list(self._offered.values())
 
     def get_next_run_time(self) -> datetime | None:
-        """Return when to ask for claimed firings again. Usually None, because each claim wakes the scheduler."""
+        """Return the time at which the scheduler should call `get_due_jobs` again.
+
+        This is usually None, because the job store wakes the scheduler whenever it has claimed a run.
+        """
         offered, self._offered = self._offered, {}
         return self._dispatcher.next_time(has_offered=bool(offered)) if self._dispatcher else None
 
@@ -143,15 +160,19 @@ class JobStore(BaseJobStore):
     def update_job(self, job: Any) -> None:
         """Replace a stored job."""
         if self._offered.get(job.id) is job:
-            return  # the claim has stored the next time
-        is_replacement = job._jobstore_alias is None  # `add_job(replace_existing=True)`
+            # The scheduler is updating a job that it has just started. Claiming that run has already stored the next
+            # run time.
+            return
+        # A job has no alias yet if the call comes from `add_job(replace_existing=True)`.
+        is_replacement = job._jobstore_alias is None
 
         def update(old: State) -> State:
             if not old.job and not is_replacement:
                 raise JobLookupError(job.id)
             new = self._with_job(old, job)
             is_same = is_replacement and new.next and new.schedule and new.schedule == old.schedule
-            # A worker that starts during a failover must not erase the firing that is waiting.
+            # Keep the stored next run time if it is already due. Otherwise a process that starts during a failover, and
+            # adds the same job again, would erase the run that is waiting.
             return replace(new, next=old.next) if is_same and old.next and old.next <= datetime.now(UTC) else new
 
         self._change(job.id, update)
@@ -165,7 +186,9 @@ class JobStore(BaseJobStore):
             return State(done=old.done)
 
         offered = self._offered.get(job_id)
-        if offered is None or not offered.trigger.is_last:  # the claim of its last firing has removed it
+        # If the scheduler removes a job after starting its last run, do nothing. Claiming that run has already removed
+        # the job from the cluster.
+        if offered is None or not offered.trigger.is_last:
             self._change(job_id, remove)
 
     def remove_all_jobs(self) -> None:
@@ -182,14 +205,20 @@ class JobStore(BaseJobStore):
         if dispatcher is not None:
             dispatcher.disown()
             monkey = sys.modules.get("gevent.monkey")
-            if monkey and monkey.is_module_patched("threading"):  # the scheduler's greenlet lives on in the child
-                _thread.start_new_thread(self._dispatch, ())  # unlike `Thread.start`, it does not switch greenlets
-            else:  # if the scheduler's thread held one of these, `add_job` would wait for ever
+            if monkey and monkey.is_module_patched("threading"):
+                # Under gevent, the scheduler's greenlet keeps running in the forked child, so the child needs its own
+                # dispatcher. Start it with `start_new_thread`, which unlike `Thread.start` does not switch to another
+                # greenlet.
+                _thread.start_new_thread(self._dispatch, ())
+            else:
+                # Replace the scheduler's locks. If the scheduler's thread held one of them during the fork, `add_job`
+                # would wait forever in the child.
                 for name in ("_jobstores_lock", "_executors_lock", "_listeners_lock"):
                     setattr(self._scheduler, name, self._scheduler._create_lock())
 
     def _connection(self) -> Client:
-        if self._client.loop_thread.is_inherited:  # as in a worker of `gunicorn --preload`
+        # A forked child, such as a worker of `gunicorn --preload`, cannot use its parent's client and needs a copy.
+        if self._client.loop_thread.is_inherited:
             self._client, self._owns_client = copy.copy(self._client), True
         return self._client
 
@@ -205,7 +234,10 @@ class JobStore(BaseJobStore):
         return State(data, schedule, job.next_run_time and job.next_run_time.astimezone(UTC), old.done)
 
     def _change(self, job_id: str, change: Callable[[State], State]) -> None:
-        """Read, change and write a state. The write is conditional, so that a late copy of it does nothing."""
+        """Read a job's state, apply `change` to it, and write the result. Retry after a conflict.
+
+        The write is conditional on the key's revision, so a delayed duplicate of the request has no effect.
+        """
         client = self._connection()
         key = self._key(job_id)
         token = uuid.uuid4().hex

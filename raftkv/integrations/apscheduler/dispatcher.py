@@ -1,9 +1,11 @@
-"""Starts the due jobs of a store, while this process leads its `JobGroup` and can run them.
+"""Starts the due jobs of a job store, while this process is the leader of its `JobGroup` and is able to run them.
 
-APScheduler submits a job first and stores its next time afterwards, and any error of that write ends its thread. So the
-store has a thread of its own. In the leader of a `JobGroup`, it claims each due firing by storing the next time, and
-only then offers it to the scheduler, whose own loop never waits for the cluster. A firing has begun once an executor
-has accepted it. Until then it can be given back.
+APScheduler submits a job first and stores its next run time afterwards, and any error in that write kills the
+scheduler's thread. So the job store has its own thread. In the leader, that thread *claims* each due run (a `_Firing`)
+by storing the job's next run time. Only then does it offer the job to the scheduler, whose loop therefore never waits
+for the cluster.
+
+A run has begun once an executor has accepted it. Until then, `_give_back` can undo its claim.
 """
 
 from __future__ import annotations
@@ -39,18 +41,26 @@ from raftkv import (
 from raftkv.integrations.apscheduler.states import LOG, REMEMBER_S, UNKNOWN_OUTCOMES_MAX, State
 from raftkv.recipes.blocking import JobGroup, JobPlan
 
-ONE_OFF: Final = "(one-off)"  # the name under which jobs with a date trigger share a history
+# All jobs with a date trigger share one list of run records, which has this name.
+ONE_OFF: Final = "(one-off)"
 WAIT_MAX_S: Final = 1.0
-# A burst of changes shares one look at all jobs, which takes the application's GIL.
+# After a scan of all jobs, the dispatcher sleeps `REST_FACTOR` times as long as the scan took, but at most
+# `REST_MAX_S`. The changes in a burst then share one scan, which matters because scanning takes the GIL from the
+# application.
 REST_FACTOR = 10
 REST_MAX_S = 0.25
 SHUTDOWN_WAIT_S: Final = 5.0
 NO_OUTCOME: Final = "its executor has reported no outcome"
-CLAIMED_MAX: Final = 16  # firings that wait for the scheduler; they are lost if the process dies
+# The maximum number of claimed runs that may wait for the scheduler to start them. These runs are lost if the process
+# dies.
+CLAIMED_MAX: Final = 16
 
 
 class _Claimed(BaseTrigger):
-    """Replaces the trigger of an offered job, so that even a late scheduler finds only the claimed times."""
+    """The trigger that temporarily replaces a job's real trigger when the job is offered to the scheduler.
+
+    It makes the scheduler run only the times that were claimed in the cluster, even if the scheduler is late.
+    """
 
     def __init__(self, text: str, times: list[datetime], following: datetime | None) -> None:
         self._text = text
@@ -67,7 +77,11 @@ class _Claimed(BaseTrigger):
 
 
 class _RunTimes(list[datetime]):
-    """The times that an executor gets. A pool that cannot start a worker raises, but keeps them in its queue."""
+    """The list of run times that is passed to an executor, and that can be emptied until a worker reads it.
+
+    A pool that cannot start a worker raises an error but keeps the job in its queue. Emptying the list keeps that job
+    from running later.
+    """
 
     def __init__(self, times: list[datetime]) -> None:
         super().__init__(times)
@@ -76,7 +90,7 @@ class _RunTimes(list[datetime]):
         self._is_taken = False
 
     def withdraw(self) -> bool:
-        """Leave nothing to run. Return False if a worker has already taken the times."""
+        """Empty the list, so that the job does not run. Return False if a worker has already read the run times."""
         with self._lock:
             if not self._is_taken:
                 self.clear()
@@ -87,7 +101,8 @@ class _RunTimes(list[datetime]):
             self._is_taken |= threading.get_ident() != self._submitter
             return iter(self[:])
 
-    def __reduce__(self) -> tuple[Any, ...]:  # for a pool of processes
+    # A process pool pickles the run times. They are sent as a plain list.
+    def __reduce__(self) -> tuple[Any, ...]:
         return list, (list(self),)
 
 
@@ -97,17 +112,29 @@ class _Firing:
     executor: str
     times: list[datetime]
     history: str
-    undo: tuple[State, State] | None  # the states before and after the claim; None for a run on request
-    runs: dict[float, int] = field(default_factory=dict)  # the open entries of the history, by scheduled timestamp
+    # The job's stored states before and after this run was claimed, for undoing the claim. None for a manually
+    # requested run.
+    undo: tuple[State, State] | None
+    # The number from `JobGroup.begin` of each run that has no recorded outcome yet, by scheduled timestamp.
+    runs: dict[float, int] = field(default_factory=dict)
     claimed_at: float = field(default_factory=time.monotonic)
-    error: str = ""  # why its executor has refused it
-    is_kept: bool = False  # whether it could not be given back, and waits for this scheduler however long it takes
-    is_reserved: bool = False  # whether this process has resigned since it began
-    idle_since: float = math.inf  # when its executor was first seen with no run of the job
+    # The error with which the executor rejected the job, or "" if it has not rejected the job.
+    error: str = ""
+    # True if undoing the claim has failed. The run then waits for this process's scheduler, however long that takes.
+    is_kept: bool = False
+    # True if this process has resigned as leader since the run began. `JobGroup` then reserves the job until the run
+    # ends.
+    is_reserved: bool = False
+    # The `time.monotonic()` at which, after this process resigned, the executor was first seen not to be running the
+    # job.
+    idle_since: float = math.inf
 
 
 class _Gate(BaseExecutor):
-    """Stands in for the executors of offered jobs. The scheduler would drop a firing that an executor refuses."""
+    """A stand-in executor that passes each job from the scheduler to the dispatcher, which calls the real executor.
+
+    The dispatcher thus learns when the real executor rejects a job. The scheduler would simply drop that run.
+    """
 
     def __init__(self, submit: Callable[[Any, list[datetime]], None]) -> None:
         super().__init__()
@@ -116,11 +143,15 @@ class _Gate(BaseExecutor):
     def _do_submit_job(self, job: Any, run_times: list[datetime]) -> None:
         self._submit(job, run_times)
 
-    submit_job = _do_submit_job  # the inherited one would count instances, and refuse
+    # Bypass the inherited `submit_job`, which would count the job's instances and reject it at `max_instances`.
+    submit_job = _do_submit_job
 
 
 class Dispatcher:
-    """The thread that campaigns and claims, from a store's start to its shutdown. It also records the outcomes."""
+    """Runs the thread that takes part in the leader election and claims due runs, and records the runs' outcomes.
+
+    A dispatcher lasts from the start of a job store until its shutdown.
+    """
 
     def __init__(self, client: Client, name: str, ttl: Duration, scheduler: Any, alias: str) -> None:
         self._client = client
@@ -128,28 +159,45 @@ class Dispatcher:
         self._alias = alias
         self._group = JobGroup(client, name, ttl=ttl)
         self._ttl_s = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
-        self._states: dict[str, tuple[int, State, JobPlan]] = {}  # with their revisions
-        # Each one-off job leaves a state for a day, so no look at the jobs may go through all of `_states`.
-        self._listed: dict[str, tuple[int, State, JobPlan]] = {}  # those with a job or a schedule
-        self._fired: set[str] = set()  # the one-off jobs that have been claimed
-        self._executors: dict[tuple[str, int], str] = {}  # of the jobs that wait for one, by job and revision
-        self._retry_at: dict[tuple[str, str], float] = {}  # of the jobs that it could not start, by `State.write`
-        self._unstartable: set[str] = set()  # those of them for which it has stepped aside
-        self._full_since: dict[str, float] = {}  # of the executors for which due jobs wait; infinite once logged
-        self._step_aside_at = 0.0  # the earliest time to do that again
-        self._hindrance = ""  # why it steps aside now
-        self._lock = threading.RLock()  # for the next two; an executor may report an outcome while it accepts a job
-        self._claimed: dict[str, _Firing] = {}  # until an executor accepts them
-        self._started: dict[str, list[_Firing]] = {}  # until their outcomes are known
-        self._progress = threading.Event()  # set when a firing leaves either
-        self._is_deaf = False  # whether the scheduler has ignored a wakeup
+        # The revision, stored state and `JobPlan` of each job, by job ID.
+        self._states: dict[str, tuple[int, State, JobPlan]] = {}
+        # The entries of `_states` that have a job or a schedule, which excludes finished one-off jobs. Scans of the
+        # jobs must use this instead of `_states`, in which every one-off job leaves an entry for a day.
+        self._listed: dict[str, tuple[int, State, JobPlan]] = {}
+        # The IDs of the one-off jobs whose run has been claimed.
+        self._fired: set[str] = set()
+        # The executor's name for each job that is waiting for a free worker, by (job ID, revision).
+        self._executors: dict[tuple[str, int], str] = {}
+        # The time at which to retry each job that this process could not start, by (job ID, `State.write`).
+        self._retry_at: dict[tuple[str, str], float] = {}
+        # The IDs of the jobs that have already made this process resign once, because it could not start them.
+        self._unstartable: set[str] = set()
+        # The time since which due jobs have been waiting for each executor. It is set to infinity once a warning has
+        # been logged.
+        self._full_since: dict[str, float] = {}
+        # The earliest time at which this process may resign again because it cannot start a job.
+        self._step_aside_at = 0.0
+        # The reason to resign now, if a job could not be started. Otherwise "".
+        self._hindrance = ""
+        # This lock protects `_claimed` and `_started`. It is reentrant, because an executor may report an outcome while
+        # it is accepting a job.
+        self._lock = threading.RLock()
+        # The runs that have been claimed but that no executor has accepted yet, by job ID.
+        self._claimed: dict[str, _Firing] = {}
+        # The runs that an executor has accepted and whose outcomes are not known yet, by job ID.
+        self._started: dict[str, list[_Firing]] = {}
+        # The dispatcher's thread waits on this event for a run to leave `_claimed` or `_started`.
+        self._progress = threading.Event()
+        # True if the scheduler was woken for a claimed run, but has not started the run within the TTL.
+        self._is_deaf = False
         self._is_stopping = self._closes_client = False
         self._has_left = threading.Event()
         self._gate = f"raftkv job store {alias}"
         scheduler._executors[self._gate] = _Gate(self._submit)
         scheduler.add_listener(self._on_event)
         self._thread = threading.Thread(target=self._run, name="raftkv-apscheduler", daemon=True)
-        self._cancel_stop_at_exit = host_process.at_exit(self.stop)  # to give back before the client is closed
+        # Stop at exit, so that the claims of runs that have not begun are undone before the client is closed.
+        self._cancel_stop_at_exit = host_process.at_exit(self.stop)
         self._thread.start()
 
     def stop(self, *, close_client: bool = False) -> None:
@@ -164,7 +212,10 @@ class Dispatcher:
             self._client.close()
 
     def disown(self) -> None:
-        """In a forked child, leave the parent's firings alone. Takes no lock."""
+        """In a forked child, forget the runs that belong to the parent, and stop listening to the scheduler.
+
+        This method takes no lock.
+        """
         self._claimed, self._started, self._is_stopping = {}, {}, True
         self._cancel_stop_at_exit()
         self._scheduler._listeners[:] = [each for each in self._scheduler._listeners if each[0] != self._on_event]
@@ -184,16 +235,22 @@ class Dispatcher:
             return min((firing.times[-1] for firing in self._claimed.values() if not firing.error), default=None)
 
     def _submit(self, job: Any, run_times: list[datetime]) -> None:
-        """Called by the scheduler. The history begins first, because the outcome may come at once."""
+        """Pass a claimed job to its real executor. The scheduler calls this through `_Gate`.
+
+        The start of the run is recorded first, because the executor may report the outcome immediately.
+        """
         with self._lock:
             if (firing := self._claimed.get(job.id)) is None or firing.job is not job:
-                return  # it was given back
+                # The claim of this run has been undone in the meantime.
+                return
             job.executor = firing.executor
             with contextlib.suppress(Closed):
                 for moment in firing.times:
                     firing.runs[moment.timestamp()] = self._group.begin(firing.history, moment, manual=not firing.undo)
             if job.id not in self._claimed:
-                return  # under gevent, a fork has copied this call, and the parent runs the job
+                # Under gevent, a fork has copied this call into a child process. The parent runs the job, so the child
+                # must not.
+                return
             self._started.setdefault(job.id, []).append(firing)
             times = _RunTimes(run_times)
             try:
@@ -253,21 +310,29 @@ class Dispatcher:
                 self._give_back(refused_only=True)
                 self._group.wait(self._claim_all())
         self._has_left.set()
-        is_overdue = False  # an executor reports an outcome just after it has counted the run as ended, or never
+        # An executor reports a run's outcome just after it stops counting the run, or never. So once no job is running,
+        # wait only one more time for the missing outcomes.
+        is_overdue = False
         while any(self._started.values()) and not is_overdue:
             is_overdue = not self._is_running_jobs()
             self._progress.wait(WAIT_MAX_S)
             self._progress.clear()
 
     def _end_unreported(self, *, is_resigning: bool) -> None:
-        """An executor that breaks sends no event. A reserved job has no later firings that would end such a run."""
+        """Record runs as failed if this process has resigned and their executor has dropped them without an outcome.
+
+        A broken executor sends no event. Normally, later runs of the same job end such a run. But after a resignation,
+        the unfinished run keeps the job reserved, so there are no later runs.
+        """
         now = time.monotonic()
         with self._lock:
             for firing in [firing for firings in self._started.values() for firing in firings]:
                 firing.is_reserved |= is_resigning
                 if firing.is_reserved and not self._instances(firing.executor).get(firing.job.id):
                     firing.idle_since = min(firing.idle_since, now)
-                if now - firing.idle_since > self._ttl_s:  # other listeners may delay the event
+                # Wait for a whole TTL, because the scheduler's other listeners may delay the event that reports the
+                # outcome.
+                if now - firing.idle_since > self._ttl_s:
                     self._started[firing.job.id].remove(firing)
                     self._end_without_outcome(firing)
 
@@ -276,7 +341,7 @@ class Dispatcher:
             self._group.end(run, "failed", NO_OUTCOME)
 
     def _obstacle(self) -> str:
-        """Return why this process cannot start jobs now, if so."""
+        """Return the reason why this process cannot start jobs now, or "" if it can."""
         executors = list(self._scheduler._executors.values())
         if _is_exiting() and any(isinstance(each, BasePoolExecutor) for each in executors):
             self._is_stopping = True
@@ -300,7 +365,7 @@ class Dispatcher:
         return dict(getattr(self._scheduler._executors.get(executor), "_instances", {}))
 
     def _claim_all(self) -> float:
-        """Claim what is due. Return the seconds until there may be more."""
+        """Claim the runs that are due. Return the number of seconds to wait before checking again."""
         if (changes := self._group.changed_states()) is None:
             return WAIT_MAX_S
         began = time.monotonic()
@@ -336,8 +401,13 @@ class Dispatcher:
             self._fired.add(job_id)
 
     def _claim_each(self, work: list[tuple[str, bool]]) -> bool:
-        """Return False if it is time for a new look at the jobs, before the end of `work`."""
-        busy: set[str] = set()  # executors
+        """Try to claim each run in `work`, which lists (job ID, whether the run was requested manually).
+
+        Return False if the jobs must be scanned again before `work` is finished, because claiming has taken too long or
+        this process can no longer start jobs.
+        """
+        # The names of the executors that have no capacity for another run.
+        busy: set[str] = set()
         deadline = time.monotonic() + 2 * WAIT_MAX_S
         has_claimed = False
         for job_id, is_manual in work:
@@ -375,7 +445,11 @@ class Dispatcher:
         return True
 
     def _cannot_start(self, job_id: str, runs: Iterable[int], error: str) -> None:
-        """Record the failure, and step aside once for this job: another version of the application may know it."""
+        """Record that a job could not be started, and schedule a retry.
+
+        This also makes the process resign as leader, at most once per job, because another process may run a version of
+        the application that can start the job.
+        """
         for run in runs:
             self._group.end(run, "failed", f"cannot start {job_id!r}: {error}")
         retry_at = time.monotonic() + self._scheduler.jobstore_retry_interval
@@ -390,7 +464,11 @@ class Dispatcher:
         return bool(reserved and reserved + self._instances(job.executor).get(job.id, 0) >= job.max_instances)
 
     def _await_room(self, job: Any) -> bool:
-        """Wait a moment until `job` could begin. A firing in a pool's queue could not be given back."""
+        """Wait briefly until the job's executor has a free worker. Return False on timeout.
+
+        A run is claimed only if it can begin at once, because a run that waits in a pool's queue cannot be handed to
+        another process.
+        """
         if (executor := self._scheduler._executors.get(job.executor)) is None:
             raise LookupError(f"this process has no executor {job.executor!r}")
         workers = getattr(getattr(executor, "_pool", None), "_max_workers", math.inf)
@@ -400,7 +478,8 @@ class Dispatcher:
             with self._lock:
                 instances = self._instances(job.executor)
                 load = sum(instances.values()) + sum(each.executor == job.executor for each in self._claimed.values())
-                is_misfire = instances.get(job.id, 0) >= job.max_instances  # it needs no worker
+                # A job that has reached `max_instances` needs no free worker, because the executor will reject the run.
+                is_misfire = instances.get(job.id, 0) >= job.max_instances
                 if len(self._claimed) < CLAIMED_MAX and (load < workers or is_misfire):
                     return True
             if time.monotonic() >= deadline or not self._progress.wait(deadline - time.monotonic()):
@@ -422,7 +501,8 @@ class Dispatcher:
             times = [now] if self._group.claim_request(job.id) else []
         else:
             if not (due := job._get_run_times(now)):
-                return  # the clock was set back
+                # No run is due after all, because the clock was set back.
+                return
             following = job.trigger.get_next_fire_time(due[-1], now)
             times = [moment for moment in due if not state.done or moment.astimezone(UTC) > state.done]
             times = times[-1:] if job.coalesce else times
@@ -445,11 +525,12 @@ class Dispatcher:
     def _wake_scheduler(self) -> None:
         try:
             self._scheduler.wakeup()
-        except (RuntimeError, AttributeError):  # its event loop is gone
+        except (RuntimeError, AttributeError):
+            # These errors mean that the scheduler's event loop no longer exists.
             self._is_stopping = True
 
     def _give_back(self, *, refused_only: bool) -> None:
-        """Undo the claims of firings that have not begun."""
+        """Undo the claims of runs that no executor has accepted, so that the runs can be claimed again."""
         with self._lock:
             firings = [each for each in self._claimed.values() if each.error or not refused_only]
             firings = [each for each in firings if each.error or self._is_stopping or not each.is_kept]
@@ -479,7 +560,9 @@ class Dispatcher:
             if (state := State.of(item)) == after:
                 state = before
             elif state.job and state.schedule == after.schedule and state.next and state.done == after.done:
-                state = replace(state, next=before.next, done=before.done)  # a starting worker has added it again
+                # A process that was starting has added the same job again since the claim. Keep its version of the job,
+                # and restore only the times.
+                state = replace(state, next=before.next, done=before.done)
             else:
                 raise RaftkvError("the job has changed since its claim")
             value = msgspec.json.encode(replace(state, claim=uuid.uuid4().hex))
@@ -504,7 +587,9 @@ class Dispatcher:
             if self._executors:
                 self._wake()
             if self._has_left.is_set() and not any(self._started.values()):
-                self._thread.join(WAIT_MAX_S)  # the process may exit now, and the outcome is not written yet
+                # Wait for the dispatcher's thread to write the last outcome to the cluster, because the process may
+                # exit as soon as this listener returns.
+                self._thread.join(WAIT_MAX_S)
 
     def _record(self, event: Any, firings: list[_Firing]) -> None:
         def end(firing: _Firing, stamps: list[float], outcome: Any, error: str = "") -> None:
@@ -523,7 +608,8 @@ class Dispatcher:
                 end(firing, stamps, "missed", "it would have started later than its misfire_grace_time allows")
             elif event.code == events.EVENT_JOB_MAX_INSTANCES:
                 end(firing, stamps, "missed", "max_instances runs were still in progress")
-        # An executor that breaks sends no event. Its runs must not pile up as running.
+        # A broken executor sends no event, so its runs would pile up as "running". If more than `max_instances + 1`
+        # runs of the job lack an outcome, record the oldest as failed.
         if event.code == events.EVENT_JOB_SUBMITTED and firings:
             for firing in firings[: -firings[-1].job.max_instances - 1]:
                 end(firing, list(firing.runs), "failed", NO_OUTCOME)
@@ -540,5 +626,9 @@ def _history(job_id: str, state: State) -> str:
 
 
 def _is_exiting() -> bool:
-    """Python then closes the pools and waits for their jobs. Only after that does it call the `atexit` functions."""
+    """Return whether the Python interpreter has begun to shut down.
+
+    Python then closes the thread and process pools and waits for their jobs. It calls the `atexit` functions only after
+    that.
+    """
     return bool(getattr(threading, "_SHUTTING_DOWN", False))

@@ -16,7 +16,8 @@ from raftkv import (
 )
 
 LOG: Final = logging.getLogger("apscheduler.jobstores.raftkv")
-REMEMBER_S: Final = 86400  # how long the state of a finished or removed job stays
+# The time for which the cluster keeps the state of a finished or removed job.
+REMEMBER_S: Final = 86400
 UNKNOWN_OUTCOMES_MAX: Final = 3
 _Time: TypeAlias = Annotated[datetime, msgspec.Meta(tz=True)]
 
@@ -24,12 +25,21 @@ _Time: TypeAlias = Annotated[datetime, msgspec.Meta(tz=True)]
 class State(msgspec.Struct, frozen=True, omit_defaults=True):
     """The value of a job's key, as JSON."""
 
-    job: str = ""  # the pickle, in Base64; empty once the job has finished or was removed
-    schedule: str = ""  # for display; empty for a date trigger
-    next: _Time | None = None  # takes the place of the pickle's `next_run_time`
-    done: _Time | None = None  # no time up to this one fires again, whatever a slower process stores as `next`
-    write: str = ""  # random, so that a writer whose response was lost recognizes its change
-    claim: str = ""  # the same for the leader
+    # The pickled job, in Base64. It is empty once the job has finished or was removed.
+    job: str = ""
+    # The job's trigger as text, for display. It is empty for a date trigger.
+    schedule: str = ""
+    # The job's next run time. It overrides `next_run_time` in the pickled job.
+    next: _Time | None = None
+    # The scheduled time of the last claimed run. The job never runs again for this time or an earlier one, even if a
+    # slower process stores such a time in `next`.
+    done: _Time | None = None
+    # A random token that identifies the last write by a `JobStore`, so that a writer whose response was lost can
+    # recognize its own change.
+    write: str = ""
+    # A random token that identifies the leader's last claim, so that the leader can recognize its own change after a
+    # lost response.
+    claim: str = ""
 
     @classmethod
     def of(cls, item: KeyValue | None) -> State:

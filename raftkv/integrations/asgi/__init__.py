@@ -2,12 +2,13 @@
 
     app.add_middleware(IdempotencyMiddleware)
 
-The application runs inside `once`, in a task of its own. Its response is held back until the cluster has stored it, so
-a caller never sees a success that could be lost. The task then goes on, for example with background tasks.
+The application runs inside the recipe `once`, in its own task. Its response is held back until the cluster has stored
+it, so a caller never sees a success that could be lost. The task then continues, for example with the framework's
+background tasks.
 
-The stored answer is a line of JSON, `{"status": 201, "headers": [[name, value], ...]}` with Latin-1 text, followed by
-the body. If only the fact that the request was done is kept, `headers` is null. `sender` has digests of the request's
-headers; records of 0.4.0 have none.
+A stored response is a line of JSON, `{"status": 201, "headers": [[name, value], ...]}` with Latin-1 text, followed by
+the body. If the response itself could not be kept, `headers` is null, and the record only shows that the request was
+done. The JSON field `sender` holds digests of the request's headers. Records written by release 0.4.0 lack that field.
 
 See: draft-ietf-httpapi-idempotency-key-header, RFC 8941 3.3.3 (the key's syntax), RFC 9457 (error bodies).
 """
@@ -57,17 +58,24 @@ UserId: TypeAlias = str | int | UUID | None
 
 LOG: Final = logging.getLogger("raftkv")
 KEY_LENGTH_MAX: Final = 255
-RESPONSE_BYTES_MAX: Final = 1 << 20  # what `once` can store
+# This is the largest result that `once` can store.
+RESPONSE_BYTES_MAX: Final = 1 << 20
 RELEASE_TIMEOUT_S: Final = 2.0
 SURVIVOR_POLL_S: Final = 0.25
-CLOSE_WAIT_S: Final = 10.0  # how long a shutdown, or closing the client, waits for the handlers of cancelled requests
-# The draft asks for a quoted string, which may have parameters. Most clients send a bare word.
+# The time for which a server shutdown, or closing the client, waits for the handlers of cancelled requests.
+CLOSE_WAIT_S: Final = 10.0
+# The IETF draft for `Idempotency-Key` requires a quoted string, which may have parameters. This pattern also accepts an
+# unquoted word, which most clients send.
 _KEY: Final = re.compile(rb'"(?P<quoted>(?:[ !#-\[\]-~]|\\["\\])*)"(?:;[^,]*)?|(?P<bare>[!#-+\--~]*)')
 _UNRECORDED_EXTENSIONS: Final = {"http.response.pathsend", "http.response.trailers", "http.response.zerocopysend"}
 
 
 def is_final(status: int) -> bool:
-    """The default of `store`: false for 5xx, and for the statuses that say that the request was not carried out."""
+    """Return whether a response with this status should be stored and replayed to retries.
+
+    This is the default for the `store` argument of `IdempotencyMiddleware`. It returns False for 5xx, and for the
+    statuses which mean that the request was not carried out, such as 401 and 429.
+    """
     return status < 500 and status not in (307, 308, 401, 403, 404, 405, 408, 409, 425, 429)
 
 
@@ -91,13 +99,14 @@ class IdempotencyMiddleware:
 
     Args:
         app: the ASGI application.
-        client: a client, which you must close. Its namespace also applies to `attempt.write`. By default, the
-            middleware creates a client from the `RAFTKV_` variables at the first request with a key, and closes that
-            client at shutdown.
+        client: a client, which you must close. Its namespace also applies to the writes that a handler makes with
+            `current_attempt().write`. By default, the middleware creates a client from the `RAFTKV_` variables at the
+            first request with a key, and closes that client at shutdown.
         name: responses are stored under `<name>/.once/`. Each service needs its own name.
         user: a function that returns the user's verified ID (`str`, `int` or `UUID`) from the ASGI scope, or None. It
             may be async. Each user has separate idempotency keys, and all requests without a user share one set.
-        required: whether a request without a key gets 400. May be a function of the scope.
+        required: whether a request without a key is rejected with status 400. This may also be a function that decides
+            from the ASGI scope.
         methods: the HTTP methods to handle. Requests with other methods pass through.
         store: a function that decides from the status whether a response is stored, including the response to an
             `HTTPException`. If the response is not stored, a retry runs the handler again.
@@ -110,15 +119,18 @@ class IdempotencyMiddleware:
             and all its tasks have stopped. Until then, retries get 409.
         request_bytes_max: a request with a key and a longer body gets 413. The body is read into memory before the
             handler runs.
-        response_bytes_max: a longer response, headers included, is sent but not kept, and a retry gets 410. At most
-            1 MiB. Together with the handler's writes, it must fit the cluster's limit for a request.
-        docs_url: the `type` of error bodies: your API's page about idempotency keys.
-        strict: whether a retry also gets 422 if it differs in any other header, except those for tracing, request
-            IDs, retry counts, client addresses and transport. If False, such a difference is only logged.
-        varying_headers: further headers in which a retry may differ. This does not exempt the credentials.
+        response_bytes_max: the size limit for a stored response, including its headers. A longer response is sent but
+            not kept, and a retry gets 410. The limit can be at most 1 MiB. The response and the handler's writes
+            together must also fit the cluster's size limit for a request.
+        docs_url: the URL of your API's page about idempotency keys. It is sent as the `type` field of error responses.
+        strict: whether a retry also gets 422 if it differs from the first request in a header that is not listed below.
+            If False, such a difference is only logged. Headers for tracing, request IDs, retry counts, client addresses
+            and transport may always differ.
+        varying_headers: additional headers in which a retry may differ. Without `user`, cookies and headers such as
+            `Authorization` and `X-Api-Key` are compared even if you list them here.
 
     Raises:
-        ConfigError: an argument or a variable is wrong.
+        ConfigError: an argument or an environment variable is invalid.
 
     A key has 1 to 255 printable ASCII characters. It needs quotes only if it contains a space, a comma or a quote.
 
@@ -180,12 +192,15 @@ class IdempotencyMiddleware:
         self._docs_url = docs_url
         self._strict = strict
         self._varying = {name.lower() for name in varying_headers}
-        self._tasks: set[asyncio.Task[None]] = set()  # requests that have outlived their callers
+        # The tasks of requests that the server has cancelled, and whose handlers may still be running.
+        self._tasks: set[asyncio.Task[None]] = set()
         self._once = partial(
             once, key="id", fingerprint="fingerprint", name=name, keep=keep, ttl=ttl, timeout=0, codec=_Response
         )
-        self._once(client or AsyncClient())(_run)  # checks the arguments, without connecting
-        # A client belongs to one event loop, and test clients run each request in a new one.
+        # Apply `once` now to validate the arguments. This does not connect to the cluster.
+        self._once(client or AsyncClient())(_run)
+        # The middleware creates one client per event loop, because a client belongs to a single loop, and the test
+        # clients of web frameworks run each request in a new loop.
         self._own_clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -211,7 +226,11 @@ class IdempotencyMiddleware:
         return None
 
     async def _serve_to_the_end(self, client: AsyncClient, id: str, fingerprint: str, exchange: _Exchange) -> None:
-        """Cancelling a handler does not stop its thread or undo its work, so let it finish, and store its response."""
+        """Serve the request in a separate task, which keeps running if the server cancels the request.
+
+        Cancelling a handler would neither stop its thread nor undo its work. So the handler may finish, and its
+        response is stored.
+        """
         task = asyncio.create_task(self._serve(client, id, fingerprint, exchange))
         try:
             await asyncio.wait([task])
@@ -242,16 +261,22 @@ class IdempotencyMiddleware:
             await exchange.cancel()
 
     async def _limit(self, id: str, exchange: _Exchange) -> None:
-        """Cancel a handler that goes on for too long without a caller. `once` frees the key when it has ended."""
+        """Cancel the handler if it is still running `cancel_after` seconds after its caller has disconnected.
+
+        `once` releases the idempotency key when the handler has ended.
+        """
         if self._cancel_after_s is None:
             return
         await exchange.wait_until_caller_has_gone()
         is_put_off = False
-        while True:  # it takes two calls to cancel a handler after its thread has ended
+        # Keep trying. If the handler was waiting for a thread, it is cancelled only by the second call of
+        # `cancel_handler` after that thread has ended.
+        while True:
             await asyncio.sleep(self._cancel_after_s / (2 if is_put_off else 1))
             try:
                 is_put_off = not exchange.cancel_handler(id)
-            except Exception:  # it depends on asyncio's internals
+            except Exception:
+                # `cancel_handler` may fail, because it depends on the internals of asyncio.
                 LOG.exception("raftkv asgi: cannot cancel request %r; it keeps its key until it has ended", id)
 
     async def _decide(self, client: AsyncClient, id: str, fingerprint: str, exchange: _Exchange) -> None:
@@ -261,7 +286,8 @@ class IdempotencyMiddleware:
         except _NotStored:
             await _release(client, exchange.guard)
         except RaftkvError as error:
-            # A caller's `deadline` ends only the wait for the record, which is still being stored.
+            # If a `deadline` block around the request expires after the handler has started, only the wait is
+            # interrupted, and the response may still get stored. So treat that `TimeIsUp` as `OutcomeUnknown`.
             is_late = isinstance(error, TimeIsUp) and exchange.guard is not None
             if (problem := _problem_for(OutcomeUnknown(str(error)) if is_late else error, id)) is None:
                 raise
@@ -270,7 +296,9 @@ class IdempotencyMiddleware:
             await problem.response(self._docs_url).send_to(send)
             exchange.discard(perhaps_stored=is_late or isinstance(error, (OutcomeUnknown, Closed)))
         else:
-            if exchange.guard is None:  # an earlier request has done the work
+            # Without a guard, the handler was not started, because an earlier request with this key has already done
+            # the work.
+            if exchange.guard is None:
                 await self._replay(response, exchange.sender, send)
 
     async def _replay(self, response: _Response, sender: retries.Sender, send: Send) -> None:
@@ -290,7 +318,7 @@ class IdempotencyMiddleware:
     async def _user_of(self, scope: Scope) -> str | None:
         found = self._user(scope) if self._user else None
         user: object = await found if inspect.isawaitable(found) else found
-        # The text of another object could be the same for all users, or differ between workers.
+        # Reject other types, because their `str()` could be the same for all users, or could differ between workers.
         if isinstance(user, bool) or not isinstance(user, str | int | UUID | None):
             raise ConfigError("user", f"must return a str, an int, a UUID or None, not {type(user).__name__}")
         return None if user in (None, "") else str(user)
@@ -304,11 +332,16 @@ class IdempotencyMiddleware:
         return self._own_clients[loop]
 
     async def _receive_lifespan(self, receive: Receive) -> Message:
-        """The server does not know of detached handlers, which still need what the application closes at shutdown."""
+        """Receive a lifespan event. Hold back the shutdown event until the handlers of cancelled requests end.
+
+        The server does not know that these handlers are still running, and they need the resources that the application
+        closes at shutdown. Handlers that take longer than `CLOSE_WAIT_S` are cancelled.
+        """
         message = await receive()
         loop = asyncio.get_running_loop()
         if message["type"] == "lifespan.shutdown":
-            await asyncio.sleep(0)  # the server may have just cancelled requests
+            # The server may have just cancelled requests. Yield to the event loop, so that they are added to `_tasks`.
+            await asyncio.sleep(0)
             if tasks := [task for task in self._tasks.copy() if task.get_loop() is loop]:
                 await asyncio.wait(tasks, timeout=CLOSE_WAIT_S)
                 for task in tasks:
@@ -325,7 +358,7 @@ class IdempotencyMiddleware:
 
 @dataclass(frozen=True, slots=True)
 class _Response:
-    """A complete response. The class is also its codec."""
+    """A complete HTTP response. The class also serves as the codec with which `once` stores responses."""
 
     status: int
     headers: list[tuple[bytes, bytes]] | None = None
@@ -370,14 +403,17 @@ class _Problem(Exception):
 
 
 class _NotStored(Exception):
-    """Makes `once` release the key and drop the handler's writes."""
+    """Raised when a response must not be stored, so that `once` releases the key and drops the handler's writes."""
 
 
 class _Exchange:
-    """One run of the application. Its `send` blocks at the end of the response, until `finish`.
+    """One run of the ASGI application for a request, whose response is held back until it has been stored.
+
+    When the application sends the end of its response, its `send` call blocks until `finish` is called.
 
     Attributes:
-        guard: holds while this worker owns the key. None unless the application was started.
+        guard: a write condition that holds while this worker owns the idempotency key. None unless the application was
+            started.
     """
 
     def __init__(
@@ -408,17 +444,21 @@ class _Exchange:
         self._start: Message = {}
         self._chunks = bytearray()
         self._has_more = True
-        self._is_held = asyncio.Event()  # the application waits in `send`, or has ended
+        # This event is set when the application is blocked in `send`, or has ended.
+        self._is_held = asyncio.Event()
         self._is_decided = asyncio.Event()
         self._is_waiting = False
         self._is_discarded = False
         self._is_rejected = False
-        self._is_aborted = False  # the response is only the result of `cancel_handler`
+        # True if the application's response was only caused by `cancel_handler`. Such a response is neither stored nor
+        # sent.
+        self._is_aborted = False
         self._is_detached = False
-        self._is_caller_gone = asyncio.Event()  # it has disconnected, or the server has cancelled the request
+        # This event is set when the caller has disconnected, or the server has cancelled the request.
+        self._is_caller_gone = asyncio.Event()
 
     async def run(self) -> _Response:
-        """Start the application, and return what is to be stored."""
+        """Start the application, wait for its response, and return the response in the form in which it is stored."""
         self.guard = current_attempt().guard()
         self._task = asyncio.create_task(self._call_app())
         self._task.add_done_callback(lambda _: self._is_held.set())
@@ -427,7 +467,7 @@ class _Exchange:
             await asyncio.sleep(SURVIVOR_POLL_S)
         if not self._is_waiting or not self._store(status := int(self._start["status"])):
             raise _NotStored
-        # A cookie is often a credential, which must not lie in the cluster.
+        # Do not store Set-Cookie headers. A cookie is often a credential, which must not be kept in the cluster.
         headers = [(name, value) for name, value in self._start["headers"] if name.lower() != b"set-cookie"]
         response = _Response(status, headers, bytes(self._chunks))
         stored = replace(response, sender=self.sender.digests)
@@ -435,13 +475,20 @@ class _Exchange:
         return stored if fits and not self._has_more else _Response(status, sender=self.sender.digests)
 
     def detach(self) -> bool:
-        """Stop talking to the server, which has cancelled the request. Return whether there is a response to store."""
+        """Stop sending messages to the server, which has cancelled the request.
+
+        Return True if the application has started and its response may still have to be stored.
+        """
         self._is_detached = True
         self._is_caller_gone.set()
         return self._task is not None and not self._is_decided.is_set()
 
     async def wait_until_caller_has_gone(self) -> None:
-        """Most servers do not cancel the request, and report a disconnect only to somebody who calls `receive`."""
+        """Wait until the caller has disconnected, or the server has cancelled the request.
+
+        This calls `receive`, because most servers do not cancel the request, and report a disconnect only through
+        `receive`.
+        """
         listener = asyncio.create_task(self._listen())
         try:
             await self._is_caller_gone.wait()
@@ -449,12 +496,16 @@ class _Exchange:
             listener.cancel()
 
     async def _listen(self) -> None:
-        with contextlib.suppress(Exception):  # the application gets such an error if it calls `receive`
+        # Ignore errors from `receive`. The application gets such an error if it calls `receive` itself.
+        with contextlib.suppress(Exception):
             if (await self._server_receive())["type"] == "http.disconnect":
                 self._is_caller_gone.set()
 
     def cancel_handler(self, id: str) -> bool:
-        """Cancel the application unless it has responded, and log that. Return False if a thread stands in the way."""
+        """Cancel the application and log an error, unless the application has already responded.
+
+        Return False if the cancellation must be postponed, because the request is waiting for a thread.
+        """
         if self._task is None or self._is_waiting or (self._task.done() and not self._canceller.survivors()):
             return True
         if not self._canceller.cancel(self._task):
@@ -466,7 +517,9 @@ class _Exchange:
         else:
             text = "raftkv asgi: cancelling request %r, whose caller has gone; it keeps its key until it has ended"
             LOG.error(text, id)
-        if self._start and self._canceller.has_disconnected:  # a stream that is cut short can look complete
+        # If the application learns of the disconnect in the middle of its response, it may end the stream early. Do not
+        # store that response, although it can look complete.
+        if self._start and self._canceller.has_disconnected:
             self._is_aborted = True
         return True
 
@@ -475,21 +528,29 @@ class _Exchange:
             await self._server_send(message)
 
     def discard(self, *, perhaps_stored: bool) -> None:
-        """Drop the response. If it is certainly not stored, `send` raises, so that background tasks do not run."""
+        """Drop the application's response instead of sending it to the caller.
+
+        Unless `perhaps_stored` is true, the application's `send` call also raises, so that its background tasks do not
+        run.
+        """
         self._is_discarded = True
         self._is_rejected = not perhaps_stored
 
     async def finish(self) -> None:
-        """Let the application go on, and wait for it to end. Raises what the application raises."""
+        """Unblock the application's `send` call, wait for the application to end, and re-raise its exception."""
         self._is_decided.set()
         self._canceller.release_listeners()
-        if self._is_detached and self._is_waiting and self._has_more:  # nobody reads the rest of the stream
+        # Do not wait for the rest of a streamed response if the server has cancelled the request, because nobody would
+        # read it.
+        if self._is_detached and self._is_waiting and self._has_more:
             return
         try:
             if self._task is not None:
                 await self._task
         except Exception:
-            if not self._is_rejected:  # frameworks turn the error of `send` into their own
+            # If `send` raised because the response was not stored, ignore any exception. Frameworks wrap the error from
+            # `send` in their own exception types.
+            if not self._is_rejected:
                 raise
 
     async def cancel(self) -> None:
@@ -505,7 +566,8 @@ class _Exchange:
         if self._unread_body is not None:
             body, self._unread_body = self._unread_body, None
             return {"type": "http.request", "body": body, "more_body": False}
-        # Frameworks cancel a handler when they see a disconnect. It must finish, as the caller is about to retry.
+        # Hide a disconnect from the application for now, because frameworks cancel the handler when they see one. The
+        # handler must finish, as the caller is about to retry.
         await self._canceller.hold_listener()
         self._raise_if_rejected()
         return {"type": "http.disconnect"} if self._is_caller_gone.is_set() else await self._server_receive()
@@ -515,7 +577,9 @@ class _Exchange:
             return await self._forward(message)
         if self._canceller.has_interrupted and (status := message.get("status", self._start.get("status"))):
             self._is_aborted |= not self._store(int(status)) or (self._canceller.has_disconnected and status >= 400)
-        if self._is_aborted:  # not held back, as the key is released only once the application has ended
+        # Drop the messages of an aborted response without blocking, because the idempotency key is released only once
+        # the application has ended.
+        if self._is_aborted:
             return await asyncio.sleep(0)
         if message["type"] == "http.response.start":
             self._start = {**message, "headers": list(message.get("headers", ()))}
@@ -548,7 +612,10 @@ async def _run(id: str, fingerprint: str, exchange: _Exchange) -> _Response:
 
 
 async def _release(client: AsyncClient, guard: Guard | None) -> None:
-    """Release the key now. `once` does so in the background, and a quick retry or a redirect would get 409."""
+    """Release the idempotency key immediately.
+
+    `once` releases it only in the background, so a quick retry or a redirected request would otherwise get 409.
+    """
     if guard is not None:
         with contextlib.suppress(RaftkvError):
             await client.with_options(namespace="").delete(guard.key, guards=[guard], timeout=RELEASE_TIMEOUT_S)

@@ -1,7 +1,8 @@
-"""What a retry must have in common with the first request to get its response.
+"""Decides whether a retry matches the first request closely enough to get the stored response.
 
-The *fingerprint* covers the request and its credentials, and `once` compares it. Its formula is that of 0.4.0, whose
-workers and records may still be around. `Sender` covers the other headers, whose digests are stored with the response.
+The *fingerprint* is a hash of the request and its credentials, which `once` compares. It is computed exactly as in
+release 0.4.0, because workers and records of that release may still exist. `Sender` covers the other headers, whose
+digests are stored with the response.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from collections.abc import Collection, MutableMapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-HEADERS_MAX: Final = 64  # that are recorded by name
+# The maximum number of headers that get a digest of their own. Further headers share one digest, unless they identify
+# the host, organization or caller.
+HEADERS_MAX: Final = 64
 _BOUNDARY: Final = re.compile(rb'^multipart/.*;\s*boundary="?([^";]+)', re.IGNORECASE)
 _CREDENTIAL: Final = re.compile(rb"account|auth|cert|cookie|email|jwt|key|pass|secret|session|tenant|token|user")
 _SECRET: Final = re.compile(r"auth|cert|cookie|jwt|key|pass|secret|session|token|^x-ms-client-principal$")
@@ -40,18 +43,21 @@ _VARYING: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """The headers of a request that the fingerprint leaves out.
+    """Digests of the request headers that the request's fingerprint does not cover.
 
-    Records hold `digests`, which are by name, so that a later version or setting can judge each header anew.
+    `digests` is stored with the response. It is keyed by header name, so that a later version or a changed setting can
+    decide anew which headers may differ.
     """
 
-    digests: dict[str, str]  # without the headers that may vary
-    has_user: bool  # if so, the caller is known, and the credentials may change
+    # The digests by header name, excluding the headers in which a retry may differ.
+    digests: dict[str, str]
+    # True if the middleware's `user` function has identified the caller. The credentials may then differ in a retry.
+    has_user: bool
     varying: Collection[str]
 
     @classmethod
     def of(cls, scope: MutableMapping[str, Any], id: str, *, has_user: bool, varying: Collection[str]) -> Sender:
-        """Describe a request."""
+        """Build a `Sender` from the headers of the request in `scope`."""
         values: dict[str, list[bytes]] = defaultdict(list)
         for raw_name, value in scope["headers"]:
             name = raw_name.decode("latin-1").lower()
@@ -66,12 +72,16 @@ class Sender:
         return sender
 
     def differences(self, first: dict[str, str]) -> list[str]:
-        """Return the names of the headers that differ from the `first` request's, although they should not."""
+        """Return the names of the headers that differ from the first request and are not allowed to.
+
+        `first` holds the header digests that were stored for the first request.
+        """
         return sorted({name for name, _ in self.digests.items() ^ first.items() if not self._may_vary(name)})
 
     def is_another(self, differences: list[str]) -> bool:
-        """Return whether these headers show that the request is for another host, organization or caller."""
-        # Behind a balancer that reports the caller's host, `Host` may name whichever backend it chose.
+        """Return whether the differing headers show that the retry is for another host, organization or caller."""
+        # Ignore `Host` if a load balancer reports the original host in another header, because `Host` may then name
+        # whichever backend the balancer chose.
         is_proxied = any(name in self.digests for name in _PROXIED_HOSTS)
         return any(self._names_owner(name) and not (name == "host" and is_proxied) for name in differences)
 
@@ -80,7 +90,8 @@ class Sender:
             return True
         if self.has_user:
             return bool(_SECRET.search(name)) and not self._names_owner(name)
-        return bool(_CREDENTIAL.search(name.encode()))  # the fingerprint covers these
+        # Credentials are not compared here, because the request's fingerprint already covers them.
+        return bool(_CREDENTIAL.search(name.encode()))
 
     def _names_owner(self, name: str) -> bool:
         if name == "host" or name in _PROXIED_HOSTS:
@@ -90,7 +101,10 @@ class Sender:
 
 
 def _host(value: bytes) -> bytes:
-    """A retry may go to another port or address of the same service."""
+    """Return the host name in a header without its port, or b"" for an IP address or localhost.
+
+    Ports and addresses are ignored because a retry may go to another port or address of the same service.
+    """
     name = re.sub(r":\d*$", "", value.decode("latin-1").strip().lower()).strip("[].")
     try:
         ipaddress.ip_address(name)
@@ -100,12 +114,17 @@ def _host(value: bytes) -> bytes:
 
 
 def fingerprint(scope: MutableMapping[str, Any], body: bytes, *, with_credentials: bool) -> str:
-    """Digest what a retry must repeat. Records hold the result, so a change here makes retries fail with 422."""
+    """Return a hash of the parts of a request that must be the same in a retry.
+
+    The hash is stored with each response. If its computation changes, retries of earlier requests fail with 422.
+    """
     if boundary := _BOUNDARY.match(header(scope, b"content-type")):
-        body = body.replace(b"--" + boundary[1], b"--")  # clients choose a new one for each attempt
+        # Remove the multipart boundary, because clients choose a new boundary for each attempt.
+        body = body.replace(b"--" + boundary[1], b"--")
     parts = [scope["method"].encode(), scope["path"].encode(errors="backslashreplace"), scope["query_string"], body]
     if with_credentials:
-        # Credentials are compared, and are not part of the id: there, a refreshed token would run the request again.
+        # The credentials go into the fingerprint, and not into the ID under which the response is stored. If they were
+        # part of the ID, a retry with a refreshed token would run the request again.
         for name, value in sorted((name.lower(), value) for name, value in scope["headers"]):
             if _CREDENTIAL.search(name) and name not in (b"idempotency-key", b"user-agent"):
                 parts += name, value
@@ -120,5 +139,5 @@ def header(message: MutableMapping[str, Any], name: bytes) -> bytes:
 
 
 def digest(*parts: bytes) -> str:
-    """Hash the parts, so that their boundaries count."""
+    """Return a hash of the parts. The same bytes give a different hash if they are split into parts differently."""
     return hashlib.sha256(b"".join(hashlib.sha256(part).digest() for part in parts)).hexdigest()[:32]

@@ -1,7 +1,8 @@
 """Finds out what a suspended task waits for.
 
-Cancelling a wait for a thread leaves the thread running, and asyncio has no API that tells such a wait from others.
-Short of patching the application's event loop, the only way is to look at the task's coroutines and futures.
+Cancelling a task that waits for a thread leaves the thread running, and asyncio has no API that shows whether a task is
+waiting for a thread. Short of patching the application's event loop, the only way to find out is to inspect the task's
+coroutines and futures.
 """
 
 from __future__ import annotations
@@ -15,14 +16,15 @@ from contextvars import Context
 from types import FrameType, GeneratorType
 from typing import Any, Final
 
-# These have no attribute for the generator or coroutine that they drive.
+# Objects of these types have no attribute that refers to the generator or coroutine that they wrap, so `_frames` finds
+# it through the garbage collector.
 _WRAPPERS: Final = {"async_generator_asend", "async_generator_athrow", "anext_awaitable", "coroutine_wrapper"}
 _FUTURES: Final = (asyncio.Future, concurrent.futures.Future)
 _SAMPLE: Final = 100
 
 
 def context_of(task: asyncio.Task[Any]) -> Context:
-    """`Task.get_context`, which Python 3.11 lacks."""
+    """Return the task's `contextvars` context, even on Python 3.11, which lacks `Task.get_context`."""
     found = [task.get_context()] if hasattr(task, "get_context") else gc.get_referents(task)
     return next((each for each in (getattr(task, "_context", None), *found) if isinstance(each, Context)), Context())
 
@@ -33,12 +35,12 @@ def module_of(task: asyncio.Task[Any]) -> str:
 
 
 def future_of(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
-    """Return the future that will wake `task`. Raises `AttributeError` if this kind of task does not tell."""
+    """Return the future that will wake `task`. Raise `AttributeError` if the task's class does not expose it."""
     return task._fut_waiter  # type: ignore[attr-defined, no-any-return]
 
 
 def is_in_asyncio_wait(task: asyncio.Task[Any]) -> bool:
-    """Whether `task` is in `asyncio.wait`, which does not pass a cancellation on."""
+    """Return whether `task` is in `asyncio.wait`, which does not pass a cancellation on to the awaited tasks."""
     return any(frame.f_code is asyncio.wait.__code__ for frame in _frames(task))
 
 
@@ -56,25 +58,32 @@ def executor_jobs(task: asyncio.Task[Any]) -> Iterator[concurrent.futures.Future
     seen: set[object] = set()
     while pending:
         each: Any = pending.pop()
-        kind = type(each)  # `isinstance` would evaluate a lazy proxy, such as Django's `request.user`
+        # Use `type` and `issubclass`, because `isinstance` would evaluate a lazy proxy, such as Django's
+        # `request.user`.
+        kind = type(each)
         if issubclass(kind, concurrent.futures.Future):
             yield each
         elif issubclass(kind, asyncio.Future) and not issubclass(kind, asyncio.Task) and each not in seen:
             seen.add(each)
-            pending += getattr(each, "_children", ())  # of `gather`
-            for callback, _ in each._callbacks or ():  # those of `shield` and `wrap_future` refer to the inner future
+            # The future that `asyncio.gather` returns keeps the gathered futures in `_children`.
+            pending += getattr(each, "_children", ())
+            # The callbacks that `asyncio.shield` and `asyncio.wrap_future` add refer to the inner future through their
+            # closures.
+            for callback, _ in each._callbacks or ():
                 if inspect.isfunction(callback) and callback.__module__ in ("asyncio.tasks", "asyncio.futures"):
                     pending += gc.get_referents(*callback.__closure__ or ())
 
 
 def _candidates(value: Any) -> list[object]:
-    """Return what may be a future in a local variable."""
-    if type(value).__name__ == "_AsCompletedIterator":  # since Python 3.13
+    """Return the objects in a local variable that may be futures: the value itself, or the items of a collection."""
+    # Since Python 3.13, `asyncio.as_completed` returns an object of this class.
+    if type(value).__name__ == "_AsCompletedIterator":
         value = value._todo
     if type(value) not in (list, set, tuple, dict):
         return [value]
     items = [*value, *value.values()] if type(value) is dict else [*value]
-    # Going through all of a handler's data would stall the event loop.
+    # Check only the first and last items for futures, because searching all of a handler's data would stall the event
+    # loop.
     return items if any(issubclass(type(each), _FUTURES) for each in items[:_SAMPLE] + items[-_SAMPLE:]) else []
 
 
@@ -92,4 +101,6 @@ def _frames(task: asyncio.Task[Any]) -> Iterator[FrameType]:
             if (found := getattr(each, frame, None)) is not None:
                 yield found
                 pending.append(getattr(each, awaited, None))
-                pending += filter(_is_as_completed, gc.get_referents(each))  # a `for` loop holds it without a name
+                # Also follow `asyncio.as_completed` generators. A `for` loop holds its generator without a variable, so
+                # only the garbage collector can find it.
+                pending += filter(_is_as_completed, gc.get_referents(each))

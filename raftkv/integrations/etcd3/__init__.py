@@ -1,6 +1,6 @@
 """The API of python-etcd3 0.12 on top of the SDK: `from raftkv.integrations import etcd3`.
 
-The modules have that library's names, because programs import from them. See docs/build/etcd3.md.
+The submodules have the same names as in python-etcd3, because programs import from them. See docs/build/etcd3.md.
 """
 
 import sys
@@ -34,6 +34,7 @@ __all__ = [
     "utils",
     "watch",
 ]
-__version__ = "0.12.0"  # of the API; libraries check it
+# This is the version of python-etcd3 whose API the adapter implements. Some libraries check it.
+__version__ = "0.12.0"
 
 sys.modules[__name__].__class__ = _Package

@@ -1,4 +1,4 @@
-"""Makes the adapter answer to the name `etcd3`, for libraries whose imports cannot be edited."""
+"""Makes the adapter importable under the name `etcd3`, for libraries whose imports cannot be edited."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ SUBMODULES: Final = (
 
 
 def install_as_etcd3() -> None:
-    """Make `import etcd3` and the imports of its submodules give the adapter, even if python-etcd3 is installed.
+    """Make `import etcd3` and imports of its submodules load this adapter, even if python-etcd3 is installed.
 
-    A second call changes nothing. A file named `etcd3.py` may make the call, and is then replaced by the adapter.
+    A second call changes nothing. You can also call this from your own file `etcd3.py`, whose module is then replaced
+    by the adapter.
 
     Raises:
-        RuntimeError: another `etcd3` has been imported. Its users would keep its classes, and not recognize ours.
+        RuntimeError: another module named `etcd3` has already been imported. Code that uses that module would keep its
+            classes, and would not recognize those of the adapter.
     """
     package = sys.modules[PACKAGE]
     other = sys.modules.get("etcd3")
@@ -41,15 +43,19 @@ def install_as_etcd3() -> None:
 
 
 class Package(ModuleType):
-    """The class of the package, which completes a plain `sys.modules["etcd3"] = adapter`.
+    """The module class of the adapter's package, which makes a plain `sys.modules["etcd3"] = adapter` work.
 
-    After that assignment, Python loads a submodule a second time and stores the copy in the package. The copy's classes
-    would match no event and no exception, and the module `client` would replace the callable.
+    After that assignment, importing `etcd3.events` or another submodule makes Python load the submodule a second time
+    and store the copy in the package. The copy's classes would not match the adapter's events and exceptions, and the
+    submodule `client` would replace the callable `client`. This class intercepts the copy and calls `install_as_etcd3`
+    instead.
     """
 
     def __setattr__(self, name: str, value: object) -> None:
         if name in SUBMODULES and isinstance(value, ModuleType) and value.__name__ == f"etcd3.{name}":
             install_as_etcd3()
-            vars(value).update(vars(sys.modules[value.__name__]))  # the import under way returns the copy
+            # The import that is in progress returns the duplicate module, so give the duplicate the contents of the
+            # original.
+            vars(value).update(vars(sys.modules[value.__name__]))
         else:
             super().__setattr__(name, value)

@@ -1,7 +1,8 @@
 """Runs the callbacks of a client's watches in one thread, in the order of the revisions.
 
-python-etcd3 gets that order from carrying all watches on one stream. The SDK has a stream for each, so an event waits
-here until every other watch has got as far. A watch on quiet keys learns that by asking its node.
+python-etcd3 gets that order by carrying all watches on one stream. The SDK has a separate stream for each watch, so an
+event is held back here until every other watch has reached its revision. A watch whose keys do not change learns its
+revision by requesting a progress report from its node.
 """
 
 from __future__ import annotations
@@ -26,11 +27,17 @@ from raftkv.integrations.etcd3.events import _response_of
 from raftkv.integrations.etcd3.exceptions import translated
 
 LOG: Final = logging.getLogger("raftkv")
-HOLD_S: Final = 5.0  # how long an event waits for a watch that is catching up or moving to another node
-BLIND_HOLD_S: Final = 0.05  # how long it waits for watches that cannot be asked
-ASKED_WATCHES_MAX: Final = 64  # with more, one event would cause too many requests
-ASK_AGAIN_S: Final = 0.02  # a node that is behind gives an old revision, or no answer
-BACKLOG_MAX: Final = 1024  # batches of one watch; beyond that, its node has to wait
+# The longest time for which an event is held back for another watch that is catching up or moving to another node.
+HOLD_S: Final = 5.0
+# The longest time for which an event is held back if progress reports cannot be requested for the other watches.
+BLIND_HOLD_S: Final = 0.05
+# With more watches than this, no progress reports are requested, because each event would cause too many requests.
+ASKED_WATCHES_MAX: Final = 64
+# The interval for repeating a progress request. A node that is behind reports an old revision, or does not respond.
+ASK_AGAIN_S: Final = 0.02
+# The maximum number of batches that are buffered for one watch. At this limit, reading from the watch pauses, and its
+# node has to wait.
+BACKLOG_MAX: Final = 1024
 
 
 @dataclass(eq=False)
@@ -39,23 +46,25 @@ class _Subscription:
     watch: Watch
     callback: Callable[[object], object]
     wants_progress: bool
-    backlog: deque[tuple[float, WatchBatch | Exception]] = field(default_factory=deque)  # with the times of arrival
+    # The batches and errors that the callback has not received yet, each with its time of arrival.
+    backlog: deque[tuple[float, WatchBatch | Exception]] = field(default_factory=deque)
     has_room: asyncio.Event = field(default_factory=asyncio.Event)
     reader: asyncio.Task[None] = field(init=False)
     is_cancelled: bool = False
-    is_asked: bool = False  # the next progress report is ours, and not for the callback
+    # True if the adapter itself has requested a progress report. The next report is then not passed to the callback.
+    is_asked: bool = False
     asked_at: float = -math.inf
 
     @property
     def next_revision(self) -> int:
-        """The earliest revision that the callback may still get; 0 for an error or a progress report."""
+        """The earliest revision that the callback may still receive; 0 if an error or a progress report comes next."""
         if not self.backlog:
             return self.watch.revision + 1
         _, item = self.backlog[0]
         return item.events[0].revision if isinstance(item, WatchBatch) and item.events else 0
 
     def take(self, up_to: float) -> WatchBatch | Exception:
-        """Remove the first item of the backlog, but leave its events after the revision `up_to`."""
+        """Remove and return the first item of the backlog, but leave its events after the revision `up_to` there."""
         arrival, item = self.backlog.popleft()
         if isinstance(item, WatchBatch) and item.events and item.events[-1].revision > up_to:
             count = bisect.bisect_right(item.events, up_to, key=lambda event: event.revision)
@@ -66,10 +75,11 @@ class _Subscription:
 
 
 class Callbacks:
-    """The watches with a callback. Only the SDK's loop thread changes them."""
+    """Manages a client's watches that have callbacks. Only the SDK's event loop thread adds and removes watches."""
 
     def __init__(self, sdk: Client) -> None:
-        self._sdk = sdk  # while the thread runs, this keeps the client from being collected and closed
+        # While the callback thread runs, this reference keeps the client from being garbage collected and closed.
+        self._sdk = sdk
         self._ids = itertools.count()
         self._subscriptions: dict[int, _Subscription] = {}
         self._changed = asyncio.Event()
@@ -92,7 +102,8 @@ class Callbacks:
             self.cancel(watch_id)
 
     def _run(self) -> None:
-        with contextlib.suppress(Closed):  # the process is exiting
+        # `Closed` means that the process is exiting.
+        with contextlib.suppress(Closed):
             while due := self._sdk.loop_thread.run(self._next()):
                 subscription, item = due
                 try:
@@ -110,7 +121,8 @@ class Callbacks:
         if not self._has_thread:
             threading.Thread(target=self._run, name=f"etcd3-watch-{subscription.id}", daemon=True).start()
             self._has_thread = True
-        # The watch outlives a `deadline` block around its creation.
+        # The reader gets an empty context, so that a `deadline` block around the watch's creation does not end the
+        # watch.
         subscription.reader = asyncio.create_task(self._read(subscription), context=contextvars.Context())
         self._subscriptions[subscription.id] = subscription
 
@@ -140,7 +152,10 @@ class Callbacks:
             self._remove(subscription)  # the client was closed
 
     async def _next(self) -> tuple[_Subscription, WatchBatch | Exception] | None:
-        """Wait for the next call that is due. Return None when no watch is left."""
+        """Wait until a batch or error can be passed to a callback, and return it with its subscription.
+
+        Return None when no watch is left.
+        """
         while subscriptions := self._subscriptions.values():
             waiting = sorted((each for each in subscriptions if each.backlog), key=lambda each: each.next_revision)
             if waiting:
@@ -164,7 +179,7 @@ class Callbacks:
         return None
 
     def _ask(self, behind: list[_Subscription]) -> bool:
-        """Ask how far these watches have got. Return whether answers can be expected."""
+        """Request progress reports for the watches in `behind`. Return whether reports can be expected."""
         if len(self._subscriptions) > ASKED_WATCHES_MAX:
             return False
         now = time.monotonic()

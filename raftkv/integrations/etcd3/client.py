@@ -1,4 +1,4 @@
-"""`Etcd3Client`: python-etcd3's methods, each as a call of the blocking SDK."""
+"""`Etcd3Client`, which implements the methods of python-etcd3's client with raftkv's blocking client."""
 
 from __future__ import annotations
 
@@ -29,10 +29,13 @@ __all__ = ["Alarm", "Etcd3Client", "KVMetadata", "Status", "Transactions", "clie
 
 Pairs: TypeAlias = Iterator[tuple[bytes, KVMetadata]]
 
-# Without a timeout, python-etcd3 fails at once if the node is down. The SDK would wait for it forever.
+# The default timeout. Without a timeout, the SDK would wait forever for a node that is down, whereas python-etcd3 fails
+# at once.
 TIMEOUT_S: Final = 30.0
 CONNECT_TIMEOUT_S: Final = 5.0
-HOST_WAIT_S: Final = 1.0  # how long a call about one node waits for a host before it accepts a later one
+# A call that acts on a single node, such as `status`, waits this long for a host to respond before it accepts a later
+# host in the list.
+HOST_WAIT_S: Final = 1.0
 SORT_SIGNS: Final = {None: "", "ascend": "", "descend": "-"}
 SORT_TARGETS: Final = ("key", "version", "create", "mod", "value")
 ALARM_TYPES: Final = {"none": etcdrpc.NONE, "no space": etcdrpc.NOSPACE}
@@ -51,10 +54,11 @@ class Etcd3Client(WatchCalls):
     ```
 
     Args:
-        host: one host or several, as a sequence or with commas; each may have its own `:port`. Without `host` and
-            `port`, the RAFTKV_ variables give the endpoints, the TLS files and the login.
+        host: one host, or several as a sequence or a comma-separated string. Each host may have its own `:port`.
+            Without `host` and `port`, the endpoints, the TLS files and the login come from the `RAFTKV_` environment
+            variables.
         ca_cert, cert_key, cert_cert: paths of PEM files. Any of them turns TLS on.
-        timeout: seconds for a call with all its retries; 30 by default.
+        timeout: the time limit in seconds for a call, including all its retries. The default is 30.
         grpc_options: (name, value) pairs for the gRPC channels.
 
     Attributes:
@@ -83,22 +87,27 @@ class Etcd3Client(WatchCalls):
             user=user,
             password=password,
             channel_options=grpc_options or (),
-            discover="all",  # python-etcd3's programs name one host
+            # Programs written for python-etcd3 name only one host, so discover the other members for failover.
+            discover="all",
         )
         self._given_endpoints = self.sdk.endpoints
-        self._refreshing = weakref.WeakValueDictionary[int, asyncio.Lock]()  # used in the loop thread only
+        # The locks that serialize the refreshes of each lease, by lease ID. Only the SDK's event loop thread uses them.
+        self._refreshing = weakref.WeakValueDictionary[int, asyncio.Lock]()
         self._sdk_callbacks = Callbacks(self.sdk)
-        weakref.finalize(self.sdk, self.sdk.loop_thread.close_when_idle).atexit = False  # even if `sdk.state` is kept
+        # Close the connections once `sdk` has been garbage collected and is idle, even if the program still holds
+        # `sdk.state`.
+        weakref.finalize(self.sdk, self.sdk.loop_thread.close_when_idle).atexit = False
 
     @property
     def timeout(self) -> float | None:
-        """Seconds for a call with all its retries. A new value applies to later calls."""
+        """The time limit in seconds for a call, including all its retries. A new value applies to later calls."""
         return self._sdk_timeout_s
 
     @timeout.setter
     @translated()
     def timeout(self, timeout: float | None) -> None:
-        if hasattr(self, "_sdk_root"):  # a subclass may set it before it calls `__init__`
+        # A subclass may set `timeout` before it calls `__init__`, when the SDK client does not exist yet.
+        if hasattr(self, "_sdk_root"):
             self.sdk = self.sdk.with_options(timeout=_sdk_timeout(timeout))
         self._sdk_timeout_s = timeout
 
@@ -145,11 +154,14 @@ class Etcd3Client(WatchCalls):
         sort_target: str = "key",
         **options: Any,
     ) -> RangeResponse:
-        """Read the keys before `range_end`. `options` are those of `raftkv.Client.range`, such as `keys_only`."""
+        """Read the keys from `range_start` up to, but excluding, `range_end`, and return the whole response.
+
+        `options` are those of `raftkv.Client.range`, such as `keys_only`.
+        """
         return self._range(range_start, range_end, sort_order, sort_target, **options)
 
     def get_prefix_response(self, key_prefix: Text, **options: Any) -> RangeResponse:
-        """`get_range_response` for a prefix."""
+        """Like `get_range_response`, but read all keys that begin with `key_prefix`."""
         if "range_end" in options:
             raise TypeError("range_end: a prefix has none; use get_range")
         return self._range(key_prefix, None, prefix=True, **options)
@@ -157,15 +169,15 @@ class Etcd3Client(WatchCalls):
     def get_all_response(
         self, sort_order: str | None = None, sort_target: str = "key", keys_only: bool = False
     ) -> RangeResponse:
-        """`get_range_response` for all keys."""
+        """Like `get_range_response`, but read all keys."""
         return self._range("", None, sort_order, sort_target, prefix=True, keys_only=keys_only)
 
     def get_range(self, range_start: Text, range_end: Text, **options: Any) -> Pairs:
-        """Iterate over (value, metadata) for a range."""
+        """Iterate over the (value, metadata) pairs of the keys from `range_start` up to, but excluding, `range_end`."""
         return (pair for pair in self.get_range_response(range_start, range_end, **options).pairs())
 
     def get_prefix(self, key_prefix: Text, **options: Any) -> Pairs:
-        """Iterate over (value, metadata) for a prefix."""
+        """Iterate over the (value, metadata) pairs of all keys that begin with `key_prefix`."""
         return (pair for pair in self.get_prefix_response(key_prefix, **options).pairs())
 
     def get_all(self, **options: Any) -> Pairs:
@@ -182,19 +194,21 @@ class Etcd3Client(WatchCalls):
         return self.transaction([Transactions.create(key) == 0], [Transactions.put(key, value, lease)])[0]
 
     def replace(self, key: Text, initial_value: Text, new_value: Text) -> bool:
-        """Compare and swap. Return False if the value is not `initial_value`."""
+        """Set the key to `new_value` if its value is `initial_value`, atomically. Return whether the value was set."""
         return self.transaction([Transactions.value(key) == initial_value], [Transactions.put(key, new_value)])[0]
 
     @translated()
     def delete(self, key: Text, prev_kv: bool = False, return_response: bool = False) -> bool | DeleteRangeResponse:
-        """Delete a key. Return whether it existed, or the response."""
+        """Delete a key, and return whether it existed. With `return_response`, return the whole response instead."""
         result = self.sdk.delete(key, prev=prev_kv)
         return DeleteRangeResponse.of(result) if return_response else result.deleted > 0
 
     @translated()
     def delete_prefix(self, prefix: Text) -> DeleteRangeResponse:
         """Delete all keys with a prefix."""
-        if not prefix:  # python-etcd3 fails too, and a program may owe its data to that
+        # python-etcd3 also fails for an empty prefix. A program may rely on that failure to keep it from deleting all
+        # its data.
+        if not prefix:
             raise ValueError("prefix: must not be empty, because that would delete all keys")
         return DeleteRangeResponse.of(self.sdk.delete(prefix, prefix=True))
 
@@ -202,7 +216,11 @@ class Etcd3Client(WatchCalls):
     def transaction(
         self, compare: Iterable[Comparison], success: Iterable[Op] | None = None, failure: Iterable[Op] | None = None
     ) -> tuple[bool, list[Any]]:
-        """Return whether all conditions held, and for each operation its (value, metadata) pairs or a `ResponseOp`."""
+        """Run the `success` operations if all conditions in `compare` hold, and otherwise the `failure` operations.
+
+        Return whether the conditions held, and a list with one result for each operation that ran. The result of a get
+        is a list of (value, metadata) pairs. Any other result is a `ResponseOp`.
+        """
         result = self.sdk.commit(Transactions.txn(compare, success, failure))
         responses = map(ResponseOp.of, result.results)
         return result.succeeded, [
@@ -229,12 +247,13 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def refresh_lease(self, lease_id: int) -> Iterator[etcdrpc.LeaseKeepAliveResponse]:
-        """Restart a lease's TTL. The single response has a `TTL` of 0 if the lease is gone."""
+        """Restart a lease's TTL. Return an iterator with one response, whose `TTL` is 0 if the lease does not exist."""
         ttl = self.sdk.loop_thread.run(self._refresh(lease_id))
         return (response for response in [etcdrpc.LeaseKeepAliveResponse(lease_id, ttl)])
 
     async def _refresh(self, lease_id: int) -> int:
-        # The SDK renews a lease for one holder at a time. Closing the client before `let_run_out` would revoke it.
+        # Refreshes of one lease run one at a time, because the SDK renews a lease for only one holder. `let_run_out`
+        # must follow `keep_alive` at once, because closing the client in between would revoke the lease.
         async with self._refreshing.setdefault(lease_id, asyncio.Lock()):
             try:
                 lease = await self.sdk.async_client.keep_alive(lease_id)
@@ -245,7 +264,7 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def get_lease_info(self, lease_id: int) -> etcdrpc.LeaseTimeToLiveResponse:
-        """Return a lease's times and keys. `TTL` is -1 if it is gone."""
+        """Return a lease's remaining TTL, granted TTL and keys. `TTL` is -1 if the lease does not exist."""
         with contextlib.suppress(raftkv.LeaseNotFound):
             info = self.sdk.lease_info(lease_id, keys=True)
             return etcdrpc.LeaseTimeToLiveResponse(lease_id, int(info.remaining_s), int(info.granted_s), [*info.keys])
@@ -253,7 +272,8 @@ class Etcd3Client(WatchCalls):
 
     def lock(self, name: Text, ttl: int = 60) -> Lock:
         """Return a lock that is not acquired yet."""
-        return locks.Lock(name, ttl=ttl, etcd_client=self)  # programs replace the class in its module
+        # Look `Lock` up in its module at each call, because some programs replace `etcd3.locks.Lock`.
+        return locks.Lock(name, ttl=ttl, etcd_client=self)
 
     # --- the cluster ------------------------------------------------------------------------------------------------
 
@@ -285,7 +305,10 @@ class Etcd3Client(WatchCalls):
         self.sdk.cluster.update(member_id, peer_urls)
 
     def _own_node(self) -> tuple[str, raftkv.Status]:
-        """Return the first given endpoint that answers. A call about one node must not go to a discovered one."""
+        """Return the endpoint and status of the first responding host among those that the user named.
+
+        A call that acts on a single node, such as `defragment`, must not go to a member that the client has discovered.
+        """
         self.sdk.connect()
         return self.sdk.loop_thread.run(self._first_status())
 
@@ -293,7 +316,7 @@ class Etcd3Client(WatchCalls):
         ask = partial(self.sdk.async_client.cluster.status, timeout=self.timeout or CONNECT_TIMEOUT_S)
         tasks = [asyncio.create_task(ask(endpoint=each)) for each in self._given_endpoints]
         try:
-            # Prefer the order of the hosts, but do not wait long for one that is frozen.
+            # Prefer the hosts in the order in which they were given, but do not wait long for a frozen host.
             for task in tasks:
                 if (await asyncio.wait([task], timeout=HOST_WAIT_S))[0] and (answer := task.result()[0]).status:
                     return answer.endpoint, answer.status
@@ -307,7 +330,7 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def status(self) -> Status:
-        """Return the status of the first named host that answers."""
+        """Return the status of one node: the first of the client's configured hosts that responds."""
         endpoint, status = self._own_node()
         members = self.sdk.cluster.members(linearizable=False, endpoint=endpoint)
         leader = next((self._member(each) for each in members if each.id == status.leader), None)
@@ -315,29 +338,32 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def defragment(self) -> None:
-        """Make the first named host that answers release unused disk space."""
+        """Release unused disk space on one node: the first of the client's configured hosts that responds."""
         self.sdk.maintenance.defragment(endpoint=self._own_node()[0], timeout=self.timeout)
 
     @translated()
     def hash(self) -> int:
-        """Return the hash of the keys of the first named host that answers."""
+        """Return the hash of the keys on one node: the first of the client's configured hosts that responds."""
         return self.sdk.maintenance.hash_kv(endpoint=self._own_node()[0])[0].hash
 
     @translated()
     def snapshot(self, file_obj: IO[bytes]) -> None:
-        """Write a snapshot of the first named host that answers to a binary file."""
+        """Write a snapshot to a binary file. It comes from the first of the client's configured hosts that responds."""
         for chunk in self.sdk.maintenance.snapshot(endpoint=self._own_node()[0], timeout=self.timeout):
             file_obj.write(chunk)
 
     @translated()
     def create_alarm(self, member_id: int = 0) -> list[Alarm]:
-        """Activate NOSPACE for a member, or for all."""
+        """Activate the NOSPACE alarm for a member, or for all members if `member_id` is 0."""
         self.sdk.maintenance.arm(raftkv.Alarm(member_id, "NOSPACE"))
         return [Alarm(etcdrpc.NOSPACE, member_id)]
 
     @translated()
     def list_alarms(self, member_id: int = 0, alarm_type: str = "none") -> Iterator[Alarm]:
-        """Iterate over the alarms that concern a member, or over all. "no space" leaves out the other types."""
+        """Iterate over the alarms that concern a member, or over all alarms if `member_id` is 0.
+
+        With `alarm_type="no space"`, only NOSPACE alarms are included.
+        """
         if alarm_type not in ALARM_TYPES:
             raise ValueError(f"alarm_type: {alarm_type!r} is not 'none' or 'no space'")
         alarms = [Alarm(getattr(etcdrpc, each.name), each.member_id) for each in self.sdk.maintenance.alarms()]
@@ -350,7 +376,7 @@ class Etcd3Client(WatchCalls):
 
     @translated()
     def disarm_alarm(self, member_id: int = 0) -> list[Alarm]:
-        """Deactivate NOSPACE for a member, or for all. Return the alarms that were cleared."""
+        """Clear the NOSPACE alarm of a member, or of all members if `member_id` is 0. Return the cleared alarms."""
         alarms = [alarm for alarm in self.list_alarms(alarm_type="no space") if member_id in (0, alarm.member_id)]
         self.sdk.maintenance.disarm([raftkv.Alarm(alarm.member_id, "NOSPACE") for alarm in alarms])
         return alarms

@@ -28,14 +28,17 @@ __all__ = [
     "WatchResponse",
 ]
 
-kv_pb2 = rpc_pb2 = sys.modules[__name__]  # the generated modules, from which programs import the same names
+# This module also stands in for python-etcd3's generated modules `kv_pb2` and `rpc_pb2`, from which programs import the
+# same names.
+kv_pb2 = rpc_pb2 = sys.modules[__name__]
 
 # These are the types of alarms.
 NONE = 0
 NOSPACE = 1
 CORRUPT = 2
 LOST_WRITES = 100
-ABSENT: Final = KeyValue(b"", b"", 0, 0, 0)  # protobuf shows a missing message as an empty one
+# This empty value stands for a missing key-value pair, because protobuf presents a missing message as an empty message.
+ABSENT: Final = KeyValue(b"", b"", 0, 0, 0)
 
 
 @dataclass(frozen=True)
@@ -49,7 +52,7 @@ class _Response:
 
 
 class KVMetadata:
-    """All that a read tells about a key, except its value."""
+    """The information that a read returns about a key, apart from its value."""
 
     def __init__(self, keyvalue: KeyValue, header: ResponseHeader) -> None:
         self.key = keyvalue.key
@@ -104,7 +107,7 @@ class TxnResponse(_Response):
 
 @dataclass(frozen=True)
 class ResponseOp:
-    """The response to one operation of a transaction. All but one of the responses in it are empty."""
+    """The response to one operation of a transaction. Only the `response_` field for that operation is filled in."""
 
     _kind: str
     response_range: RangeResponse = field(default_factory=RangeResponse)
@@ -132,7 +135,10 @@ class ResponseOp:
 
 @dataclass
 class WatchResponse:
-    """Events that arrived together. All events up to `header.revision` have been delivered with them."""
+    """Watch events that arrived together.
+
+    Once this response is received, all events up to `header.revision` have been delivered.
+    """
 
     header: ResponseHeader
     events: list[Event]

@@ -1,4 +1,4 @@
-"""python-etcd3's exceptions, and which of them stands for each error of the SDK."""
+"""The exceptions of python-etcd3, and the translation of the SDK's errors into them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ __all__ = [
 
 
 class Etcd3Exception(Exception):
-    """The base class. As in python-etcd3, most refusals raise `grpc.RpcError` instead."""
+    """The base class of python-etcd3's exceptions.
+
+    As in python-etcd3, most requests that the cluster rejects raise `grpc.RpcError` instead.
+    """
 
 
 class WatchTimedOut(Etcd3Exception):
@@ -36,7 +39,8 @@ class ConnectionFailedError(Etcd3Exception):
     """No node or no leader was found, or the response to a write was lost."""
 
     def __str__(self) -> str:
-        return ": ".join(("etcd connection failed", *map(str, self.args)))  # programs look for python-etcd3's words
+        # The message begins with python-etcd3's text, because programs search for that text.
+        return ": ".join(("etcd connection failed", *map(str, self.args)))
 
 
 class ConnectionTimeoutError(Etcd3Exception):
@@ -47,7 +51,7 @@ class ConnectionTimeoutError(Etcd3Exception):
 
 
 class PreconditionFailedError(Etcd3Exception):
-    """The cluster's state rules the request out; for example, the lease ID is taken."""
+    """The request is not possible in the cluster's current state, for example because a lease ID is already in use."""
 
 
 class RevisionCompactedError(Etcd3Exception):
@@ -75,11 +79,18 @@ class _Refused(grpc.RpcError):
 
 
 class _WatchUnreachable(WatchTimedOut, ConnectionFailedError):
-    """python-etcd3 raises the first for a silent node, and the second for one that is down."""
+    """The error for a watch that could not be created in time.
+
+    It inherits from both classes because python-etcd3 raises `WatchTimedOut` if the node does not respond, and
+    `ConnectionFailedError` if the node is down.
+    """
 
 
 class _MembersUnreachable(ConnectionFailedError, grpc.RpcError):
-    """python-etcd3 does not translate the errors of `members`."""
+    """The error that `Etcd3Client.members` raises if the cluster is unreachable.
+
+    It is also a `grpc.RpcError`, because python-etcd3 lets gRPC's own errors escape from `members`.
+    """
 
     def code(self) -> grpc.StatusCode:
         return grpc.StatusCode.UNAVAILABLE
@@ -88,7 +99,7 @@ class _MembersUnreachable(ConnectionFailedError, grpc.RpcError):
         return str(self)
 
 
-# The gRPC status behind the SDK's codes. Some of those are the name of a status already.
+# The gRPC status for each of the SDK's error codes. Some of these codes are themselves the names of gRPC statuses.
 _STATUS_BY_CODE: Final = {
     **{status.name: status for status in grpc.StatusCode if status.name not in ("CANCELLED", "UNKNOWN")},
     **dict.fromkeys(("COMPACTED", "FUTURE_REVISION"), grpc.StatusCode.OUT_OF_RANGE),
@@ -112,7 +123,10 @@ _CLASS_BY_STATUS: Final = {
 
 @contextlib.contextmanager
 def translated(*, is_watch: bool = False) -> Iterator[None]:
-    """Raise what python-etcd3 would, with the SDK's error as its cause. Works as a decorator too."""
+    """Convert SDK errors in the block into the exceptions that python-etcd3 would raise.
+
+    The SDK's error becomes the new exception's `__cause__`. This also works as a decorator.
+    """
     try:
         yield
     except (ConfigError, Closed) as error:

@@ -1,4 +1,4 @@
-"""A lease that its owner refreshes."""
+"""python-etcd3's `Lease`, which the program must refresh itself."""
 
 from __future__ import annotations
 
@@ -30,19 +30,20 @@ class Lease:
     def __init__(self, lease_id: int, ttl: int, etcd_client: Etcd3Client | None = None) -> None:
         self.id = lease_id
         self.ttl = ttl
-        self.etcd_client = cast("Etcd3Client", etcd_client)  # without one, it only stands for its ID
+        # A lease without a client can only be used for its ID.
+        self.etcd_client = cast("Etcd3Client", etcd_client)
 
     def revoke(self) -> None:
         """Revoke the lease and delete its keys."""
         self.etcd_client.revoke_lease(self.id)
 
     def refresh(self) -> list[LeaseKeepAliveResponse]:
-        """Restart the TTL. The single response has a `TTL` of 0 if the lease is gone."""
+        """Restart the lease's TTL. Return a list with one response, whose `TTL` is 0 if the lease no longer exists."""
         return list(self.etcd_client.refresh_lease(self.id))
 
     @property
     def remaining_ttl(self) -> int:
-        """Whole seconds until it expires, or -1 if it is gone."""
+        """The whole seconds until the lease expires, or -1 if the lease no longer exists."""
         return self.etcd_client.get_lease_info(self.id).TTL
 
     @property

@@ -1,6 +1,7 @@
-"""python-etcd3's lock, stored as that library stores it, so that the two exclude each other.
+"""python-etcd3's lock. It is stored in the same format, so it also excludes programs that still use that library.
 
-The holder is whoever created the key `lock_prefix + name`. It has a lease, and the holder's 16-byte `uuid` as value.
+The lock is held by the client that created the key `lock_prefix + name`. The key is attached to a lease, and its value
+is the holder's 16-byte `uuid`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ __all__ = ["Lock"]
 
 T = TypeVar("T")
 PREFIX: Final = "/locks/"
-ATTEMPTS_MAX: Final = 3  # of a write whose response is lost; etcd does not deduplicate, so the SDK leaves that to us
+# The maximum number of attempts for a write that raises `OutcomeUnknown`. etcd does not deduplicate writes, so the SDK
+# leaves these retries to its caller.
+ATTEMPTS_MAX: Final = 3
 
 
 class Lock:
@@ -47,7 +50,8 @@ class Lock:
     def __init__(self, name: Text, ttl: int = 60, etcd_client: Etcd3Client | None = None) -> None:
         self.name = name
         self.ttl = ttl
-        if etcd_client is not None:  # a subclass may provide it
+        # A subclass may provide `etcd_client` itself, so do not overwrite it with None.
+        if etcd_client is not None:
             self.etcd_client = etcd_client
         prefix = self.lock_prefix
         self.key: Text = (
@@ -58,7 +62,7 @@ class Lock:
 
     @translated()
     def acquire(self, timeout: float | None = 10) -> bool:
-        """Wait up to `timeout` seconds for the lock, or forever with None. Return whether this call has got it."""
+        """Wait up to `timeout` seconds for the lock, or forever with None. Return whether this call acquired it."""
         sdk = self.etcd_client.sdk
         give_up_at = time.monotonic() + (math.inf if timeout is None else timeout)
         while True:
@@ -78,7 +82,8 @@ class Lock:
         try:
             sdk.put(self.key, self.uuid, lease=grant.id, if_absent=True)
         except BaseException as error:
-            # Each attempt has its own lease. Revoking it undoes the put, and makes a put that is still under way fail.
+            # Each attempt has its own lease. Revoking that lease deletes the key if the put was applied, and makes the
+            # put fail if it is still in flight.
             try:
                 with contextlib.suppress(LeaseNotFound):
                     _repeat(lambda: sdk.revoke_lease(grant.id))
@@ -94,18 +99,21 @@ class Lock:
 
     @translated()
     def release(self) -> bool:
-        """Give the lock up. Return False if it was not held any more."""
+        """Release the lock. Return False if this object no longer held it."""
         sdk = self.etcd_client.sdk
         key = Key(self.key)
         delete = sdk.txn().when(key.value == self.uuid).then(Delete(self.key))
-        if self.lease is not None:  # so that a late copy of this request cannot end a later acquisition
+        # Also compare the lease, so that a delayed duplicate of this request cannot release the lock after this object
+        # has acquired it again.
+        if self.lease is not None:
             delete.when(key.lease == self.lease.id)
         try:
             return delete.commit().succeeded
         except OutcomeUnknown:
             if _repeat(delete.commit).succeeded:
                 return True
-            # The key is gone. While its lease lives, the first attempt must have deleted it.
+            # The key is already gone. If its lease is still alive, the key has not expired, so the first attempt must
+            # have deleted it.
             return self.lease is not None and self.lease.remaining_ttl >= 0
 
     def refresh(self) -> list[LeaseKeepAliveResponse]:
@@ -119,7 +127,8 @@ class Lock:
         return self.etcd_client.get(self.key)[0] == self.uuid
 
     def __enter__(self) -> Self:
-        self.acquire(None)  # the block must never run without the lock
+        # Wait without a timeout, because the `with` block must never run without the lock.
+        self.acquire(None)
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -14,7 +14,7 @@ __all__ = ["Alarm", "Member", "Status"]
 
 @dataclass(unsafe_hash=True)
 class Alarm:
-    """`alarm_type` is a constant of `etcdrpc`. A `member_id` of 0 stands for all members."""
+    """An active alarm. `alarm_type` is a constant such as `etcdrpc.NOSPACE`. A `member_id` of 0 means all members."""
 
     alarm_type: int
     member_id: int

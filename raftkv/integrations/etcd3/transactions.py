@@ -1,4 +1,4 @@
-"""The parts of a transaction. Each function returns the SDK's own object for that part."""
+"""The conditions and operations of a python-etcd3 transaction. Each is built as the corresponding SDK object."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["BaseCompare", "Create", "Delete", "Get", "Mod", "Put", "Transactions
 
 
 class BaseCompare:
-    """A field of a key, or of all keys in a range. `==`, `!=`, `<` and `>` make a condition of it."""
+    """A field of a key, or of all keys in a range. Comparing it with `==`, `!=`, `<` or `>` gives a condition."""
 
     _name: ClassVar[str]
 

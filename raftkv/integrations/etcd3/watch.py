@@ -16,15 +16,16 @@ from raftkv.integrations.etcd3.utils import increment_last_byte, response_to_eve
 
 __all__ = ["WatchResponse"]
 
-FILTERS: Final[dict[int, Literal["noput", "nodelete"]]] = {0: "noput", 1: "nodelete"}  # by etcd's numbers
+# The SDK's names for etcd's numeric watch filters.
+FILTERS: Final[dict[int, Literal["noput", "nodelete"]]] = {0: "noput", 1: "nodelete"}
 
 Cancel: TypeAlias = Callable[[], None]
 Callback: TypeAlias = Callable[[Any], object]
-"""Gets each `WatchResponse`, and the exception if the watch fails."""
+"""A watch callback. It is called with each `WatchResponse`, and with the exception if the watch fails."""
 
 
 class WatchCalls:
-    """Each method takes the keyword arguments of `watch_response`."""
+    """The watch methods of `Etcd3Client`. Those that start a watch take the keyword arguments of `watch_response`."""
 
     sdk: Client
     _sdk_callbacks: Callbacks
@@ -40,13 +41,14 @@ class WatchCalls:
         filters: Iterable[int] | None = None,
         prev_kv: bool = False,
     ) -> tuple[Iterator[WatchResponse], Cancel]:
-        """Start a watch. Return its responses, and a function that ends their iteration from any thread."""
+        """Start a watch. Return an iterator over its responses, and a function that cancels it from any thread."""
         options = _sdk_options(range_end, start_revision, filters, prev_kv)
         watch = self.sdk.watch(key, progress=progress_notify, **options).__enter__()
         return self._responses(watch), lambda: _close(watch)
 
     def _responses(self, watch: BlockingWatch) -> Iterator[WatchResponse]:
-        # This is a method, so that the iterator keeps the client from being collected and closed.
+        # This generator is a method so that it holds a reference to `self`. That keeps the client from being garbage
+        # collected and closed while the iterator is in use.
         with translated(is_watch=True):
             try:
                 for batch in watch.batches():
@@ -105,25 +107,25 @@ class WatchCalls:
         self._sdk_callbacks.cancel(watch_id)
 
     def watch_prefix_response(self, key_prefix: Text, **options: Any) -> tuple[Iterator[WatchResponse], Cancel]:
-        """`watch_response` for a prefix."""
+        """Like `watch_response`, but watch all keys that begin with `key_prefix`."""
         return self.watch_response(key_prefix, **options | _range_of(key_prefix))
 
     def watch_prefix(self, key_prefix: Text, **options: Any) -> tuple[Iterator[Event], Cancel]:
-        """`watch` for a prefix."""
+        """Like `watch`, but watch all keys that begin with `key_prefix`."""
         return self.watch(key_prefix, **options | _range_of(key_prefix))
 
     def watch_prefix_once_response(
         self, key_prefix: Text, timeout: float | None = None, **options: Any
     ) -> WatchResponse:
-        """`watch_once_response` for a prefix."""
+        """Like `watch_once_response`, but watch all keys that begin with `key_prefix`."""
         return self.watch_once_response(key_prefix, timeout, **options | _range_of(key_prefix))
 
     def watch_prefix_once(self, key_prefix: Text, timeout: float | None = None, **options: Any) -> Event:
-        """`watch_once` for a prefix."""
+        """Like `watch_once`, but watch all keys that begin with `key_prefix`."""
         return self.watch_once(key_prefix, timeout, **options | _range_of(key_prefix))
 
     def add_watch_prefix_callback(self, key_prefix: Text, callback: Callback, **options: Any) -> int:
-        """`add_watch_callback` for a prefix."""
+        """Like `add_watch_callback`, but watch all keys that begin with `key_prefix`."""
         return self.add_watch_callback(key_prefix, callback, **options | _range_of(key_prefix))
 
 
@@ -138,7 +140,8 @@ def _sdk_options(
 
 
 def _close(watch: BlockingWatch) -> None:
-    with contextlib.suppress(Closed):  # the watch has ended with its client, as at the program's exit
+    # If the client is already closed, as at the program's exit, the watch has ended with it.
+    with contextlib.suppress(Closed):
         watch.__exit__(None, None, None)
 
 

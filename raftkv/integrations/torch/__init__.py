@@ -1,7 +1,7 @@
 """`torchrun --rdzv-backend=raftkv`, and a `Store` for `torch.distributed`. See docs/build/torchrun.md.
 
-PyTorch loads this module whenever its rendezvous package is imported, whichever backend is used. So it imports neither
-the SDK nor PyTorch, which at that time is only partly initialized.
+PyTorch loads this module whenever its rendezvous package is imported, whichever backend is used. So this module does
+not import the SDK. Nor does it import PyTorch, which is only partly initialized at that time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ __all__ = ["Store", "get_handler_creator"]
 
 
 def get_handler_creator() -> Callable[[Any], Any]:
-    """The entry point in `torchrun.handlers`. PyTorch calls its result with the `RendezvousParameters` of a run."""
+    """Return the function that PyTorch calls with a run's `RendezvousParameters` to create the rendezvous handler.
+
+    This is raftkv's entry point in the group `torchrun.handlers`.
+    """
     return _create_handler
 
 
@@ -25,7 +28,8 @@ def _create_handler(parameters: Any) -> Any:
     return importlib.import_module(f"{__name__}.handler").Handler(parameters)
 
 
-if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+# `__getattr__` is hidden from type checkers, because it would make them accept every misspelt name.
+if not TYPE_CHECKING:
 
     def __getattr__(name: str) -> object:
         if name == "Store":

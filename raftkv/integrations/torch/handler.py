@@ -1,7 +1,7 @@
-"""torchrun's agent in a rendezvous: it follows the run's keys with one watch, and acts as `rounds` says.
+"""The rendezvous handler that runs in each torchrun agent.
 
-This does not build on PyTorch's `DynamicRendezvousHandler`. That polls, stores pickles, and compares the clocks of the
-machines.
+It follows the run's keys with one watch, and applies the rules in the module `rounds`. It does not build on PyTorch's
+`DynamicRendezvousHandler`, because that class polls, stores pickles, and compares the clocks of different machines.
 """
 
 from __future__ import annotations
@@ -36,11 +36,16 @@ DEFAULTS_S: Final = {"join_timeout": 600, "last_call_timeout": 30, "read_timeout
 SECONDS_MAX: Final = 10**9
 CONTROL: Final = "rendezvous/"
 STORE: Final = "store/"
-EXIT_BARRIER: Final = "torchelastic/agent/terminal_state"  # where an agent waits once its workers have succeeded
+# The store key of torchrun's exit barrier, at which an agent waits once its workers have succeeded.
+EXIT_BARRIER: Final = "torchelastic/agent/terminal_state"
 
 
 class Handler(rendezvous.RendezvousHandler):
-    """One agent. Its keys are under PREFIX RUN_ID/, in `CONTROL` and `STORE`."""
+    """The rendezvous handler of one torchrun agent.
+
+    The run's keys are under `<prefix><run ID>/`, followed by `CONTROL` for the rendezvous or `STORE` for the agents'
+    shared store.
+    """
 
     def __init__(self, parameters: rendezvous.RendezvousParameters) -> None:
         self._parameters = parameters
@@ -48,11 +53,15 @@ class Handler(rendezvous.RendezvousHandler):
         self._address = parameters.local_addr or socket.getfqdn()
         self._name = f"{self._address}_{os.getpid()}_{secrets.token_hex(4)}"
         self._key = CONTROL + AGENTS + self._name
-        self._round: Round | None = None  # the one that its workers run in
+        # The rendezvous round in which this agent's workers run, if any.
+        self._round: Round | None = None
         self._last_round_id = ""
-        self._finishing_round_id = ""  # of a round in which a member's workers have succeeded
-        self._workers_store: dist.TCPStore | None = None  # served by rank 0
-        self._changed = threading.Condition()  # guards the next three
+        # The ID of the latest round in which some agent's workers are known to have succeeded.
+        self._finishing_round_id = ""
+        # The store that the workers use. The agent of rank 0 serves it.
+        self._workers_store: dist.TCPStore | None = None
+        # This condition protects `_view`, `_failure` and `_closed`.
+        self._changed = threading.Condition()
         self._view: View | None = None
         self._failure: Exception | None = None
         self._closed = False
@@ -69,7 +78,8 @@ class Handler(rendezvous.RendezvousHandler):
             threading.Thread(target=self._follow, name="raftkv-torch-watch", daemon=True).start()
             self._next_view(None, math.inf)
             self._cleanup = cleanup.pop_all()
-        self._cancel_leave_at_exit = at_exit(self._leave)  # after a signal, torchrun does not call `shutdown`
+        # Leave the rendezvous at exit, because torchrun does not call `shutdown` after a signal.
+        self._cancel_leave_at_exit = at_exit(self._leave)
 
     def get_backend(self) -> str:
         return "raftkv"
@@ -85,7 +95,11 @@ class Handler(rendezvous.RendezvousHandler):
         return self._closed
 
     def num_nodes_waiting(self) -> int:
-        """torchrun restarts its workers if this is not 0, without counting that against --max-restarts."""
+        """Return the number of waiting agents that could join the round, or at least 1 if a member has left it.
+
+        If the result is not 0, torchrun restarts its workers, without counting that against --max-restarts. The result
+        is always 0 once the run is ending.
+        """
         with self._changed:
             view = self._next_view(None, math.inf)
         if self._closed or (round := self._round) is None:
@@ -108,7 +122,10 @@ class Handler(rendezvous.RendezvousHandler):
             self._close([])
 
     def shutdown(self) -> bool:
-        """Leave. That ends the run, unless this agent was only waiting, or the others have given it up."""
+        """Leave the rendezvous, which also ends the run for all other agents.
+
+        The run continues if this agent was only waiting for a round, or if the other agents already consider it lost.
+        """
         try:
             if self._round is not None and not self._closed:
                 self._close([Key(self._key).value == Json().dumps(Agent("running", self._round.id))])
@@ -119,7 +136,11 @@ class Handler(rendezvous.RendezvousHandler):
         return self._leave()
 
     def _may_restart(self, round: Round) -> bool:
-        """A member whose workers have succeeded joins no further round, so the others must be left to finish."""
+        """Return whether the workers may be restarted, which is true until some agent's workers have succeeded.
+
+        An agent whose workers have succeeded joins no further round, so the other agents' workers must be left to
+        finish. Return False also if the cluster cannot be read.
+        """
         if round.id != self._finishing_round_id:
             try:
                 if not self._client.range(f"{STORE}keys/{round.id}/{EXIT_BARRIER}", prefix=True, keys_only=True).items:
@@ -141,7 +162,8 @@ class Handler(rendezvous.RendezvousHandler):
         while not self._closed:
             round = view.intact_round()
             members = view.next_members(nodes_max)
-            if is_spare:  # standing by has no time limit
+            # A spare agent, which stands by while the round is full, waits without a time limit.
+            if is_spare:
                 deadline = self._deadline("join_timeout")
             is_spare = round is not None and self._name not in round.agents and len(round.agents) == round.nodes_max
             last_call = min(last_call, self._deadline("last_call_timeout")) if len(members) >= nodes_min else math.inf
@@ -160,12 +182,15 @@ class Handler(rendezvous.RendezvousHandler):
                     f"the run {self.get_run_id()!r} formed no round in {self._seconds['join_timeout']} s (join_timeout)"
                     f": it needs {nodes_min} agents, and {len(view.waiting())} of {len(view.agents)} are waiting"
                 )
-            # Each write is conditional on `view`. So the view will change, whether the write is applied or not.
+            # Each write below is conditional on the keys still matching `view`. If the condition fails, the keys have
+            # already changed. So a new view will arrive whether the write is applied or not.
             if view.agents.get(self._name) != me:
                 unchanged = Key(self._key).mod_revision == view.written_at.get(self._name, 0)
                 self._write([unchanged], [Put(self._key, Json().dumps(me), self._lease.id)], deadline)
             elif is_due and members[0] == self._name:
-                if server is None:  # a new one, so that workers do not meet the keys of their predecessors
+                # Start a new `TCPStore` for this round, so that the workers do not see the keys of the previous round's
+                # workers.
+                if server is None:
                     self._workers_store = server = dist.TCPStore(self._address, 0, is_master=True, multi_tenant=True)
                 record = Json().dumps(Round(secrets.token_hex(8), members, nodes_max, self._address, server.port))
                 writes: list[Op] = [Put(CONTROL + ROUND, record, self._lease.id), Delete(STORE, prefix=True)]
@@ -177,7 +202,8 @@ class Handler(rendezvous.RendezvousHandler):
         commit = self._client.txn().when(*when).then(*then).commit
         try:
             persist(commit, deadline)
-        except LeaseNotFound:  # this agent was cut off for a while
+        except LeaseNotFound:
+            # The lease has expired while this agent was cut off from the cluster. Grant it again, and retry.
             persist(self._lease.renew, deadline)
             persist(commit, deadline)
 
@@ -187,7 +213,10 @@ class Handler(rendezvous.RendezvousHandler):
         self._write(when, [closed], self._deadline("read_timeout"))
 
     def _leave(self) -> bool:
-        """Remove this agent, and with the last one all keys of the run. If that fails, they expire."""
+        """Remove this agent's key, and delete all keys of the run if no other agent is left.
+
+        If that fails, the keys expire with their leases.
+        """
         self._cancel_leave_at_exit()
         with self._cleanup:
             self._lease.stop()
@@ -197,7 +226,8 @@ class Handler(rendezvous.RendezvousHandler):
                 nobody = Key(CONTROL + AGENTS, prefix=True).version == 0
                 self._client.txn().when(nobody).then(Delete(STORE, prefix=True)).commit()
             except Closed:
-                return True  # it has left before
+                # The client is closed, so this agent has already left.
+                return True
             except RaftkvError as error:
                 LOG.warning("cannot leave the run %r, so its keys will expire: %s", self.get_run_id(), error)
                 return False
@@ -209,7 +239,9 @@ class Handler(rendezvous.RendezvousHandler):
             for state in follow(control, ""):
                 view = View(state.items.values(), state.revision)
                 with self._changed:
-                    if self._view is not None:  # what was closed before this agent came is an earlier run
+                    # Ignore agents that are already "closed" in the first view, because they belong to an earlier run
+                    # with the same ID.
+                    if self._view is not None:
                         news = view.agents.items() - self._view.agents.items()
                         self._closed |= any(agent.state == "closed" for _, agent in news)
                     self._view = view
@@ -220,7 +252,7 @@ class Handler(rendezvous.RendezvousHandler):
                 self._changed.notify_all()
 
     def _next_view(self, seen: View | None, deadline: float) -> View:
-        """Wait for a view other than `seen`, at most until `deadline`."""
+        """Return the latest view of the run's keys, after waiting until it differs from `seen` or `deadline` passes."""
         timeout_s = None if deadline == math.inf else deadline - time.monotonic()
         with self._changed, _connection_errors():
             ctrl_c.wait(partial(self._changed.wait_for, lambda: self._view is not seen or self._failure), timeout_s)
@@ -245,9 +277,10 @@ def _connection_errors() -> Iterator[None]:
 
 
 def _seconds(parameters: rendezvous.RendezvousParameters) -> dict[str, int]:
-    """The durations in --rdzv-conf."""
+    """Return the durations from --rdzv-conf in seconds, with defaults filled in. Warn about unknown options."""
     known = [*DEFAULTS_S, "prefix"]
-    if unknown := sorted(parameters.config.keys() - {*known, "timeout"}):  # torchrun itself adds `timeout`
+    # Do not warn about `timeout`, which torchrun adds itself.
+    if unknown := sorted(parameters.config.keys() - {*known, "timeout"}):
         LOG.warning("--rdzv-conf: ignoring %s; the options are %s", ", ".join(unknown), ", ".join(known))
     seconds = {name: parameters.get_as_int(name, default) for name, default in DEFAULTS_S.items()}
     for name, value in seconds.items():
@@ -257,7 +290,11 @@ def _seconds(parameters: rendezvous.RendezvousParameters) -> dict[str, int]:
 
 
 def _connect(endpoint: str) -> Client:
-    """Like --endpoints of the command line, --rdzv-endpoint replaces RAFTKV_ENDPOINTS, but not the other variables."""
+    """Create a client for the value of --rdzv-endpoint.
+
+    Like --endpoints of the `raftkv` command, this option overrides RAFTKV_ENDPOINTS, but not the other `RAFTKV_`
+    variables.
+    """
     if not endpoint.strip():
         return Client()
     if endpoint.lower().startswith(("raftkv://", "etcd://")):

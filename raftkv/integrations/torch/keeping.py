@@ -1,4 +1,4 @@
-"""What carries a job through an outage of the cluster: repeated calls, and leases that are never given up."""
+"""Helpers with which a training job survives an outage of the cluster: retried calls, and leases that keep renewing."""
 
 from __future__ import annotations
 
@@ -12,13 +12,17 @@ from typing import Final, TypeVar
 from raftkv import Client, Closed, ConditionFailed, LeaseNotFound, OutcomeUnknown, RaftkvError, Unavailable
 
 T = TypeVar("T")
-# PyTorch prints the warnings of its own loggers. Those of `raftkv` need a handler, which torchrun has no way to add.
+# This logger is below `torch.distributed`, because PyTorch prints the warnings of its own loggers. The `raftkv` logger
+# would need a handler, and torchrun offers no way to add one.
 LOG: Final = logging.getLogger("torch.distributed.raftkv")
 RETRY_DELAY_S: Final = 0.2
 
 
 def persist(call: Callable[[], T], deadline: float) -> T:
-    """Repeat `call` during an outage, until the `time.monotonic()` deadline. A late copy of it must be harmless."""
+    """Call `call`, and retry it during an outage until `deadline`, which is a `time.monotonic()` value.
+
+    The caller must make sure that a delayed duplicate of the request is harmless.
+    """
     while True:
         try:
             return call()
@@ -32,8 +36,8 @@ def persist(call: Callable[[], T], deadline: float) -> T:
 class KeptLease:
     """Renews the lease with this ID in a thread, and grants it if it does not exist. Processes may share an ID.
 
-    The SDK's `Lease` would not do: it stops renewing after an outage of one TTL, although a new leader extends the
-    lease, and closing the client would revoke it for all who share it.
+    The SDK's `Lease` is not suitable here. It stops renewing after an outage of one TTL, although a new leader extends
+    the lease. And closing its client would revoke the lease for all processes that share it.
     """
 
     def __init__(self, client: Client, id: int, ttl_s: float) -> None:
@@ -57,10 +61,12 @@ class KeptLease:
         try:
             lease = await client.keep_alive(self.id)
         except LeaseNotFound:
-            with contextlib.suppress(ConditionFailed):  # another process was quicker
+            # `ConditionFailed` means that another process has granted the lease first.
+            with contextlib.suppress(ConditionFailed):
                 await client.grant_lease(self._ttl_s, id=self.id)
         else:
-            self._ttl_s = lease.ttl_s  # whoever granted it may have chosen another
+            # Adopt the lease's actual TTL, because the process that granted it may have chosen a different TTL.
+            self._ttl_s = lease.ttl_s
             lease.let_run_out()
 
     def _keep(self) -> None:

@@ -3,9 +3,10 @@
     agents/NAME    {"state": "waiting" | "running" | "closed", "round": the ID of its last round, or ""}
     round          {"id", "agents": the names in order of rank, "nodes_max", "master_addr", "master_port"}
 
-Each agent's key is attached to its lease, and `round` to the lease of rank 0, which writes it. A member confirms a
-round by becoming "running", and starts its workers once all have. A round is *broken* when a member has left it or is
-gone. The next round is formed only when nobody is running.
+A *round* is a group of torchrun agents whose workers run together. Each agent's key is attached to the agent's lease.
+The agent of rank 0 writes the key `round`, and attaches it to its own lease. A member confirms a round by becoming
+"running", and starts its workers once all members have confirmed. A round is *broken* when a member has left it or is
+gone. The next round is formed only when no agent is running.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class View:
                 self.written_at[name] = item.mod_revision
 
     def intact_round(self) -> Round | None:
-        """The round, unless it is broken."""
+        """Return the current round, or None if there is no round or one of its members has left it or is gone."""
         if self.round is None:
             return None
         for name in self.round.agents:
@@ -69,13 +70,16 @@ class View:
         return [name for name, agent in self.agents.items() if agent.state == "waiting"]
 
     def next_members(self, nodes_max: int) -> list[str]:
-        """Who would form the next round now, in order of rank. Those who came first are preferred."""
+        """Return the names of the agents that would form the next round now, in order of rank.
+
+        If more than `nodes_max` agents are waiting, those that arrived first are chosen.
+        """
         if self.intact_round() or any(agent.state == "running" for agent in self.agents.values()):
             return []
         return sorted(self.waiting()[:nodes_max])
 
     def reasons_to_restart(self, round: Round) -> int:
-        """The number of agents that `round` has room for and that are waiting; at least 1 if it is broken."""
+        """Return the number of waiting agents that would fit into `round`, or at least 1 if it has lost a member."""
         newcomers = len(set(self.waiting()) - set(round.agents))
         if self.intact_round() != round:
             return max(newcomers, 1)

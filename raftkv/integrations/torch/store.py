@@ -1,9 +1,9 @@
 """A `torch.distributed.Store` in the cluster.
 
-    PREFIX keys/KEY      the value, as given
-    PREFIX writers/ID    a token of that store's last write
+    PREFIX keys/KEY      the value of the store's key KEY, unchanged
+    PREFIX writers/ID    a random token that identifies the last write of the `Store` object with this ID
 
-All of them are attached to one lease, whose ID follows from the prefix, and which every open store renews.
+All these keys are attached to one lease. Its ID is derived from the prefix, and every open store renews it.
 """
 
 from __future__ import annotations
@@ -41,10 +41,13 @@ from raftkv import (
 )
 from raftkv.integrations.torch.keeping import KeptLease, persist
 
-TTL_S: Final = 15  # as long as PyTorch's own backends wait for a heartbeat
-TIMEOUT: Final = timedelta(seconds=300)  # as in PyTorch's own stores
+# This equals the time for which PyTorch's own rendezvous backends wait for a heartbeat.
+TTL_S: Final = 15
+# This equals the default timeout of PyTorch's own stores.
+TIMEOUT: Final = timedelta(seconds=300)
 
-# A process group holds only the C++ half of a store, which calls the methods of the Python half.
+# This set keeps open stores from being garbage collected. A process group holds only the C++ part of a store, which
+# calls the methods of the Python object.
 _open_stores: Final[set[Store]] = set()
 
 
@@ -90,7 +93,7 @@ class Store(dist.Store):
         _open_stores.add(self)
 
     def close(self) -> None:
-        """Stop keeping the keys alive. A client that was passed in stays open."""
+        """Stop renewing the lease that keeps the store's keys alive. A client that you passed in stays open."""
         self._lease.stop()
         self._cleanup.close()
         _open_stores.discard(self)
@@ -140,12 +143,13 @@ class Store(dist.Store):
         old = self._change(key, lambda old: desired if (old or b"") == expected else old)
         if (old or b"") == expected:
             return desired
-        return expected if old is None else old  # as in TCPStore
+        # For a missing key, return the expected value, as PyTorch's `TCPStore` does.
+        return expected if old is None else old
 
     def delete_key(self, key: str) -> bool:
         return self._change(key, lambda _: None) is not None
 
-    # C++ looks for these two under their own names.
+    # PyTorch's C++ code looks up `delete_key` and `num_keys` under their C++ names.
     deleteKey = delete_key
     getNumKeys = num_keys
 
@@ -173,10 +177,11 @@ class Store(dist.Store):
         return item.value
 
     def _change(self, key: str, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
-        """Replace a value by `change(value)` exactly once, and return the old one. None stands for a missing key.
+        """Replace a key's value by `change(value)` exactly once, and return the old value. None means a missing key.
 
-        On etcd a write can have an unknown outcome. The comparison makes it safe to repeat, and the token tells whether
-        the comparison failed because of an earlier copy.
+        On etcd, a write can have an unknown outcome. Comparing the key's revision makes the write safe to retry. If
+        that comparison fails, the token stored with the write shows whether an earlier attempt has already been
+        applied.
         """
         key = f"keys/{key}"
         token = uuid.uuid4().hex
@@ -202,7 +207,7 @@ class Store(dist.Store):
 
 
 def below(client: Client, prefix: str) -> Client:
-    """A clone of `client` for the keys with `prefix` in its namespace."""
+    """Return a clone of `client` whose namespace is extended by `prefix`, and whose reads are linearizable."""
     return client.with_options(namespace=client.namespace + prefix.encode(), consistency="linearizable")
 
 
