@@ -51,7 +51,7 @@ class LocalCluster:
 
     Args:
         nodes: the number of nodes. Defaults to the size of the existing cluster in `directory`, or five.
-        directory: where the nodes store logs and data. `close` keeps this directory, and other files in it are
+        directory: where the nodes store their logs and data. `close` keeps this directory, and your own files in it are
             never touched. With None, the cluster uses a temporary directory, which `close` deletes.
         base_port: the first of the nodes' consecutive ports. Each node takes a client port and then a peer port. With
             None or 0, free ports are chosen and reserved so that other local clusters do not use them.
@@ -104,7 +104,7 @@ class LocalCluster:
             TopologyMismatch: the directory holds a cluster with a different node count or base port.
             NodeExited: a node exited during startup. The message includes the last line of its log.
             NotReady: the nodes did not agree on a leader in time.
-            LocalClusterError: a file in the directory has a name that a new cluster needs.
+            LocalClusterError: one of your files in the directory has a name that the new cluster needs.
         """
         # Only a cluster that has been started has a layout.
         was_running = self._cluster._layout is not None

@@ -120,11 +120,12 @@ class KeyCache(BlockingBaseCache[bytes]):
 
         Args:
             key: the full key, including the prefix.
-            min_revision: the revision of a completed write that the value must reflect. An older entry is discarded
-                and loaded again.
+            min_revision: the revision of a completed write that the value must reflect. A cached value from an earlier
+                revision is discarded, and the key is read again.
 
         Raises:
-            Unavailable: the cluster did not answer, and `stale_ttl` allows no expired entry. Errors are not cached.
+            Unavailable: the cluster did not respond, and there is no expired entry that `stale_ttl` allows serving.
+                Errors are not cached.
             TimeIsUp: the load took longer than `load_timeout`.
         """
         if min_revision:

@@ -42,10 +42,11 @@ class EventLog(Wrapper):
     ```
 
     Args:
-        codec: serializes each batch of events as a list, and each state passed to `save_snapshot`. `Json(Deposit)`
-            gives the type of one event instead, and states are then plain JSON.
+        codec: serializes each batch of events as a list, and each state passed to `save_snapshot`. With a typed codec
+            such as `Json(Deposit)`, `Deposit` is the type of a single event, and states are stored as plain JSON.
 
-    The cost of a read does not depend on the log's length. Finding a time takes up to 20 reads in a million events.
+    The cost of a read does not depend on the log's length. Finding the version at a given time takes up to 20 reads in
+    a log of a million events.
 
     Blocking API:
         `codec` runs in the calling thread. Within a process, the logs call all codecs of the same class from only one
@@ -68,7 +69,7 @@ class EventLog(Wrapper):
 
         Raises:
             VersionConflict: the log has a different version.
-            ValueError: the codec refuses an event, or could not read it.
+            ValueError: the codec rejects an event, or cannot decode the event that it has encoded.
             RequestTooLarge: the encoded events exceed 1 MiB.
             OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
         """

@@ -33,12 +33,14 @@ class Ids(Block):
     ```
 
     Args:
-        ttl: seconds until a dead process's worker number is released. Also how far ahead each reservation reaches.
-        epoch: the zero point of the ids' timestamps. Must match in all processes. Timestamps overflow 69 years later.
+        ttl: seconds until a dead process's worker number is released. The process also reserves its timestamps in the
+            cluster this many seconds ahead.
+        epoch: the zero point of the ids' timestamps. It must be the same in all processes. The timestamps overflow 69
+            years after it.
 
-    If the clock steps back, the time in the ids runs ahead until the clock catches up. It may also start up to `ttl`
-    ahead if the number's previous owner did not close. After a lost lease, the next id takes a new worker number. If
-    the process forks after its first id, the child raises `Closed`.
+    If the clock steps back, the timestamps in the ids run ahead of the clock until it catches up. They may also start
+    up to `ttl` seconds ahead if the previous owner of the worker number did not call `close`. If the lease is lost, the
+    next id uses a new worker number. If the process forks after its first id, the child raises `Closed`.
 
     Blocking API:
         Instances are thread-safe.

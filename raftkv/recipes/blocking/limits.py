@@ -49,12 +49,13 @@ class RateLimit(Wrapper):
     If the clocks of two processes differ by `d` seconds, the bucket can gain `d` seconds' worth of extra tokens, up to
     one `burst`.
 
-    A busy process prefetches up to 0.1 seconds' worth of tokens. They keep their space in the bucket, so they never add
-    to a burst, and unused ones are returned after 0.25 seconds. There is no prefetching below ten tokens per second or
-    a `burst` of 4. A `burst` smaller than a few round trips' worth of tokens keeps the full rate out of reach.
+    A busy process prefetches up to 0.1 seconds' worth of tokens. These still count against the bucket's capacity, so
+    they never add to a burst. Unused tokens are returned after 0.25 seconds. Nothing is prefetched if the rate is below
+    ten tokens per second, or if `burst` is below 4. Processes cannot reach the full rate if `burst` is smaller than the
+    number of tokens that the bucket gains during a few round trips to the cluster.
 
-    Processes are not served in any order. If other processes keep updating the bucket first, `allow` returns False
-    after `timeout` seconds.
+    Processes are not served in any particular order. If other processes keep updating the bucket first, `allow` returns
+    False after `timeout` seconds.
 
     With `allow_change`, processes with different limits share one bucket, and together stay within the largest rate and
     burst in use. A change does not refill the bucket. While the bucket is empty, the processes with the higher rate get

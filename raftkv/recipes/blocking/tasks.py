@@ -376,13 +376,13 @@ class ScheduledTask(Named, Wrapper):
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.
         max_runtime: a run that takes more than this many seconds has failed, and `work` must end. If it has not ended 5
             seconds later, this process resigns, so that another process takes over the later runs.
-        skip_after_change: after a change of the schedule, skip its first time if the last run was at most half a period
-            earlier, so that a daily job which moves by a few hours does not run twice that day.
+        skip_after_change: after the schedule has changed, skip the first time of the new schedule if the last run was
+            at most half a period earlier. A daily job that moves by a few hours then does not run twice that day.
         owner: the name of this process in the election `<name>/.schedule/leader` and in `Jobs`; by default `HOST:PID`.
         ttl: seconds after which another process takes over from an unresponsive leader.
 
-    A process that is stopping leaves a run that has not begun to the next leader. Context variables are passed to
-    `work` as in `LeaderTask`.
+    If the task is stopped after a run has become due but before `work` has begun, the run is left to the next leader.
+    Context variables are passed to `work` as in `LeaderTask`.
 
     The leader's clock decides when a run is due. A slow clock delays a run, but never repeats it.
 
