@@ -77,7 +77,8 @@ class Json(Generic[T]):
         if self._type is not Any and not found:
             try:
                 found += changes(value, self.loads(data), "value", to_plain)
-            except Exception as error:  # noqa: BLE001 - the type's validators may raise anything
+            except Exception as error:  # noqa: BLE001
+                # The validators of the user's type may raise any exception.
                 found.append(Loss("value", f"cannot be read by {self!r} ({type(error).__name__})"))
         if found:
             found[0].warn()

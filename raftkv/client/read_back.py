@@ -108,7 +108,8 @@ class _Search:
         include = None if getattr(record, "__pydantic_root_model__", False) else {name}
         try:
             stored = self._encode(record.model_dump(mode="json", include=include, round_trip=True))
-        except Exception:  # noqa: BLE001 - the model's serializer needs its other fields
+        except Exception:  # noqa: BLE001
+            # The model's serializer may need its other fields, so encode the whole model.
             stored = self._encode(record)
         return [loss for loss in found if loss.stored_as in stored and stored != b"{}"]
 

@@ -12,7 +12,8 @@ from types import TracebackType
 from typing import Self
 
 
-class _Timeout(asyncio.Timeout):  # type: ignore[misc]  # it is final, but the versions that need this no longer change
+# `asyncio.Timeout` is marked as final, but the Python versions that need this subclass no longer change.
+class _Timeout(asyncio.Timeout):  # type: ignore[misc]
     """An `asyncio.Timeout` that raises `TimeoutError` even if the task was cancelled before it entered the block."""
 
     async def __aenter__(self) -> Self:

@@ -37,7 +37,8 @@ def protect(loop: asyncio.AbstractEventLoop) -> None:
     """Make an event loop that raftkv has created use the real clock, even if a test freezes the `time` module."""
     # Only asyncio's own loops need this, because uvloop does not use the `time` module.
     if isinstance(loop, asyncio.BaseEventLoop):
-        loop.time = monotonic  # type: ignore[method-assign]  # `vars(loop)` would slow down every attribute lookup
+        # Assign the method directly, because using `vars(loop)` would slow down every attribute lookup on the loop.
+        loop.time = monotonic  # type: ignore[method-assign]
 
 
 def is_frozen(loop: asyncio.AbstractEventLoop) -> bool:

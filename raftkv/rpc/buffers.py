@@ -105,7 +105,8 @@ class HeldBytes:
     async def reserve(self, size: int) -> AsyncIterator[None]:
         """Wait until `size` more bytes fit under the limit, and count them as held for the duration of the block."""
         async with self._reserving:
-            while not self.make_room(size):  # noqa: ASYNC110 - no event marks the moment at which a call has stalled
+            # Poll, because no event marks the moment at which a call has stalled.
+            while not self.make_room(size):  # noqa: ASYNC110
                 await asyncio.sleep(ROOM_POLL_S)
         self.bytes += size
         try:

@@ -436,7 +436,8 @@ class Server:
                 # Frequent rejections use up the budget for new calls, so that the server holds new calls back for
                 # longer.
                 self._call_budgets.count_rejection(status.trailers)
-        except Exception as error:  # noqa: BLE001 - ends one call, not the process
+        except Exception as error:  # noqa: BLE001
+            # An unexpected error ends only this call, and not the process.
             LOG.exception("raftkv: %s failed", path)
             call.close(internal_error(error))
         finally:

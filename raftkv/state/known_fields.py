@@ -21,7 +21,8 @@ class KnownFields:
 
         A singular field whose type is a message never counts as empty.
         """
-        for name in self._others:  # noqa: SIM110 - `all` takes three times as long
+        # A loop is used because `all` takes three times as long.
+        for name in self._others:  # noqa: SIM110
             if getattr(message, name):
                 return False
         return True

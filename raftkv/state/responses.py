@@ -83,7 +83,8 @@ class ResponseBuilder:
     def to_lazy(self, response: ReadResponse) -> LazyResponse:
         """Remove the keys that have been added to `response`, and return a `LazyResponse` to read them later."""
         for each in self._responses:
-            each.ClearField(_KEYS_FIELD[type(each)])  # type: ignore[arg-type]  # the field is that of the type
+            # The type checker cannot see that the field's name matches the type of the message.
+            each.ClearField(_KEYS_FIELD[type(each)])  # type: ignore[arg-type]
         # Copy the response, because protobuf frees the memory of a cleared field only together with the whole message.
         return LazyResponse(type(response).FromString(response.SerializeToString()), self.reads)
 

@@ -231,7 +231,8 @@ def encode_result(result: Result) -> bytes:
     """Encode a result for storage. `decode_result` is the inverse."""
     tag = _TAGS.get(type(result))
     if tag is not None:
-        return tag + result.SerializeToString()  # type: ignore[union-attr]  # only protobuf types are in _TAGS
+        # `_TAGS` has only protobuf types, so `result` is a protobuf message.
+        return tag + result.SerializeToString()  # type: ignore[union-attr]
     if isinstance(result, Refusal):
         return _REFUSAL_FIELDS.pack(_REFUSAL_TAG, result.code, result.revision, result.compact_revision)
     if isinstance(result, PutDone):

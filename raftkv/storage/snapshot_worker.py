@@ -114,7 +114,8 @@ def main(tasks: Mapping[str, Callable[..., dict[str, object]]] = _TASKS) -> None
     _pause()
     try:
         result = tasks[sys.argv[1]](**json.loads(line))
-    except Exception as error:  # noqa: BLE001 - every error is reported to the parent
+    except Exception as error:  # noqa: BLE001
+        # Every error is reported to the parent process.
         kind = "OSError" if isinstance(error, OSError) else type(error).__name__
         # The node logs this text. For a `CorruptRecord`, report only the fault, because the path and the advice in the
         # full message would refer to the temporary copy of the state.

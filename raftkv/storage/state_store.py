@@ -387,7 +387,8 @@ class StateStore:
 
     def memtable_number(self) -> int:
         """Return the number of LevelDB's newest write-ahead log, which identifies the current memtable."""
-        names = os.listdir(self.path)  # noqa: PTH208 - creating a `Path` for each of many files is slow
+        # Use `os.listdir`, because creating a `Path` for each of many files is slow.
+        names = os.listdir(self.path)  # noqa: PTH208
         return max((int(name[:-4]) for name in names if name.endswith(".log") and name[:-4].isdecimal()), default=0)
 
     @property

@@ -69,7 +69,8 @@ _command_option = click.option(
 class ClusterGroup(SuggestingGroup):
     """The `cluster` command group."""
 
-    command_class = click.Command  # type: ignore[assignment]  # its commands take no connection options
+    # The commands of this group take no connection options.
+    command_class = click.Command  # type: ignore[assignment]
     guesses = {  # noqa: RUF012
         **dict.fromkeys(("create", "init", "new", "run", "launch"), "up"),
         **dict.fromkeys(("destroy", "delete", "remove", "rm", "shutdown"), "down"),

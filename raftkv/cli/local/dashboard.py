@@ -74,7 +74,8 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
     as the matching `raftkv cluster` command.
     """
     with explain_missing_package("the dashboard"):
-        import raftkv.dashboard.routes  # noqa: F401 - report a missing library before anything is started
+        # This import reports a missing library before anything is started.
+        import raftkv.dashboard.routes  # noqa: F401
     from raftkv.client import AsyncClient
     from raftkv.dashboard.live import LiveCluster
     from raftkv.local.errors import ClusterNotRunning

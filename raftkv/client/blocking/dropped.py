@@ -48,7 +48,8 @@ async def _close_when_idle(client: AsyncClient) -> None:
     # Always wait once, because the `__del__` method of an object that was garbage collected together with the client
     # may still use the client.
     await asyncio.sleep(CHECK_INTERVAL_S)
-    while _is_busy(client):  # noqa: ASYNC110 - it has many causes, and the delay does no harm
+    # Poll, because a client can be busy for many reasons, and closing it a little late does no harm.
+    while _is_busy(client):  # noqa: ASYNC110
         await asyncio.sleep(CHECK_INTERVAL_S)
     try:
         await client.close()

@@ -434,7 +434,8 @@ class Dispatcher:
             except Unavailable as error:
                 LOG.warning("Job %r waits for the cluster: %s", job_id, error)
                 break
-            except BaseException as error:  # noqa: BLE001 - loading a job runs the application's code
+            except BaseException as error:  # noqa: BLE001
+                # Loading a job runs the application's code, which may raise any exception.
                 LOG.exception("Unable to start job %r; it stays in the store", job_id)
                 run = self._group.begin(_history(job_id, state), state.next or datetime.now(UTC), manual=is_manual)
                 self._cannot_start(job_id, [run], f"{type(error).__name__}: {error}")

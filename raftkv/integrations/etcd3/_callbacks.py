@@ -111,7 +111,8 @@ class Callbacks:
                         subscription.callback(_response_of(item) if isinstance(item, WatchBatch) else item)
                 except Exception:
                     LOG.exception("etcd3: the callback of %r failed", subscription.watch)
-                except BaseException:  # noqa: BLE001 - such as `sys.exit`, which must not end the other watches
+                except BaseException:  # noqa: BLE001
+                    # An exception such as SystemExit from one callback must not end the other watches.
                     self.cancel(subscription.id)
 
     # --- in the loop thread -----------------------------------------------------------------------------------------

@@ -307,7 +307,8 @@ class _Job:
         call_in_loop = self.result.get_loop().call_soon_threadsafe
         try:
             call_in_loop(self._set_outcome, call_synchronous(self._function, self._attempt), None)
-        except Exception as error:  # noqa: BLE001 - the saga decides whether to retry or compensate
+        except Exception as error:  # noqa: BLE001
+            # The saga gets every error of a step, and decides whether to retry or compensate.
             # An error after the caller's deadline does not count as a failed attempt.
             raise_if_expired()
             call_in_loop(self._set_outcome, None, error)

@@ -201,7 +201,8 @@ class WriteBehind(Generic[V]):
             entry = self.pending.by_key[key]
             try:
                 await self._write(key, entry.value)
-            except Exception as error:  # noqa: BLE001 - `write` runs the user's code; the caller reports the error
+            except Exception as error:  # noqa: BLE001
+                # `_write` runs the user's code, which may raise any exception. The caller reports the error.
                 if not isinstance(error, InvalidRequest) or isinstance(error, TRANSIENT_REJECTIONS):
                     # A key that always fails must not block the other keys.
                     self.pending.by_key.move_to_end(key)

@@ -272,7 +272,8 @@ class LiveSettings(Named, Generic[T]):
             data = b"{}" if item is None else decode_text(item.value).encode()
             self._latest = (await self._call_user_code(self._codec.loads, data),)
             self._error = None
-        except Exception as error:  # noqa: BLE001 - the type's validators may raise anything
+        except Exception as error:  # noqa: BLE001
+            # The validators of the user's type may raise any exception.
             problem = "does not exist" if item is None else f"is invalid at revision {item.mod_revision}"
             self._error = ValueError(f"{self._name!r} {problem}: {error}")
             LOG.error("raftkv settings: not updated, because %s", self._error)

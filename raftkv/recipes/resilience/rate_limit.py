@@ -311,7 +311,8 @@ class RateLimit(Named):
                 raise DeadlineExceeded(message, code="RATE_LIMITED")
             return
         async with raise_on_timeout(timeout, DeadlineExceeded, message, code="RATE_LIMITED"), self._acquire_mutex:
-            while not await self.allow(cost):  # noqa: ASYNC110 - tokens come with time, not with an event
+            # Poll, because tokens accrue with time, and no event announces them.
+            while not await self.allow(cost):  # noqa: ASYNC110
                 await asyncio.sleep(min(max(self.retry_after(cost), 0.001), BATCH_TTL_S))
 
     def retry_after(self, cost: int = 1) -> float:

@@ -62,7 +62,8 @@ async def call_in_own_task(
     async def call() -> None:
         try:
             await function()
-        except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop before the caller has cleaned up
+        except BaseException as error:  # noqa: BLE001
+            # Catch SystemExit too, which would otherwise stop the event loop before the caller has cleaned up.
             errors.append(error)
 
     try:

@@ -296,7 +296,8 @@ class Request:
                 body = encode(self._typed_codec or Json(), answer, label="answer")
                 # Earlier releases of raftkv ignore the "type" field, and return the answer as plain JSON.
                 header["type"] = type(answer).__name__
-        except Exception as error:  # noqa: BLE001 - store the error, or every retry would run the function again
+        except Exception as error:  # noqa: BLE001
+            # Store the encoding error. Otherwise every retry would run the function again.
             header["error"] = str(error)[:500]
         return json.dumps(header).encode() + b"\n" + body
 

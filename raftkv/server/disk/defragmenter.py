@@ -101,7 +101,8 @@ class Defragmenter:
 
     async def _rewrite_in_parts(self, is_urgent: bool) -> None:
         storage = self._storage
-        while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
+        # Poll, because no event marks the end of the sweep, which deletes compacted data.
+        while storage.machine.sweeping:  # noqa: ASYNC110
             await asyncio.sleep(self._tick_s)
         # If readers are open, pause and retry once after `NoRoom`. Most readers finish or are preempted soon, which
         # frees the tables that they keep.

@@ -90,7 +90,8 @@ def _list_newest_files(directory: Path, count: int) -> list[str]:
     LevelDB is most likely to delete these files, because it soon compacts new logs and tables into other tables.
     """
     try:
-        names = os.listdir(directory)  # noqa: PTH208 - creating a `Path` for each of many files is slow
+        # Use `os.listdir`, because creating a `Path` for each of many files is slow.
+        names = os.listdir(directory)  # noqa: PTH208
     except OSError:
         # The directory is gone, because a received Raft snapshot has replaced the database.
         return []

@@ -165,7 +165,8 @@ class HistoryCompactor:
         while self._storage.machine.sweeping:
             try:
                 self._storage.machine.sweep(CHANGES_PER_SWEEP_STEP)
-            except Exception as error:  # noqa: BLE001 - the state could not be written, or read
+            except Exception as error:  # noqa: BLE001
+                # The node must stop if its state cannot be written or read.
                 self._storage.exit_fatal(error)
             await asyncio.sleep(self._tick_s if self._storage.machine.is_applying else 0)
 

@@ -157,7 +157,8 @@ class LogCompaction:
         ):
             self._removed_bytes_at_last_reclaim = removed_bytes
             # Each call of `reclaim_space` does one step, and returns whether there is more to reclaim.
-            while await to_thread_uncancellable(self._storage.log.reclaim_space):  # noqa: ASYNC110 - this paces work; it does not poll
+            # The sleep between the steps limits their rate.
+            while await to_thread_uncancellable(self._storage.log.reclaim_space):  # noqa: ASYNC110
                 await asyncio.sleep(RECLAIM_PAUSE_S)
 
     def _sync_state(self) -> int:

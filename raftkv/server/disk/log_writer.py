@@ -200,7 +200,8 @@ class RaftLogWriter:
                     self._install(job)
                 else:
                     job.call()
-        except BaseException as error:  # noqa: BLE001 - after any error here the node must not continue
+        except BaseException as error:  # noqa: BLE001
+            # The node must not continue after any error in the thread that writes the log.
             self._on_fatal(error)
 
     def _dequeue_batch(self, first: Persist) -> tuple[list[Persist], _Job]:

@@ -57,7 +57,8 @@ class Scrubber:
                     await asyncio.sleep(PAUSE_FACTOR * used_s)
         except NoRoom as error:
             self._postponements.add(reason=str(error))
-        except Exception as error:  # noqa: BLE001 - the state could not be read
+        except Exception as error:  # noqa: BLE001
+            # The state could not be read, so the node must stop.
             self._storage.exit_fatal(error)
         # Close the pass in the scrub's thread, so that an interrupted step finishes first.
         await asyncio.wrap_future(self._executor.submit(scrub_pass.close))

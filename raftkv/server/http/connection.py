@@ -322,7 +322,8 @@ class Http1Connection(asyncio.Protocol):
             await self._handler(self, request)
         except h11.RemoteProtocolError as error:
             self._refuse_malformed(error)
-        except Exception:  # noqa: BLE001 - a failing handler must only affect its own connection
+        except Exception:  # noqa: BLE001
+            # A failing handler must affect only its own connection.
             LOG.exception("raftkv: an HTTP request from %s failed", self.peer_address)
             self._refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "an internal error")
         # Finishing a response resets `_handler_task`. So if `_handler_task` is still this task, the response is

@@ -49,7 +49,8 @@ class Http2Stream:
         self._handler_task = asyncio.current_task()
         try:
             await handler(self, request)
-        except Exception:  # noqa: BLE001 - a failing handler must only affect its own request
+        except Exception:  # noqa: BLE001
+            # A failing handler must affect only its own request.
             LOG.exception("raftkv: an HTTP request from %s failed", self.peer_address)
             if not call.has_response_headers:
                 self._send_response(HTTPStatus.INTERNAL_SERVER_ERROR, b"500 Internal Server Error: an internal error\n")

@@ -81,7 +81,8 @@ class RateLimitedLog:
         now = self._last_seen_at = loop.time()
         if not self._count:
             self._first_seen_at = now
-            since = datetime.now(UTC)  # noqa: TID251 - like the time of the log line
+            # Use the real clock, from which the timestamp of the log line comes too.
+            since = datetime.now(UTC)  # noqa: TID251
             self._since_timestamp = since.isoformat(timespec="milliseconds").replace("+00:00", "Z")
             self._next_reminder_at = now + CHECK_S
             self._timer = loop.call_later(self._grace_period_s or CHECK_S, self._check)

@@ -111,7 +111,8 @@ class LogWriter:
     def _write(self, event: EventDict) -> None:
         try:
             line = self._encode_within_limit(event)
-        except Exception as error:  # noqa: BLE001 - a value that cannot be encoded must not end the thread
+        except Exception as error:  # noqa: BLE001
+            # A value that cannot be encoded must not end the logging thread.
             line = f"log line lost: {type(error).__name__} in event {event.get('event')!r}\n".encode()
         try:
             while line:

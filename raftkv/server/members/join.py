@@ -325,7 +325,8 @@ class MemberListService:
                 response = await MemberChanges(node).handlers_by_method["MemberAdd"](request, deadline)
             else:
                 response = await node.members.ask_leader("MemberAdd", request, deadline)
-        except Exception as error:  # noqa: BLE001 - the caller gets a status, never a traceback
+        except Exception as error:  # noqa: BLE001
+            # The caller gets a status, never a traceback.
             cause = NoLeader() if isinstance(error, OSError) else error
             status = status_for_error(cause, method="AddMember", mutates=True)
             if status.name in DENIALS:

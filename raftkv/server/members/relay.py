@@ -113,7 +113,8 @@ class MemberChangeService:
         deadline = asyncio.get_running_loop().time() + min(int(timeout_ms_text), TIMEOUT_MS_MAX) / 1000
         try:
             response = await handler(request or b"", deadline)
-        except Exception as error:  # noqa: BLE001 - every error is relayed to the original client
+        except Exception as error:  # noqa: BLE001
+            # Every error is relayed to the original client.
             # `mutates=True` marks the request as a write, so the status says whether it may have been executed.
             status = status_for_error(error, method=call.headers[_METHOD_HEADER], mutates=True)
             raise CallStatus(status.code, status.text, status.trailers) from None

@@ -15,7 +15,9 @@ import errno
 import os
 import signal
 import threading
-import time  # noqa: TID251 - the process has no Environment yet, and is never simulated
+
+# This module may use `time`, because it runs before the process has an `Environment`, and is never simulated.
+import time  # noqa: TID251
 from collections.abc import Callable
 from queue import SimpleQueue
 

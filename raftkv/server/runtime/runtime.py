@@ -282,7 +282,8 @@ class Runtime:
                 self._idleness.mark_busy()
             elif (ticks := self._idleness.ticks_to_sleep()) > 1 and not self._machine.sweeping:
                 self._ticker.sleep(ticks)
-        except Exception as error:  # noqa: BLE001 - continuing after a partial turn could send wrong replies
+        except Exception as error:  # noqa: BLE001
+            # Stop the node, because continuing after a partial run of the driver could send wrong replies.
             self._storage.exit_fatal(error)
 
     def on_persisted(self, number: int) -> None:

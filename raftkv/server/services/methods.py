@@ -325,7 +325,8 @@ class MethodRegistry:
             except (asyncio.CancelledError, GeneratorExit):
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
-            except Exception as error:  # noqa: BLE001 - the client gets a status, never a traceback
+            except Exception as error:  # noqa: BLE001
+                # The client gets a status, never a traceback.
                 await self._fail(error, method, counts, context, request)
             counts.ok += 1
 

@@ -414,7 +414,8 @@ class SessionStreamHandler:
             else:
                 with request.trace:
                     route.handler(request, message, payload)
-        except Exception as error:  # noqa: BLE001 - any exception becomes an error status, as in unary calls
+        except Exception as error:  # noqa: BLE001
+            # Any exception becomes an error status, as in unary calls.
             self.fail(request, error)
 
     def _drop(self, request_id: int) -> None:

@@ -141,7 +141,8 @@ class WatchWriter:
                 if is_blocked or pause_s:
                     self._pause(self._resume_after(pause_s))
                     break
-        except Exception as error:  # noqa: BLE001 - it ends this stream, and must not hold up the others
+        except Exception as error:  # noqa: BLE001
+            # The error ends this stream, and must not hold up the other streams.
             self._pause(_raise(error))
         return written * buffer.response_cost
 

@@ -441,7 +441,8 @@ class WatchHub:
             # The unreadable changes may affect any watch. Make all synced watches unsynced, so that they read the
             # history for themselves.
             self._switch_machine(self._machine)
-        except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
+        except Exception as error:  # noqa: BLE001
+            # Stop the node, because clients would otherwise silently miss changes.
             self._fatal(error)
         finally:
             self._schedule_step()
@@ -589,7 +590,8 @@ class WatchHub:
                 self._read_chunk()
             if self._delivery is not None and not self._closed:
                 self._deliver_chunk(self._delivery)
-        except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
+        except Exception as error:  # noqa: BLE001
+            # Stop the node, because clients would otherwise silently miss changes.
             self._fatal(error)
             return
         self._pacer.set_any_unsynced(bool(self._unsynced))
@@ -663,7 +665,8 @@ class WatchHub:
             return
         except Unreadable:
             self._on_unreadable(plan)
-        except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
+        except Exception as error:  # noqa: BLE001
+            # Stop the node, because clients would otherwise silently miss changes.
             self._fatal(error)
             return
         self._schedule_step()

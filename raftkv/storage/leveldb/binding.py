@@ -11,7 +11,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-import raftkv.storage.checksum  # noqa: F401 - if the whole extra `server` is missing, report that instead of LevelDB
+# If the whole extra `server` is missing, this import reports that, instead of an error about LevelDB.
+import raftkv.storage.checksum  # noqa: F401
 from raftkv.storage.leveldb.library import VARIABLE
 
 if TYPE_CHECKING:

@@ -144,7 +144,8 @@ class Execution:
             try:
                 try:
                     result = await self._call_step(function, attempt)
-                except Exception as error:  # noqa: BLE001 - the error is recorded in the saga's history
+                except Exception as error:  # noqa: BLE001
+                    # Any error of the step is recorded in the saga's history.
                     # An error after the caller's deadline does not count as a failed attempt.
                     raise_if_expired()
                     return error
