@@ -20,8 +20,6 @@ from raftkv.client.auth import PERMISSION_TYPES, Access
 from raftkv.client.connections.credentials import check_nonempty_text, split_user
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import InvalidRequest
-
-# FROM_KEY is b"\0". As the start of a range, it is the lowest possible key. As the end, it means "no upper bound".
 from raftkv.client.keys import FROM_KEY, prefix_end
 
 # The name of both the superuser and the role that grants all permissions.

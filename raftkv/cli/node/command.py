@@ -243,7 +243,7 @@ def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
         and values["election_ms"] < 5 * values["heartbeat_ms"]
     ):
         # The user has set etcd's heartbeat-interval, and raftkv's default election timeout is too short for it. The
-        # configuration presumably relies on etcd's longer default.
+        # configuration was written for etcd, so use etcd's longer default.
         values["election_ms"] = _ETCD_ELECTION_MS
     try:
         node_config = _node_config(values)

@@ -20,8 +20,6 @@ from typing import Final
 from raftkv.client import Duration
 from raftkv.client.for_recipes import DeadlineScope, TimeIsUp, check_seconds, current_scope, deadline_error
 from raftkv.common import time_limits
-
-# A `DualContextManager` supports both `with` and `async with`. It calls `_begin` on entry and `_end` on exit.
 from raftkv.recipes.resilience.wrapping import DualContextManager, FunctionT, wrap_in_context
 
 __all__ = ["DeadlineBlock", "TimeIsUp", "as_failure", "deadline", "raise_if_expired", "remaining_s", "time_left"]

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 
 from raftkv.common import time_limits
 from raftkv.rpc.buffers import Payload
-from raftkv.rpc.methods import Context  # like `grpc.aio.ServicerContext`
+from raftkv.rpc.methods import Context
 from raftkv.server.errors import NoLeader, OutOfService, RequestError, Stopping
 from raftkv.server.health.verdict import BEHIND, DISK_STALLED, Needs, Verdict
 from raftkv.server.node_api import NodeApi

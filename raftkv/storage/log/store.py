@@ -490,7 +490,8 @@ class _DirectorySync:
         self._synced_mtime_ns = 0
 
     def sync_if_changed(self) -> None:
-        mtime_ns = os.stat(self._path).st_mtime_ns  # noqa: PTH116, half the cost of Path.stat on every append
+        # This runs on every append, and `os.stat` costs half as much as `Path.stat`.
+        mtime_ns = os.stat(self._path).st_mtime_ns  # noqa: PTH116
         if mtime_ns == self._synced_mtime_ns:
             return
         sync_directory(self._path)
