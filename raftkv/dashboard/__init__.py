@@ -14,9 +14,9 @@ The CLI process serves the page, so the page keeps working when any node dies. D
     static/         is the page itself: ES modules, without a build step, beginning at `main.js`
 
 To change the page, edit it, format it with Prettier at width 120, and reload. `scripts/vendor` fetches its libraries.
+
 The load that a view puts on the nodes is proportional to the rows that it shows. In addition, the nodes run a quick
 filter on each write, and do the following work:
-A view costs the nodes in proportion to the rows that it shows, apart from a quick filter on each write and these scans:
 
     any view    Each node's status every 2 s, its events, and ten consensus reports per second, however many pages are
                 open. The views below need only two reports per second.
@@ -27,6 +27,6 @@ A view costs the nodes in proportion to the rows that it shows, apart from a qui
                 that has nested locks.
     Leases      Every 2 s, the owner of each lock or recipe on the page, and the first 1,000 keys of its queue.
     Jobs        One or two requests per job each second, and the names of all keys under the prefix.
+
 If their reads are slow, the Leases and Jobs views pause between reads for up to 20 times as long as the reads took.
-If their reads are slow, Leases and Jobs pause for up to 20 times as long.
 """

@@ -3,9 +3,9 @@
 When a lease expires or is revoked, its keys must be found and deleted. Without the cache, that takes a LevelDB scan.
 The scan must step over the tombstone of every deleted key that LevelDB has not compacted yet. Each release of a
 distributed lock deletes a key, so tombstones pile up, and the scan could dominate the cost of removing a lease.
+
 Checking whether a user may write all keys of a lease would step over those tombstones with every lock. So for a lease
 whose keys are not cached, the cache remembers the key ranges that were found to contain all its keys.
-cache notes the ranges that were found to hold all its keys.
 
 The cache is never stale. It even reflects changes that are applied but not yet written to LevelDB.
 """

@@ -2,8 +2,8 @@
 
 A new member starts as a learner, so that the quorum does not depend on it before it is running. Each request is
 validated before anything is proposed. A request that fails validation or is rejected by Raft has no effect.
+
 If a voter returns with a different data directory, its votes are ignored until MemberReplace readmits it.
-If a voter comes back with another store, its votes are ignored until MemberReplace readmits it.
 
 A peer is `active` if it has responded within the last election timeout. An error with `executed="no"` tells the client
 that its request had no effect.
