@@ -48,7 +48,7 @@ class RaftView:
         return self._raft.conf.joining
 
     def voters_on_record(self) -> Collection[NodeId]:
-        """Return the voters that still use their recorded store."""
+        """Return the voters that still use the data directory that the cluster has registered for them."""
         raft = self._raft
         return [
             voter

@@ -37,7 +37,8 @@ class PendingReads:
         """
         Args:
             retry_ticks: the timeout after which an unanswered request for a read index is retried. It doubles with each
-                retry. A late response is ignored, so with a fixed timeout no read would complete on a slow link.
+                retry, up to `RETRY_GROWTH_MAX` times this value. A late response is ignored, so with a fixed timeout no
+                read would complete on a slow link.
         """
         self._retry_ticks = self._first_retry_ticks = retry_ticks
         # The reads that will join the next round.

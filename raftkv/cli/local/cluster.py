@@ -208,8 +208,8 @@ def _up_command(layout: Layout) -> str:
     words = [command_text("up", layout.directory)]
     if layout.settings.names:
         words += ["--config", shell_word(layout.settings.file)]
-        # Command-line options may have overridden the --config file. Add an option for each value in which the cluster
-        # differs from the file.
+        # The cluster may have been started with options that override its --config file. Add those options to the
+        # suggested command.
         with contextlib.suppress(LocalClusterError):
             topology = read_topology(Path(layout.settings.file))
             count = len(layout.nodes)

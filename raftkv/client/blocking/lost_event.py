@@ -8,7 +8,7 @@ from typing import Final
 from raftkv.client.coordination.base_lock import Acquisition, LockState
 from raftkv.host_process import ctrl_c, real_time
 
-# The minimum time between two checks of whether the lease has expired.
+# `wait` sleeps at least this long between two checks of whether the lease has expired, unless its timeout ends sooner.
 CHECK_INTERVAL_MIN_S: Final = 0.01
 
 

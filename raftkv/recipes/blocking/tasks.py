@@ -76,8 +76,9 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             the lease expires.
         record: whether the cluster keeps the task's run records for `Jobs`.
         keep: seconds to keep the run records after the task has stopped. None keeps them until the job is removed.
-            Under a quota, records that would expire are deleted at once, unless the task has failed and the quota is
-            less than half full. Each client leaves behind the records of at most 1,000 stopped tasks.
+            Under a quota, records that would expire are deleted at once, unless another process stands by, or the task
+            has failed and the quota is less than half full. Each client leaves behind the records of at most 1,000
+            stopped tasks.
 
     Each call of `work` gets a fresh copy of the context variables with which the task was started, such as an ORM's
     connections or bound log fields. An enclosing `deadline` is not copied. The copy is shallow, so the calls share

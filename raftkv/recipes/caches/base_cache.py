@@ -403,7 +403,7 @@ class BaseCache(abc.ABC, Generic[V]):
             # The last reload failed, so serve the stale entry and retry in the background.
             if monotonic() - stale_entry.failed_at >= RELOAD_INTERVAL_S:
                 self._ensure_flight(key)
-            # Yield, so that a caller's tight loop cannot starve the load.
+            # Yield, so that a caller's tight loop cannot starve the background task that reloads the key.
             await asyncio.sleep(0)
         else:
             flight = self._ensure_flight(key)

@@ -186,7 +186,8 @@ class JobGroup(Named):
 
         Before you call this, use `claim` to restore the state of each job that you have claimed but not started. A job
         whose run has begun stays reserved (see `reserved`) until you call `end`, the group's block ends, or this
-        process dies.
+        process dies. If this process cannot reach the cluster, the reservation can fail or expire, and runs of the job
+        may then overlap.
         """
         if self._is_campaigning:
             log = LOG.info if self._term is None else LOG.warning

@@ -48,7 +48,7 @@ ZONES_APART: Final = timedelta(hours=24)
 # Once the current run of a leader-only job has lasted this long, the job's last failure no longer needs attention.
 RECOVERED_AFTER: Final = timedelta(seconds=60)
 DAMAGE: Final = (ValueError, TypeError, KeyError, OverflowError, RecursionError)
-"""The exceptions that the `decode_` functions raise if a stored value is damaged."""
+"""The exceptions that `decode_time`, `decode_settings` and `decode_record` raise if a stored value is damaged."""
 
 
 class JobFailed(Exception):

@@ -559,8 +559,8 @@ class Claim(RecipeLock):
         exists = Key(item.key).mod_revision == item.mod_revision
         is_free = Key(acquisition.key).create_revision == 0
         if self._is_last_delivery(item.version - 1):
-            # The item has reached `max_deliveries` but is still queued, because its last consumer has died or was
-            # cancelled.
+            # The item has reached `max_deliveries` but is still queued, because its last consumer died, was cancelled
+            # or lost its claim.
             if (stored := await self._client.get(item.key, serializable=False)) is not None:
                 await acquisition.commit(Branches(when=(exists, is_free), then=self._move_to_dead_letters(stored)))
             return False

@@ -42,7 +42,7 @@ class Attempt:
         self.id = id
         # `scoped_id` combines this value with `id`. It is None if `id` is already unique.
         self._scope = scope
-        # This guard holds while this worker owns the saga or the request.
+        # The condition for the commit. It is true while this worker owns the saga or the request id of `once`.
         self._guard = guard
         self._queued_ops: list[Op] = []
         self._conditions: list[Comparison | Guard] = []

@@ -618,7 +618,10 @@ class AdmissionCheck:
     # Inputs from the node.
 
     def begin_history(self) -> None:
-        """Begin a new lineage with a random id. A leader without a lineage must call this before its first entry."""
+        """Begin a new lineage with a random id, or adopt `LEGACY` if an older version has set up the cluster.
+
+        A leader without a lineage must call this before its first entry.
+        """
         history_id, now_s = self._host.new_history()
         # A cluster without founding members was set up by an older version, which may still run on other members. Such
         # a cluster keeps the `LEGACY` lineage.

@@ -101,9 +101,7 @@ class PeerEvents:
                 link.check_alive()
 
     def update_links(self, conf: ConfState) -> None:
-        """Maintain a stream to each member of `conf`, and to each non-member whose incoming stream
-        this node accepted.
-        """
+        """Maintain a stream to each member of `conf`, and to each non-member that has an accepted stream open."""
         callers: dict[NodeId, Sequence[str]] = {
             caller.node: (caller.greeting.address,)
             for caller in self._admission_check.callers

@@ -31,7 +31,7 @@ from raftkv.state.keys import (
 )
 from raftkv.state.machine import StateMachine
 
-# Values in a sample are truncated to this length.
+# The values in a sample, and the keys that it lists for a lease, are truncated to this length.
 PREVIEW_BYTES = 256
 CACHED_RECORDS_MAX = 500
 CACHED_RECORD_BYTES_MAX = 4096

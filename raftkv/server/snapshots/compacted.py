@@ -1,4 +1,4 @@
-"""Presents a state as a restore would leave it: compacted at its current revision, and without sessions.
+"""Presents a state without the data that a restore would discard anyway: its sessions and earlier versions of keys.
 
 This makes a backup smaller. The result is an ordinary state, which older versions of raftkv can restore too.
 """

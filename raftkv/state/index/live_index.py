@@ -99,7 +99,7 @@ class LiveIndex:
         self._summary_bytes = self._pieces[0].size_bytes
         # The position in `_pieces` of the next piece that `trim` considers for eviction.
         self._hand = 0
-        # The number of keys in all pieces when `_hand` last wrapped around to the first piece.
+        # A lower bound for the number of keys in the index, as of the time when `_hand` last wrapped around.
         self._counted_keys = 0
         # The `first` keys of the summaries that should be loaded into memory. Snapshots share this dict, and add to it
         # too.
