@@ -274,7 +274,7 @@ class CacheStats:
 @dataclass(slots=True)
 class _Flight(Generic[V]):
     task: asyncio.Task[V | None]
-    # The load began after all changes up to this revision.
+    # The highest cluster revision that the client had seen when the load began.
     revision: int
     waiters: int = 0
 
@@ -384,7 +384,7 @@ class BaseCache(abc.ABC, Generic[V]):
         entry = self._lookup(key if type(key) is str else key_text(key))
         if entry is None or monotonic() >= entry.fresh_until:
             return None
-        # Eviction prefers entries without this flag.
+        # This flag makes the entry less likely to be evicted.
         entry.recently_used = True
         self._hits += 1
         return entry
@@ -436,7 +436,7 @@ class BaseCache(abc.ABC, Generic[V]):
 
     def _log_unreceived_error(self, key: str, flight: _Flight[V]) -> None:
         error = None if flight.task.cancelled() else flight.task.exception()
-        # If the key has a stale entry, `_load` logs the error instead.
+        # Log nothing here if the key has a stale entry, because `_load` logs the error in that case.
         if error is not None and not flight.waiters and self._stale_entry(key) is None:
             self._failures.add(error, "raftkv cache: loading %r failed, and no caller waits for it", key)
 

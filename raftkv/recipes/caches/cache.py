@@ -125,7 +125,7 @@ class Cache(BaseCache[V]):
                 with no_deadline():
                     await self._announce(key, marker)
         finally:
-            # This revokes the lease in the background, which deletes any leftover marker.
+            # This revokes the lease in the background, which deletes the cluster key `marker` if it still exists.
             lease.abandon()
 
     async def _put_marker(self, lease: Lease, key: str) -> bytes:
@@ -134,14 +134,15 @@ class Cache(BaseCache[V]):
             marker = self._marker_prefix + b"%x/" % lease.id + key_bytes(key)
             await self._client.put(marker, "", lease=lease.id)
         except (OutcomeUnknown, LeaseNotFound) as error:
-            # Only the write of the marker is in doubt. The source is unchanged.
+            # The caller's change has not begun, so the source is unchanged. Only the write of the cluster key `marker`
+            # is in doubt.
             raise Unavailable(f"{key!r} was not changed: {error}", code=error.code) from error
         return marker
 
     async def _announce(self, key: str, marker: bytes) -> None:
-        # Put `_changed_key` as well as deleting the marker, because the marker's lease may have expired while this
-        # process was paused. Deleting a missing marker causes no watch event, so the other caches would not invalidate
-        # the key.
+        # Put `_changed_key` as well as deleting the cluster key `marker`, because the marker's lease may have expired
+        # while this process was paused. Deleting a missing marker causes no watch event, so the other caches would not
+        # invalidate `key`.
         try:
             await self._client.txn().then(Put(self._changed_key, key_bytes(key)), Delete(marker)).commit()
         except RaftkvError as error:

@@ -61,11 +61,11 @@ TOKENS_MAX: Final = 10**15
 # A process borrows at most as many tokens at once as the bucket gains in this many seconds. It polls an empty bucket at
 # about the same interval.
 BATCH_INTERVAL_S: Final = 0.1
-# Unused tokens are returned to the bucket after this time.
+# Tokens that a process has borrowed but not spent are returned to the bucket after this time.
 RETURN_UNUSED_AFTER_S: Final = 0.25
-# A batch expires after this long, and so does the cached token count of the bucket.
+# A batch of borrowed tokens expires after this long, and so does the cached token count of the bucket.
 BATCH_TTL_S: Final = 1.0
-# A batch is at most this many times the demand since the last exchange.
+# A process borrows at most this many times the tokens that its callers have asked for since it last updated the bucket.
 BATCH_GROWTH_MAX: Final = 16
 # The key of an idle bucket is kept at least this long. A lease is reused for a tenth of this time, so a busy bucket
 # needs a new lease once a minute.
@@ -91,11 +91,11 @@ class TokenBucket:
 
     rate: float  # tokens per second
     burst: int  # the capacity, in tokens
-    # The tokens that are available now, excluding batches.
+    # The tokens that are available now, excluding those that processes have borrowed.
     tokens: float
     # The Unix time of the last refill.
     time: float
-    # The size and the expiry time of each batch, by holder ID.
+    # The size and the expiry time of each batch of borrowed tokens, by the borrower's ID.
     batches: dict[str, tuple[int, float]] = field(default_factory=dict)
     # The lease of the bucket's key lasts at least until this time. The value is 0 if the time is unknown.
     expires: float = 0.0
@@ -268,11 +268,11 @@ class RateLimit(Named):
         self._is_unreachable = False
         # This lock protects the fields below, which the wrapper in `raftkv.recipes.blocking` uses from other threads.
         self._lock = threading.Lock()
-        # The unspent tokens in the current batch.
+        # The tokens that this process has borrowed from the bucket and not spent yet.
         self._batch_tokens = 0
-        # The tokens that were asked for since the last exchange.
+        # The tokens that callers have asked for since this process last updated the bucket.
         self._demand = 0
-        # The tokens in the bucket after the last exchange.
+        # The tokens that were left in the bucket after this process last updated it.
         self._bucket_tokens = 0.0
         # The time at which the last update of the bucket was sent. `_batch_tokens` and `_bucket_tokens` expire
         # `BATCH_TTL_S` later. -inf marks both as expired.
@@ -363,7 +363,7 @@ class RateLimit(Named):
             self._is_exchanging = True
             self._tasks.start(self._exchange_loop())
         if self._is_unreachable:
-            # Yield, so that a caller's tight loop cannot starve the exchange task.
+            # Yield, so that a caller's tight loop cannot starve the `_exchange_loop` task.
             await asyncio.sleep(0)
             return self._fail_open
         waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()

@@ -68,7 +68,7 @@ class _BreakerLink:
         self._client = client
         self._breaker = breaker
         self._key = recipe_key_prefix(breaker.name, kind="breaker") + b"open"
-        # This ID is stored as the key's value, so that this link can recognize its own put.
+        # This ID is the value of the key that marks the breaker as open, so that this object can recognize its own put.
         self._id = secrets.token_hex(8).encode()
         self._loop = asyncio.get_running_loop()
         # The id of the thread that is currently applying another process's trip, or 0. `on_change` checks this id to
@@ -76,9 +76,10 @@ class _BreakerLink:
         self._remote_trip_thread_id = 0
         # This event wakes `publish` when the breaker opens in this process.
         self._opened = asyncio.Event()
-        # This event is set after the first read of the key.
+        # This event is set after the first read of the key that marks the breaker as open.
         self.first_read_done = asyncio.Event()
-        # This event is set while no local trip is waiting to be published.
+        # This event is set unless the breaker has opened in this process and `publish` has yet to report that to the
+        # cluster.
         self.published = asyncio.Event()
         self.published.set()
 
@@ -128,11 +129,12 @@ class _BreakerLink:
         async with aclosing(follow(self._client, self._key, prefix=False)) as updates:
             # `follow` yields the key's current value first, and then each change.
             async for update in updates:
-                # Ignore the deletion of the key if the local breaker has opened and that has not been published yet.
+                # The deletion of the shared key makes the local breaker half-open. Ignore the deletion if the local
+                # breaker has opened and that has not been published yet.
                 if update.deleted and self.published.is_set():
                     self._breaker.allow_trials()
                 elif update.changed and update.changed[0].value != self._id:
-                    # Another process has put the key.
+                    # Another process has put the shared key, because its breaker has opened.
                     self._remote_trip_thread_id = threading.get_ident()
                     self._breaker.trip()
                     self._remote_trip_thread_id = 0

@@ -181,7 +181,8 @@ class EventLog(Named):
             while (actual_head := await self._try_append(head, count, body, guards)) is not None:
                 self._check_expected(actual_head, expected_version)
                 head = actual_head
-                # The first conflict may only mean that the guessed head was wrong, so the first retry needs no pause.
+                # The first attempt only guesses `head`, the version and time of the last event. Its conflict may only
+                # mean that the guess was wrong, so the first retry needs no pause.
                 if conflicts:
                     await pause_after_conflict(conflicts)
                     head = await self._read_head()
@@ -493,7 +494,7 @@ class EventLog(Named):
     async def _plan_rebuild(
         self, until: int | None, at: float | datetime | None, snapshots: str | None
     ) -> tuple[LogState[bytes] | None, int]:
-        """Return the encoded snapshot with which `rebuild` begins, if any, and the version at which it ends."""
+        """Return the encoded snapshot with which `rebuild` begins, if any, and the version at which `rebuild` stops."""
         end = min(VERSION_MAX if until is None else _check_version("until", until), await self.version(at=at))
         snapshot = None if snapshots is None else await self._snapshots.load(snapshots, end)
         return snapshot, end

@@ -62,8 +62,8 @@ KEEP_DEFAULT_S: Final = 86_400.0
 LOG: Final = logging.getLogger("raftkv")
 # The `once` calls that enclose the running code, outermost first.
 _enclosing_requests: Final[ContextVar[tuple[Request, ...]]] = own_variable("raftkv once requests", default=())
-# For each root client and each default name, the closure variables of the first function that got this name.
-# `_warn_if_name_is_shared` compares later functions with them.
+# The closure variables of the first function that `once` decorated under each default `name`, by `client.root` and then
+# by name. `_warn_if_name_is_shared` compares later functions with them.
 _closures: Final = weakref.WeakKeyDictionary[AsyncClient, dict[bytes, tuple[object, ...]]]()
 
 
@@ -227,7 +227,8 @@ class Request:
         self._identity = (config.client.endpoints, config.client.namespace + config.prefix, self._id)
         if any(outer._is_running and outer._identity == self._identity for outer in _enclosing_requests.get()):
             raise ConfigError("key", f"request {self._id!r} called itself with the same id, which would deadlock")
-        # True from when `begin` claims the id until `store` takes over releasing it.
+        # True if this call still has to release the request id. `begin` sets this flag when it claims the id. `store`
+        # clears it, because `store` then takes care of the release.
         self._must_release = False
         self._fingerprint = ""
         if config.fingerprint_of is not None:

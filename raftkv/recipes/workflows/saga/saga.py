@@ -75,7 +75,8 @@ Resolution: TypeAlias = Literal["retry", "done", "compensate"]
 CONCURRENCY_MAX: Final = 1000
 # The maximum number of sagas that one call of `work` owns at a time, including those that wait between attempts.
 OWNED_MAX: Final = 10_000
-# The size of the spare key, which reserves quota for a worker's owner key and for the growth of a saga's state.
+# The size of the placeholder value in the key `spare`. That value reserves quota for the key with which a worker claims
+# a saga, and for the growth of a saga's state.
 SPARE_BYTES: Final = 2048
 DELETE_PAGE_SIZE: Final = 50
 # The delay before a worker retries a saga after a cluster error.
@@ -381,8 +382,8 @@ class Saga(Named):
     async def _retention_of(self, state: SagaState) -> RetentionLeases:
         """Return the leases that make the saga of `state` expire after it has finished.
 
-        If this `Saga` has no `keep`, as may be the case for an operator's, use the `keep` that the worker stored when
-        the saga became stuck.
+        An operator may resolve a stuck saga through a `Saga` object that has no `keep`. If this object has no `keep`,
+        use the `keep` that the worker stored when the saga became stuck.
         """
         if self._retention_leases.keep_s is not None:
             return self._retention_leases
