@@ -138,7 +138,7 @@ def _check_times(key_history: KeyHistory) -> Iterator[Violation]:
     period_ends = [proof.end for _, proof in absence_periods]
     earliest_starts = list(accumulate([math.inf, *(begin for begin, _ in reversed(absence_periods))], min))[::-1]
     for read in key_history.absences:
-        # Skip the periods that were over before the read started.
+        # Of the periods in which the key may have been absent, skip those that were over before the read started.
         period_index = bisect_left(period_ends, read.start)
         if earliest_starts[period_index] > read.end:
             yield Violation(
