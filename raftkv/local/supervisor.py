@@ -139,7 +139,7 @@ class AsyncLocalCluster:
         self._layout: Layout | None = None
         self._processes: dict[str, NodeProcess] = {}
         self._probes: dict[str, Probe] = {}  # by node name
-        # The injector is None until it is first needed.
+        # The fault injector is None until it is first needed.
         self._injector: Injector | None = None
         self._port_reservation: ports.PortReservation | None = None
         # The descriptor of the lock file in the cluster's directory.
@@ -946,7 +946,7 @@ os.register_at_fork(after_in_child=_leave_clusters_to_parent)
 def _kill_remaining_nodes() -> None:
     for cluster in list(_clusters_to_kill):
         cluster.kill_now()
-        # Drop the probes without closing them. Their connections belong to an event loop, and end with the process
-        # anyway.
+        # Drop the `Probe` objects without closing their connections to the nodes. Those connections belong to an event
+        # loop, and end with the process anyway.
         cluster._probes = {}
         cluster._release(remove=False)

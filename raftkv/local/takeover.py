@@ -242,7 +242,8 @@ class SuccessorSupervisor(AsyncLocalCluster):
                 try:
                     self._lock_fd = take_lock(self._cluster_directory)
                 except ClusterRunning:
-                    # A concurrent `cluster up` holds the lock. That command will soon fail, as the ports are in use.
+                    # A concurrent `cluster up` holds the lock on the cluster's directory. That command will soon fail,
+                    # as the ports are in use.
                     await asyncio.sleep(_POLL_S)
         finally:
             if upgrade_lock is not None:
