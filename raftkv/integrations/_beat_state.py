@@ -44,10 +44,11 @@ class State:
     is_moved: bool = False
     # The scheduled time of the last real run, for cases in which it cannot be derived from `last_run_at`.
     last_run: datetime | None = None
-    # True if the entry was retired by a beat instance that started before the entry was added, as in a rolling
-    # deployment. The entry then does not count as removed on purpose.
+    # True if a beat instance lacked this entry in its schedule, but had started before the entry was added, as in a
+    # rolling deployment. The entry then does not count as removed on purpose.
     is_awaited: bool = False
-    # `skip_until` and `kept` have the same meaning as in `owing.Ledger`. Both are cleared when the next run is claimed.
+    # After a change of the schedule, the scheduled times up to `skip_until` are skipped, except for the time `kept`
+    # (see `owing.Ledger`). Both fields are cleared when the next run is claimed.
     skip_until: datetime | None = None
     kept: datetime | None = None
 
@@ -158,8 +159,9 @@ class State:
             skip_after_change=skip_after_change,
             was_removed=was_removed,
         )
-        # Celery may compute other times than `new` does, for example for a subclass of crontab. So `last_run_at` of a
-        # crontab is at least `began`, which keeps times from before the change from becoming due.
+        # Celery may compute other run times than the timetable `new` does, for example for a subclass of crontab. So
+        # `last_run_at` of a crontab is at least `began`, which keeps times from before the schedule's change from
+        # becoming due.
         state = replace(state, last_run_at=max(ledger.settled, began) if state.crontab else ledger.settled)
         if ledger.kept:
             state = replace(state, last_run_at=ledger.kept - _INSTANT, skip_until=ledger.settled, kept=ledger.kept)

@@ -40,15 +40,15 @@ CLOSE_WAIT_S: Final = 5.0
 PROBE_AFTER_S: Final = 2.0
 # If a call to the broker hangs for this long, the scheduler abandons the call and opens a new connection.
 ABANDON_AFTER_S: Final = 60.0
-# The minimum time between two resignations that are caused by sends which failed for an unclear reason.
+# An instance resigns as leader when sending a task fails for an unclear reason, but at most once in this interval.
 STEP_ASIDE_EVERY_S: Final = 30.0
 # The time for which the cluster keeps the state of an entry that is missing from the active instance's schedule.
 RETIRED_S: Final = 7 * 86400
 
 
 class _Forecast(NamedTuple):
-    # The revision of the entry's stored state and the `repr` of its schedule. The forecast is valid only while both are
-    # unchanged.
+    # The revision of the entry's stored state and the `repr` of its schedule. The forecast of the entry's next run is
+    # valid only while both are unchanged.
     basis: tuple[int, str]
     time: datetime
     ask_at: datetime
@@ -265,8 +265,8 @@ class Scheduler(beat.Scheduler):
     def _must_retire(self, state: KeyValue) -> bool:
         """Return whether the stored state of an entry that is missing from this instance's schedule must be rewritten.
 
-        That is the case if the state is not marked as retired yet, or if this instance must clear its `is_awaited`
-        flag.
+        That is the case if the state is not yet attached to the lease that makes it expire. It is also the case if this
+        instance must clear the state's `is_awaited` flag, so that the entry counts as removed on purpose.
         """
         stored = State.decode(state.value)
         return not state.lease or bool(stored and stored.is_awaited > stored.retired_by(self._started_at).is_awaited)

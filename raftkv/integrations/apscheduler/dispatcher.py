@@ -123,7 +123,7 @@ class _Firing:
     # True if undoing the claim has failed. The run then waits for this process's scheduler, however long that takes.
     is_kept: bool = False
     # True if this process has resigned as leader since the run began. `JobGroup` then reserves the job until the run
-    # ends.
+    # ends, so that the next leader counts the run toward `max_instances`.
     is_reserved: bool = False
     # The `time.monotonic()` at which, after this process resigned, the executor was first seen not to be running the
     # job.
@@ -310,8 +310,8 @@ class Dispatcher:
                 self._give_back(refused_only=True)
                 self._group.wait(self._claim_all())
         self._has_left.set()
-        # An executor reports a run's outcome just after it stops counting the run, or never. So once no job is running,
-        # wait only one more time for the missing outcomes.
+        # An executor reports a run's outcome just after it has stopped counting the run as in progress. It may also
+        # never report the outcome. So once no job is running, wait only one more time for the missing outcomes.
         is_overdue = False
         while any(self._started.values()) and not is_overdue:
             is_overdue = not self._is_running_jobs()

@@ -296,8 +296,8 @@ class IdempotencyMiddleware:
             await problem.response(self._docs_url).send_to(send)
             exchange.discard(perhaps_stored=is_late or isinstance(error, (OutcomeUnknown, Closed)))
         else:
-            # Without a guard, the handler was not started, because an earlier request with this key has already done
-            # the work.
+            # `exchange.guard` is set when the handler starts. If it is None, an earlier request with this idempotency
+            # key has already done the work.
             if exchange.guard is None:
                 await self._replay(response, exchange.sender, send)
 
@@ -450,8 +450,8 @@ class _Exchange:
         self._is_waiting = False
         self._is_discarded = False
         self._is_rejected = False
-        # True if the application's response was only caused by `cancel_handler`. Such a response is neither stored nor
-        # sent.
+        # True if `cancel_handler` has interrupted the application, and its response may be a result of that
+        # interruption. Such a response is neither stored nor sent.
         self._is_aborted = False
         self._is_detached = False
         # This event is set when the caller has disconnected, or the server has cancelled the request.

@@ -82,7 +82,8 @@ class Canceller:
     def cancel(self, task: asyncio.Task[None]) -> bool:
         """Cancel `task`, which runs inside `scope`.
 
-        Return False without cancelling if the request is waiting for a thread, or was at the previous call.
+        Return False without cancelling if the request is waiting for a thread, or if it was waiting for a thread when
+        this method was last called.
         """
         tasks = self._find_tasks()
         if not task.done() and task not in tasks:

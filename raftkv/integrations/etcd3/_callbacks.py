@@ -35,8 +35,8 @@ BLIND_HOLD_S: Final = 0.05
 ASKED_WATCHES_MAX: Final = 64
 # The interval for repeating a progress request. A node that is behind reports an old revision, or does not respond.
 ASK_AGAIN_S: Final = 0.02
-# The maximum number of batches that are buffered for one watch. At this limit, reading from the watch pauses, and its
-# node has to wait.
+# The maximum number of `WatchBatch` objects that are buffered for one watch. At this limit, reading from the watch
+# pauses, and its node has to wait.
 BACKLOG_MAX: Final = 1024
 
 

@@ -33,8 +33,8 @@ Pairs: TypeAlias = Iterator[tuple[bytes, KVMetadata]]
 # at once.
 TIMEOUT_S: Final = 30.0
 CONNECT_TIMEOUT_S: Final = 5.0
-# A call that acts on a single node, such as `status`, waits this long for a host to respond before it accepts a later
-# host in the list.
+# A call that acts on a single node, such as `status`, prefers the configured hosts in their order. It waits this long
+# for a host to respond before it accepts the response of a later host.
 HOST_WAIT_S: Final = 1.0
 SORT_SIGNS: Final = {None: "", "ascend": "", "descend": "-"}
 SORT_TARGETS: Final = ("key", "version", "create", "mod", "value")

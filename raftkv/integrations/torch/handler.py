@@ -182,8 +182,9 @@ class Handler(rendezvous.RendezvousHandler):
                     f"the run {self.get_run_id()!r} formed no round in {self._seconds['join_timeout']} s (join_timeout)"
                     f": it needs {nodes_min} agents, and {len(view.waiting())} of {len(view.agents)} are waiting"
                 )
-            # Each write below is conditional on the keys still matching `view`. If the condition fails, the keys have
-            # already changed. So a new view will arrive whether the write is applied or not.
+            # Each write below is conditional on the rendezvous keys still matching `view`, the latest copy from the
+            # watch. If the condition fails, the keys have already changed. So a new view will arrive whether the write
+            # is applied or not.
             if view.agents.get(self._name) != me:
                 unchanged = Key(self._key).mod_revision == view.written_at.get(self._name, 0)
                 self._write([unchanged], [Put(self._key, Json().dumps(me), self._lease.id)], deadline)
@@ -239,8 +240,8 @@ class Handler(rendezvous.RendezvousHandler):
             for state in follow(control, ""):
                 view = View(state.items.values(), state.revision)
                 with self._changed:
-                    # Ignore agents that are already "closed" in the first view, because they belong to an earlier run
-                    # with the same ID.
+                    # Ignore agents that are already "closed" when the rendezvous keys are first read, because they
+                    # belong to an earlier run with the same ID.
                     if self._view is not None:
                         news = view.agents.items() - self._view.agents.items()
                         self._closed |= any(agent.state == "closed" for _, agent in news)
