@@ -23,7 +23,8 @@ class Place(NamedTuple):
     addresses: tuple[str, ...]
     # The prefix of the contenders' keys, including the client's namespace.
     prefix: bytes
-    # The largest number of holders while this lock is one of them, such as the number of a semaphore's permits.
+    # The most holders that the queue allows while this lock is held: 1 for an exclusive lock, the number of permits for
+    # a semaphore, and infinity for a read lock.
     holders_max: float = 1
 
 
@@ -39,9 +40,11 @@ class _Block(NamedTuple):
 
 
 # The lock blocks that the current context has entered. A block counts only if its `runner` is also the current thread.
-# Neither test is enough alone: a new thread may inherit the context, and a server's pooled thread may enter a block for
-# one request and then serve another. This variable is not an `own_variable`, which the user's function of a blocking
-# task would not inherit, because that function may run in the thread that is inside the block.
+# Neither the context nor the thread is enough alone: a new thread may inherit the context, and a server's pooled thread
+# may enter a block for one request and then serve another.
+#
+# The user's function of a blocking task must inherit this variable, because the function may run in the thread that is
+# inside the block. So it is a plain `ContextVar`, and not an `own_variable`.
 _blocks: Final = ContextVar[tuple[_Block, ...]]("raftkv lock blocks", default=())
 
 

@@ -53,9 +53,10 @@ class _Detached(NamedTuple):
 
 
 def _known_data(_: Pool) -> set[tuple[_Detached, bool]]:
-    """Create a client's cache of the detached keys that have turned out to be data.
+    """Create a client's cache of the detached keys that have turned out to be ordinary data, and not contenders.
 
-    Each key is paired with the `evict` flag of the check, which tells whether the key's first version was read.
+    Each key is paired with the `evict` argument of `_still_counts`, which tells whether that check has read the key's
+    first version.
     """
     return set()
 
@@ -146,8 +147,8 @@ async def contenders_among(
             except RaftkvError:
                 return
             data.add(key)
-            # Do not cache the result for a lease id with the lock mark. A compaction would turn that key into an
-            # orphan, which counts as a contender again.
+            # Do not cache the result if the lease id is marked as a lock's lease. A compaction of the key's first
+            # version would turn the key into an orphan, which counts as a contender again.
             if not has_lock_mark(key.lease):
                 if len(known) >= REMEMBERED_MAX:
                     known.pop()

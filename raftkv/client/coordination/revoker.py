@@ -34,8 +34,8 @@ BATCH_MAX: Final = 32
 # The most leases that one log message names.
 NAMES_MAX: Final = 10
 PAUSE_S: Final = 0.5
-# The pauses before a revocation is sent again after a response: the cluster has rejected it, or a delayed grant may
-# still create the lease.
+# The pauses before a revocation is repeated although the cluster has responded to it. That happens if the cluster has
+# rejected the revocation, or if a delayed grant may still create the lease.
 RECHECK: Final = Backoff(0.5, 30.0)
 
 

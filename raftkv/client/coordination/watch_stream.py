@@ -354,7 +354,8 @@ class WatchStream:
             return
         for queue in tuple(self._queues):
             if queue.full:
-                # Stop being the shared stream, because other watches must not have to wait for this reader.
+                # Stop being the shared stream, because other watches must not have to wait for the reader of this full
+                # queue.
                 self._stop_sharing()
                 self._catch_up_revision = None
             await queue.put(batch)
@@ -426,8 +427,9 @@ class WatchStream:
         call: _Stream = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata)
         self._connection = (call, endpoint)
         self._fragments.clear()
-        # Resume at `hidden_revision`, and not one revision later. The later revision may not exist yet, and etcd does
-        # not respond to progress requests for a watch that starts in the future.
+        # Resume at `hidden_revision`, which is that of the last progress report hidden from the readers, and not one
+        # revision later. The later revision may not exist yet, and etcd does not respond to progress requests for a
+        # watch that starts in the future.
         self._request.start_revision = max(self.next_revision, self._probes.hidden_revision)
         silence = SilenceTimer(self._pool, endpoint, call, self._probes.timeout_s(may_lag=False), self._probe)
         progress_task: asyncio.Task[None] | None = None
