@@ -81,8 +81,8 @@ def once(
                 # claims the request id and returns None. `undo` releases that claim if this thread is interrupted.
                 record = client.loop_thread.run(request.begin(), undo=lambda _: request.end())
                 if record is None:
-                    # The function has no way to learn of a SIGTERM, so the stop callback does nothing. The block only
-                    # delays the exit of the process, so that the function can finish.
+                    # The user's function has no way to learn of a SIGTERM, so the stop callback does nothing. This
+                    # `with` block only delays the exit of the process, so that the function can finish.
                     with sigterm.stopping_with(lambda: None):
                         record = run_and_store(request, lambda: call_synchronous(function, *args, **kwargs))
             except BaseException:

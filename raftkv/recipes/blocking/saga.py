@@ -308,8 +308,8 @@ class _Job:
         try:
             call_in_loop(self._set_outcome, call_synchronous(self._function, self._attempt), None)
         except Exception as error:  # noqa: BLE001
-            # The saga gets every error of a step, and decides whether to retry or compensate.
-            # An error after the caller's deadline does not count as a failed attempt.
+            # Every error of a step is passed to the saga, which decides whether to retry or compensate. But if the
+            # caller's deadline has passed, raise here, so that the error does not count as a failed attempt.
             raise_if_expired()
             call_in_loop(self._set_outcome, None, error)
             return False

@@ -320,8 +320,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
             error = raised
             raise
         finally:
-            # `work` may also have returned early because it has read the property `stopped`, so that counts as a
-            # notification too.
+            # If `work` has seen that the property `stopped` is True, it may have returned early. So it then counts as
+            # notified of the stop, as if it had seen the leadership end.
             was_notified = leadership.was_notified or self._was_stop_seen
             held = leadership.is_really_held
             # If `work` has forked, only the parent process records the end of the leadership.
