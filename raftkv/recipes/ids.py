@@ -148,8 +148,8 @@ class Ids(Named):
         self._forget_worker_number()
         if ownership is not None:
             try:
-                # Shorten the reservation and release the number, even if the caller's deadline has passed. If that
-                # fails, the number is released when the lease expires.
+                # Shorten the reservation to the last millisecond used, and release the worker number, even if the
+                # caller's deadline has passed. If that fails, the number is released when the lease expires.
                 with no_deadline(), contextlib.suppress(RaftkvError, TimeoutError):
                     async with time_limits.timeout(RELEASE_TIMEOUT_S):
                         await ownership.write(_encode_reservation(self._last_ms, ownership), release=True)
@@ -238,7 +238,8 @@ class Ids(Named):
             # The result is an `Ownership` unless another process has claimed the number first.
             if isinstance(claim, Ownership):
                 self._worker_number = worker
-                # The record, if there is one, holds the previous owner's reservation.
+                # `claim.record` is the value of the reservation key. If it exists, it holds the last millisecond that
+                # the previous owner of the worker number may have used.
                 if claim.record is not None:
                     previously_reserved_ms = int(claim.record.split()[0])
                     self._last_ms = max(self._last_ms, previously_reserved_ms)

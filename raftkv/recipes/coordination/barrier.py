@@ -68,7 +68,8 @@ class Barrier(Named):
             await self._client.put(self._key, value, lease=lease, if_absent=True, timeout=timeout)
         except ConditionFailed as error:
             if error.code != "CONDITION_FAILED":
-                # This is a different failure, such as the subclass LeaseNotFound.
+                # Only the code CONDITION_FAILED means that the barrier is already closed. Raise any other failure, such
+                # as the subclass LeaseNotFound.
                 raise
             return False
         return True

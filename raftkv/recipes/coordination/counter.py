@@ -122,7 +122,8 @@ class Counter(Named):
                 if deadline.passed:
                     raise self._contention_error()
                 await pause_after_conflict(conflicts)
-                # The pauses grow longer after repeated conflicts, so read the number again in case it has changed.
+                # After repeated conflicts, the pause before a retry is longer, so read the counter again in case it has
+                # changed during the pause.
                 if conflicts > 1:
                     current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
 

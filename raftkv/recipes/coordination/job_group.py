@@ -52,8 +52,8 @@ from raftkv.recipes.support.transactions import commit_with_retries
 
 T = TypeVar("T")
 Ending: TypeAlias = Literal["succeeded", "failed", "interrupted", "missed"]
-# A new leader writes the `record` key of every job. These two limits pace its writes, which would otherwise delay the
-# renewal of its lease.
+# A new leader writes the `record` key of every job. `PLAN_WRITERS` and `WRITES_AT_ONCE` limit how many writes run at
+# once, because they would otherwise delay the renewal of the leader's lease.
 PLAN_WRITERS: Final = 2
 WRITES_AT_ONCE: Final = 8
 # The batch size for writes, which stays below etcd's limit on the operations in a transaction.
@@ -65,8 +65,8 @@ class _Term:
     """The state that this process keeps while it leads the group, from its election to the end of that leadership."""
 
     leadership: Leadership
-    # The guard is taken once, because `leadership.guard()` raises when the leadership is in doubt. Only the cluster
-    # should reject a write.
+    # The guard for this leadership's writes. It is stored, because `leadership.guard()` raises when the leadership is
+    # in doubt, and only the cluster should reject a write.
     guard: Guard
     # The revision that `states`, `requests` and `reservations` reflect. A watch keeps these three up to date.
     revision: int = 0
@@ -398,8 +398,8 @@ class JobGroup(Named):
     async def _lead(self, leadership: Leadership) -> None:
         term = _Term(leadership, leadership.guard())
         try:
-            # Follow the keys again if the watch ends. That can happen as the process exits, while the scheduler still
-            # has to undo claims.
+            # Follow the group's keys again if the watch ends. That can happen as the process exits, while the scheduler
+            # still has to undo its claims on jobs that it has not started.
             while True:
                 async with contextlib.aclosing(follow_in_place(self._client, self._prefix)) as changes:
                     seen = await anext(changes)
@@ -477,7 +477,7 @@ class JobGroup(Named):
             pages = self._client.pages(self._folder, keys_only=True, serializable=False)
             return {job[0] async for page in pages for item in page if (job := job_records.job_of_key(item.key))}
 
-        # If the search fails, the next leader tries again.
+        # If the search for the jobs of earlier leaders fails, the next leader tries again.
         with contextlib.suppress(RaftkvError):
             segments = (name[len(self._folder) :].decode(errors="replace") for name in await until_answered(search))
             jobs = {_job_of(segment) for segment in segments if segment and "/" not in segment}

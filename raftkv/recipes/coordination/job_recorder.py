@@ -137,7 +137,7 @@ class Recorder:
         return self._writer is not None and not self._writer.done()
 
     def key_of(self, position: int) -> bytes | None:
-        """Return the key of the run record at `position`, or None if the keys have not been numbered by a write yet."""
+        """Return the key of the run record at `position`, or None until a write has chosen the first key's number."""
         return None if self._first_number is None else self._keys.run(self._first_number + position)
 
     def add(self, run: JobRun) -> int:

@@ -204,10 +204,13 @@ class Record:
     plan: JobPlan | None = None
     """The plan that the job's scheduler has published. Only a job of a `JobGroup` has a plan."""
     retired: bool | None = None
-    """Whether the leader of the job's `JobGroup` does not have this job; see `Job.retired`."""
+    """Whether the job is missing from the jobs that its `JobGroup`'s leader has published; see `Job.retired`."""
     skip_until: datetime | None = None
     kept: datetime | None = None
-    """`skip_until` and `kept` are the fields of the `owing.Ledger` after the last change of `schedule`."""
+    """After a change of `schedule`, the scheduled times up to `skip_until` are skipped, except for `kept`.
+
+    Both are copies of the fields of `owing.Ledger` after the last change.
+    """
 
 
 class JobKeys:

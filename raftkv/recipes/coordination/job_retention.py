@@ -19,7 +19,8 @@ from raftkv.recipes.coordination.job_records import JobKeys
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 
 KEEP_DEFAULT_S: Final = 7 * 86_400.0
-# Each client leaves behind the records of at most this many ended tasks.
+# The most ended tasks per client whose records stay in the cluster. Beyond this number, the client deletes the records
+# of the task that ended first.
 ENDED_MAX: Final = 1000
 
 # For each root client, this maps the full key prefix of each ended task to the revision at which the task ended. The
@@ -97,7 +98,8 @@ class Retention:
         try:
             return await self._client.quotas._limits(self._keys.record, unless_roomy=has_failed)
         except RaftkvError:
-            # The request can fail because raftkv 0.1.0 has no quotas, or because a proxy does not forward it.
+            # The query of the quotas can fail because raftkv 0.1.0 has no quotas, or because a proxy does not forward
+            # it.
             return False
 
     async def _remember(self, revision: int) -> None:

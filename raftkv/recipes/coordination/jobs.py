@@ -145,7 +145,8 @@ class Jobs:
         # Delete a scheduled job only while its election is empty. Without the key `done`, a process that has joined
         # meanwhile could repeat a scheduled time.
         unused = (Key(keys.election + b"/", prefix=True).version == 0,) if job.kind == "scheduled" else ()
-        # A retired job needs no empty election, because its `JobGroup` keeps running and keeps the job's state.
+        # A retired job can be deleted although its election is not empty, because its `JobGroup` keeps running and
+        # keeps the job's state.
         unused = () if job.retired else unused
         delete = Branches(unused, (Delete(keys.prefix, prefix=True), Delete(keys.control, prefix=True)))
         if job.runner is not None or not await self._delete(Key(keys.prefix, prefix=True), delete):
@@ -174,8 +175,8 @@ class Jobs:
             # No job of this kind can have this name.
             return None
         queue = keys.election + b"/"
-        # As for locks, the two reads of the election skip the keys that begin with `queue` and a dot. Those belong to
-        # recipes of the same name, which may have many keys.
+        # The election is read in two ranges, as a lock's queue is, to skip the keys below `<election>/.`. Those keys
+        # belong to recipes of the same name, and may be numerous.
         reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
         if kind == "leader" and await self._client.get(keys.record, serializable=False) is None:
             return None

@@ -107,7 +107,7 @@ class CampaignPolicy:
             return True
         now = self._clock()
         text = "raftkv leader task %r: cannot reach the cluster, and runs nothing meanwhile: %s"
-        # The first failure after a quiet minute is only a warning, because its cause may be just a failover.
+        # The first failure after a minute without failures is only a warning, because its cause may be just a failover.
         if now - self._failed_at > REPEAT_AFTER_S:
             LOG.warning(text, self._name, error)
         elif now - self._reported_at > REPEAT_AFTER_S:

@@ -90,7 +90,8 @@ class LiveSettings(Named, Generic[T]):
         # The settings reflect all writes up to this revision.
         self._revision = 0
         self._is_ahead_of_watch = False
-        # Decoding goes through this function, because it runs the validators of the user's type.
+        # The function through which the value is decoded, which runs the validators of the user's type. The blocking
+        # class replaces this function, to run the validators in a thread.
         self._call_user_code: UserCodeCaller = call_in_loop
         # This mutex orders the updates. The blocking class validates in a thread, and a slow validation must not
         # replace the result of a later one.
@@ -161,8 +162,8 @@ class LiveSettings(Named, Generic[T]):
             while self._revision < revision:
                 if task.done():
                     raise Closed(f"{text}, because they were closed")
-                # The key does not exist, so apply that state here. The watch may deliver no event, or several events
-                # that are older than this read.
+                # The key does not exist, so apply the missing key to the settings without waiting for the watch. The
+                # watch may deliver no event, or several events that are older than this read.
                 if not read.items:
                     async with self._advance_mutex:
                         if self._revision < revision:

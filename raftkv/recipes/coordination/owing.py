@@ -111,8 +111,8 @@ def settle(
         unfinished = times_between(old, settled, began if was_removed else now)
         unfinished += filter(None, [ledger.pending])
         passed = new(began).latest
-        # Keep an overdue time only if no time of `new` has come due since `began`, because a later time replaces any
-        # earlier one.
+        # Keep an overdue time only if no time of the new timetable has come due since that timetable took effect
+        # (`began`), because only the latest overdue time runs.
         if not was_removed and new(now).latest <= began:
             shared = (time for time in (passed, *unfinished) if _is_on(old, time) and _is_on(new, time))
             kept = next((time for time in shared if time > settled or time == ledger.pending), None)

@@ -87,14 +87,15 @@ LINE_LOCK_TTL_S: Final = 10.0
 INITIAL_PAGE_SIZE: Final = 32
 # The timeout for releasing the line lock, and for releasing a claim after a cancellation.
 RELEASE_TIMEOUT_S: Final = 2.0
-# The size of the spare key's value. It reserves enough of a quota for a claim whose `owner` has 200 bytes.
+# The size of the value of the spare key, which reserves space in a quota for a claim. This size is enough for a claim
+# whose `owner` has 200 bytes.
 SPARE_BYTES: Final = 256
 # A consumer polls a full quota at this interval, because space may be freed by keys that the queue does not watch.
 QUOTA_POLL_S: Final = 0.25
 QUOTA_WARNING_AFTER_S: Final = 10.0
 DELAY_SLACK: Final = 0.02
-# `Claim.done` also updates the spare key, unless it is given more than this many operations. A larger transaction might
-# then exceed the limit on operations.
+# `Claim.done` adds an update of the spare key to the caller's operations, unless there are more than this many. The
+# transaction might then exceed the limit on operations.
 OPS_WITH_SPARE_MAX: Final = 100
 DELIVERIES_MAX: Final = 1_000_000
 
@@ -322,8 +323,8 @@ class Queue(Named):
         if deadline.may_wait and (place is None or place.may_wait):
             with contextlib.suppress(QuotaExceeded):
                 return await self._obtain_in_line(attempt, deadline, place)
-            # A quota is full, so wait without the line lock. A place in the line is a key too, and would take the space
-            # that a claim needs.
+            # A quota is full, so wait without the lock that orders the waiting consumers. Waiting for that lock needs a
+            # key too, which would take the space that a claim needs.
             is_full = True
         else:
             # A caller that does not wait needs no place in the line.
@@ -600,8 +601,8 @@ class Claim(RecipeLock):
     def _room_of(self, acquisition: RecipeAcquisition) -> Branches:
         """Return the operation that puts a spare key of the same size as the claim that is being deleted.
 
-        The spare key reserves space for the next claim; see `keep_room`. A queue that is over its quota has no other
-        space.
+        The spare key reserves space for the next claim; see `keep_room`. If the queue is over its quota, the deleted
+        claim's space is all that the spare key can use.
         """
         spare_key = self._queue._spare_key
         return keep_room(spare_key, len(acquisition.key) + len(acquisition.value) - len(spare_key))

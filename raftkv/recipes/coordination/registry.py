@@ -227,8 +227,8 @@ class Registration:
     def _after_fork(self) -> None:
         if self.registered.is_set():
             self.registered.clear()
-            # Setting the event raises RuntimeError if it wakes the parent's tasks, whose event loop does not run in the
-            # child.
+            # In a forked child, setting `lost` raises RuntimeError if it wakes the parent's tasks, whose event loop
+            # does not run in the child.
             with contextlib.suppress(RuntimeError):
                 self.lost.set()
 

@@ -330,7 +330,7 @@ class _Worker:
             return
 
         def report() -> None:
-            # If the lock was lost, the lock itself reports work that does not end.
+            # Log the error only while the lock is held. A lost lock logs its own error if `work` does not end.
             if claim.lock.held:
                 text = "%s: the work on shard %r has not ended %g s after it was asked to stop, and keeps the shard"
                 LOG.error(text, self._title, shard, self._task._ttl_s)
@@ -347,7 +347,8 @@ class _Worker:
     def _on_lost(self, shard: str, claim: _Claim) -> None:
         """Forget the claim on a lost lock after a delay, even if its call of `work` has not ended by then.
 
-        The other workers may still leave the shard to this worker, so it cannot wait forever for the old call to end.
+        The other workers may still assign the shard to this worker, so this worker cannot wait forever for the old call
+        to end.
         """
         asyncio.get_running_loop().call_later(self._task._ttl_s + RETRY_S, self._forget, shard, claim)
 

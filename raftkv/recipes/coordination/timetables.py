@@ -19,7 +19,8 @@ from raftkv.client.for_recipes import check_seconds
 # The scheduled times of a fixed interval are counted from this time.
 UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 EVERY_MIN_S: Final = 0.01
-# This limit is over 300 years. A datetime cannot lie much further from 1970.
+# The longest interval of a schedule, which is over 300 years. A much longer interval would put scheduled times outside
+# the range of `datetime`.
 EVERY_MAX_S: Final = 1e10
 MISSED_COUNT_MAX: Final = 1000
 NICKNAMES: Final = {

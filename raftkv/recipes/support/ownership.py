@@ -235,7 +235,8 @@ class Ownership:
         for is_owned in (True, False):
             owner_key = Key(self._owner_key)
             when = (owner_key.value == self.token if is_owned else owner_key.version == 0, *branches.when)
-            # The commit raises LockLost if one of `guards` fails.
+            # The commit raises LockLost if one of `guards` fails. Handle that like any failed condition, by reading the
+            # owner key and the record below.
             with contextlib.suppress(LockLost):
                 result = await self._repeater.commit(replace(branches, when=when), guards)
                 if result.succeeded:
