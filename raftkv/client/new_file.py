@@ -161,7 +161,7 @@ def _open_locked(part: Path) -> int:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise FileExistsError(errno.EEXIST, "is being written by another process", str(part)) from None
-            # The file is missing if another process has just finished or discarded it.
+            # The `.part` file is missing if another process has just finished or discarded it.
             with contextlib.suppress(FileNotFoundError):
                 if os.path.samestat(os.fstat(descriptor), part.lstat()):
                     final_path = part.with_suffix("")
@@ -171,8 +171,9 @@ def _open_locked(part: Path) -> int:
                         os.fchmod(descriptor, 0o600)
                         os.ftruncate(descriptor, 0)
                         return descriptor
-                    # The file also has its final name, because a writer was killed in `_move_without_overwrite`.
-                    # Truncating the file would destroy that writer's result, so remove only the `.part` name and retry.
+                    # The `.part` file is also hard-linked under its final name, because a writer was killed in
+                    # `_move_without_overwrite`. Truncating the file would destroy that writer's result, so remove only
+                    # the `.part` name and retry.
                     part.unlink()
         except BaseException:
             os.close(descriptor)

@@ -139,8 +139,9 @@ class Survivors:
         return self._alone_since is not None
 
     def note_caller(self) -> None:
-        """Record how often the current task has been cancelled so far, so that a later shutdown is not
-        blamed for that.
+        """Record how often the current task has been cancelled so far.
+
+        Those cancellations are then not mistaken for a later shutdown, in which the program cancels all its tasks.
         """
         task = None if self._future is None else asyncio.current_task(self._future.get_loop())
         if task is not None and (task.cancelling() or task in self._counts_at_call):

@@ -53,8 +53,8 @@ def must_use(result: T) -> T:
     frame = sys._getframe(1)
     method = frame.f_code.co_name
     while (module := frame.f_globals.get("__name__", "<string>")).startswith("raftkv."):
-        # Do not warn if other code of raftkv has called the method. Only the frames of the method itself and of its
-        # blocking version are skipped.
+        # Do not warn if the public method, such as `client.lock`, was called by raftkv's own code. This loop skips only
+        # the frames of that method and of its blocking version.
         if frame.f_code.co_name != method or frame.f_back is None:
             return result
         frame = frame.f_back

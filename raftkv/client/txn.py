@@ -209,7 +209,7 @@ class Guard:
         return Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
 
     def __call__(self) -> Self:
-        """Return this guard, so that `run.guard()` works like `lock.guard()`, although `run.guard` is an attribute."""
+        """Return this guard, so that `ScheduledRun.guard`, an attribute, can be called like the method `Lock.guard`."""
         return self
 
 
@@ -221,7 +221,7 @@ class _HasGuard(Protocol):
 GuardArg: TypeAlias = Guard | _HasGuard
 """A `Guard`, or an object that provides one through its `guard` attribute.
 
-Such objects are a lock, a leadership, an election, a claim, a scheduled run and an attempt of a recipe.
+Such objects are a lock, a leadership, an election, and the recipes' `Claim`, `ScheduledRun` and `Attempt`.
 """
 Guards: TypeAlias = GuardArg | Iterable[GuardArg]
 """The argument `guards`: one `GuardArg`, or several."""

@@ -67,7 +67,8 @@ class Attempt:
         endpoint = self.endpoint
         kind = fault.kind
         if fault is STREAM_ENDED or (self._channel is not endpoint.channel and not kind.is_final):
-            # This fault says nothing about the health of the endpoint's current connection.
+            # A stream that has merely ended, or a failure on a connection that has since been replaced, says nothing
+            # about the health of the endpoint's current connection.
             return False
         if kind.blames_endpoint:
             self._holds_trial = False

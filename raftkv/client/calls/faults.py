@@ -267,8 +267,8 @@ def fault_from_status(code: grpc.StatusCode, text: str, trailers: Iterable[tuple
     if raftkv_code is not None:
         kind = _KIND_BY_ERROR_CODE.get(raftkv_code) or _kind_of_grpc_code(code)
         if kind.blames_endpoint:
-            # The gRPC code suggests that no response arrived, but the trailer proves that the node did respond.
-            # So use a retryable kind that does not blame the endpoint.
+            # The gRPC code suggests that no response arrived, but the `raftkv-error` trailer proves that the node did
+            # respond. So use a retryable kind that does not blame the endpoint.
             kind = FaultKind.TIMEOUT
         return Fault(
             kind,
