@@ -42,8 +42,8 @@ def run_update(loop_thread: LoopThread, update: Update, change: Callable[[KeyVal
     call = _Call(update)
     try:
         _enclosing_calls.set((*enclosing, call))
-        # If a signal handler has interrupted an update of the same key, its own update must not wait for the key's
-        # mutex, which would deadlock. The interrupted update gets a conflict instead.
+        # A signal handler may interrupt an update and then update the same key. The handler's update must not wait for
+        # the key's mutex, which would deadlock. The interrupted update gets a conflict instead.
         loop_thread.run(update.begin(takes_mutex=_Stage.WAITING not in outer_stages))
         while True:
             call.stage = _Stage.IN_FUNCTION

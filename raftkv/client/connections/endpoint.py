@@ -112,8 +112,8 @@ class Endpoint(Node):
         self.probe_at = 0.0
         # The time at which the watchdog was last notified of a late response.
         self.late_at = -math.inf
-        # The times at which `SilenceTimer` sent its latest health check (an *echo*), and the latest one that got a
-        # response.
+        # `echo_sent_at` is the time at which `SilenceTimer` sent its latest health check (an *echo*). `echoed_at` is
+        # the time at which it sent the latest echo that got a response.
         self.echo_sent_at = -math.inf
         self.echoed_at = -math.inf
         # A second connection to the same node, on which session streams do not wait behind large messages.

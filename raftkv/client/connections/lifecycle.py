@@ -86,7 +86,7 @@ class Event(enum.Enum):
     TICK = enum.auto()
     """The periodic timer of `Shutdown` has fired. The event CANCEL restarts that timer."""
     TIME_OUT = enum.auto()
-    """The program still runs `SHUTDOWN_MAX_S` after it cancelled all tasks, so it is not exiting after all."""
+    """`SHUTDOWN_MAX_S` have passed since the program cancelled all tasks, so the program is not exiting after all."""
 
 
 class Access(enum.Enum):

@@ -139,9 +139,10 @@ class MemberTracker:
                 quiet_checks = min(quiet_checks, 1)
 
     def _is_urgent(self) -> bool:
-        # During an election, no node is healthy, and MemberList requests from all clients would prolong the election. A
-        # new list can only help by adding an address that the client does not use yet. So if no such address is known,
-        # count every connected node, healthy or not.
+        # Reading the member list is urgent if fewer than two nodes are healthy. But during an election, no node is
+        # healthy, and MemberList requests from all clients would prolong the election. A new list can only help by
+        # adding an address that the client does not use yet. So if no such address is known, count every connected
+        # node, healthy or not.
         is_enough = Endpoint.is_healthy if self.unused_addresses() else Endpoint.is_usable
         return self._discover == "all" or sum(map(is_enough, self._pool.view.nodes)) < 2
 

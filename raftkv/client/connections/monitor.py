@@ -28,8 +28,8 @@ from raftkv.rpc.grpc_library import grpc
 
 LOG: Final = logging.getLogger("raftkv")
 _ABOUT_TLS: Final = re.compile("TLS|SSL|certificate")
-# The time that the calls on a replaced connection, such as a backup, get to finish. If the connection is dead,
-# keepalive closes it sooner.
+# The time that a replaced connection stays open so that its calls, such as a snapshot download, can finish. If the
+# connection is dead, keepalive closes it sooner.
 DRAIN_S: Final = 3600.0
 
 
@@ -103,7 +103,8 @@ class ClusterMonitor:
         The secondary connection lasts until it or the main connection fails.
         """
         if endpoint.may_open_bypass() and endpoint.connection is not None and not self._pool.closed:
-            # Clear the flag, so that if the secondary connection fails, only a new large transfer causes another dial.
+            # Clear `carries_bulk`, so that if the secondary connection fails, only a new large transfer causes another
+            # dial.
             endpoint.connection.carries_bulk = False
             endpoint.bypass_dialed_at = endpoint.clock()
             bypass = endpoint.bypass = self._pool.new_endpoint(endpoint.address)
@@ -233,7 +234,8 @@ class ClusterMonitor:
                     await asyncio.wait([watchdog.ended])
                 finally:
                     del self._watchdogs[endpoint]
-                    # This also cancels the health stream, for which an etcd that is shutting down would otherwise wait.
+                    # Stopping the watchdog also cancels its health stream. An etcd that is shutting down would
+                    # otherwise wait for that stream to end.
                     watchdog.stop()
                     status.cancel()
                     if endpoint.bypass is not None:

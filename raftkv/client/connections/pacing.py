@@ -37,7 +37,8 @@ class Budget:
         clock = asyncio.get_running_loop().time
         cost_s = 1 / self._per_s()
         while True:
-            # The debt is capped, because a user's test may have set the clock back.
+            # `debt_s` is the time until the token bucket is full again. It is capped, because a user's test may have
+            # set the clock back.
             debt_s = min(max(0.0, self._full_at - clock()), SAVINGS_S)
             missing_s = debt_s + cost_s - SAVINGS_S * (1 if is_vital else 2 / 3)
             self._full_at = clock() + debt_s + cost_s * (missing_s <= 0)

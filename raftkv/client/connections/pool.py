@@ -352,8 +352,9 @@ class Pool:
         try:
             while self.tasks.awaited_by_close and (left_s := deadline - self.loop.time()) > 0:
                 await asyncio.wait(self.tasks.awaited_by_close, timeout=left_s)
-                # Normally one wait is enough. But after the program has cancelled all tasks, more `async with` blocks
-                # may have ended during the wait, and started further releases.
+                # Normally it is enough to wait once for the releases of locks and leases. But after the program has
+                # cancelled all tasks, more `async with` blocks may have ended during the wait, and started further
+                # releases.
                 if not self.shutdown.is_under_way():
                     break
         finally:

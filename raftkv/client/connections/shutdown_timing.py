@@ -49,8 +49,8 @@ class ShutdownTiming:
     def __init__(self) -> None:
         # This is the time at which all tasks were last cancelled.
         self._cancelled_at = 0.0
-        # After the program has cancelled all tasks, an open block alone does not restart them for this long. The pause
-        # doubles with each cancellation.
+        # After the program has cancelled all tasks, the background tasks stay stopped for this long if only an open
+        # `async with` block needs them. The pause doubles with each cancellation.
         self._pause_s = TICK_S / 2
         # Before this time, the background tasks do not restart if only an open `async with` block needs them.
         self._paused_until = 0.0
@@ -91,7 +91,7 @@ class ShutdownTiming:
         return is_break_due
 
     def on_cancelled(self, now: float) -> None:
-        """Note that the program has cancelled all tasks."""
+        """Record that the program has cancelled all tasks."""
         # Double the pause before the tasks restart. A program that cancels tasks in a loop until none is left must be
         # able to finish, even if it sleeps between its rounds.
         self._pause_s = min(2 * self._pause_s, PAUSE_MAX_S)
@@ -99,7 +99,7 @@ class ShutdownTiming:
         self._cancelled_at = now
 
     def on_restarted(self, now: float) -> None:
-        """Note that the tasks start again."""
+        """Record that the background tasks are starting again."""
         self._restarted_at = now
 
     def on_unanswered(self, tick_s: float) -> None:
@@ -109,7 +109,7 @@ class ShutdownTiming:
         self._unanswered_s += min(tick_s, 5 * TICK_S)
 
     def on_answered(self) -> None:
-        """Note that the cluster has answered a call."""
+        """Record that the cluster has responded to a call."""
         self._unanswered_s = 0.0
 
     def on_timed_out(self) -> None:

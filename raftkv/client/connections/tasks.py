@@ -129,7 +129,7 @@ class Tasks:
         self._loop = asyncio.get_running_loop()
         self._lifecycle.advance(Event.START)
         for job in tuple(self._jobs):
-            # With an eager task factory, a job that this loop has already launched may have cancelled this job.
+            # With an eager task factory, a job that this `for` loop has already launched may have cancelled `job`.
             if job in self._jobs:
                 self._launch(job)
 

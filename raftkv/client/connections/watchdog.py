@@ -176,7 +176,8 @@ class Watchdog:
         was_suspect = endpoint.suspect
         self._probed_at = endpoint.clock()
         timeout_s = self._probe_timeout_s + self.extra_s
-        # A proxy may respond to a ping itself, so in these cases send a health check, which must reach the node.
+        # A proxy may respond to a ping itself. So if the node is suspect or `pinned_reads` are waiting for it, send a
+        # health check, which must reach the node.
         must_reach_node = was_suspect or endpoint.pinned_reads
         pong = None if connection is None or must_reach_node else connection.try_ping()
         answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS))
