@@ -55,7 +55,7 @@ class SocketAcceptor:
         self._accepts_per_iteration = TLS_ACCEPTS_PER_ITERATION if has_tls else ACCEPTS_PER_ITERATION
         self._loop = asyncio.get_running_loop()
         self._resume_timer: asyncio.TimerHandle | None = None
-        # This flag suppresses repeated warnings about the lack of resources.
+        # This flag suppresses repeated warnings that the process has run out of file descriptors or memory.
         self._was_out_of_resources = False
         listening.listen(backlog)
         self._loop.add_reader(listening, self._accept)

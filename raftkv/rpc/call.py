@@ -177,7 +177,7 @@ class Call:
         self.queued_bytes = 0
         """Server only: the total size of the responses that wait in the handler's queue while the call is blocked."""
 
-        # Used by the connection only.
+        # The fields in this group are for the connection's bookkeeping.
         # The bytes that this call has added to the server's `Buffers.incoming` and `Buffers.outgoing`.
         self.counted_incoming = self.counted_unsent = 0
         # The number of bytes by which the request's headers exceed `FREE_HEADER_BYTES`.
@@ -244,7 +244,7 @@ class Call:
             backlog = self._backlog
             units_left = self._backlog_bytes // PROGRESS_BYTES
             while backlog and (missing := size - len(self.unsent)) > 0:
-                # Many calls may share this piece, so use a memoryview to avoid copying all of it.
+                # Many calls may share this part of a message, so use a memoryview to avoid copying all of it.
                 piece = memoryview(backlog.popleft())
                 if len(piece) > missing:
                     backlog.appendleft(piece[missing:])

@@ -768,7 +768,7 @@ class Connection(asyncio.Protocol):
 
     def _on_response(self, event: events.ResponseReceived | events.TrailersReceived) -> None:
         call = self._calls.get(event.stream_id)
-        # A server ignores the event, because gRPC does not use request trailers.
+        # A server ignores received trailers, because gRPC does not use request trailers.
         if call is None or self._on_call is not None:
             return
         try:

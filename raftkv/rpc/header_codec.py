@@ -36,9 +36,9 @@ _VARYING_HEADERS: Final = ("grpc-timeout", RETRY_AFTER_TRAILER)
 # The leading bits of a field's first byte give its type (RFC 7541, section 6).
 # An indexed field is a reference to a table entry.
 _INDEXED: Final = 0x80
-# A field of this type is a literal header that is added to the dynamic table.
+# An HPACK field of this type is a literal header that is added to the dynamic table.
 _ADD_TO_TABLE: Final = 0x40
-# A field of this type gives the dynamic table a new size.
+# An HPACK field of this type gives the dynamic table a new size.
 _TABLE_SIZE: Final = 0x20
 # The encoded field that sets the size of the dynamic table to 0.
 _EMPTY_TABLE: Final = bytes([_TABLE_SIZE])

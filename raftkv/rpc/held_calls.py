@@ -66,9 +66,10 @@ class CallBudgets:
         self._bucket_full_at = 0.0
 
     def count_rejection(self, trailers: Iterable[tuple[str, str]]) -> None:
-        """Take a token from the bucket for rejections if `trailers` show that an in-flight limit rejected a call.
+        """Charge a rejection to the token bucket, if `trailers` show that an in-flight limit has rejected the call.
 
-        If the bucket is empty, charge `REJECTION_PENALTY` to the shared budget instead.
+        The bucket runs empty if rejections are very frequent. In that case, charge `REJECTION_PENALTY` to the shared
+        budget for new calls instead.
         """
         if not dict(trailers).get(LIMIT_TRAILER, "").startswith("inflight"):
             return

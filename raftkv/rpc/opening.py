@@ -102,7 +102,7 @@ async def open_accepted(accepted: socket.socket, tls: ServerTls | None, protocol
     except TimeoutError:
         detector.refusal_reason = f"it sent no request within {SETUP_TIMEOUT_S:g} s"
     except OSError:
-        # Either the client has disconnected, or `tls_errors` holds the reason.
+        # Either the client has disconnected, or the TLS handshake has failed and `tls_errors` says why.
         detector.refusal_reason = ""
     finally:
         if detector.transport is None:

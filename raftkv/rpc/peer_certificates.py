@@ -39,10 +39,14 @@ class PeerCertificate(NamedTuple):
 
 
 class _Evidence(Generic[T]):
-    """Stores one finding from the latest TLS handshake of each client, and reports it for `RECENT_S` seconds."""
+    """Remembers one value per client from its latest TLS handshake, and reports the value for `RECENT_S` seconds.
+
+    The value is a certificate that expires soon, or the host that has offered an expired certificate.
+    """
 
     def __init__(self) -> None:
-        # Each client's finding, with the event-loop time at which it was recorded. The oldest entry comes first.
+        # Each client's certificate or host, with the event-loop time at which it was recorded. The oldest entry comes
+        # first.
         self._by_client: dict[Hashable, tuple[T, float]] = {}
 
     def add(self, client: Hashable, evidence: T) -> None:

@@ -90,7 +90,7 @@ class _PendingConnection:
         # The accepted socket, or None once `task` has taken ownership of it.
         self.accepted: socket.socket | None = accepted
         self.task: asyncio.Task[None]
-        # The real connection, once it exists.
+        # The connection that replaces this placeholder, or None until that connection exists.
         self.successor: ServedConnection | None = None
 
     def go_away(self) -> None:
@@ -114,7 +114,7 @@ class Server:
         self._call_budgets = CallBudgets()
         # There is one task for each call, and one for each connection that is being set up.
         self._tasks: set[asyncio.Task[None]] = set()
-        # For each path, the number of calls whose task has not started to run yet.
+        # For each gRPC method's path, the number of calls whose task has not started to run yet.
         self._unstarted_counts: Counter[str] = Counter()
         self._connections: dict[ServedConnection, None] = {}
         # This event is set when the last connection is closed.
@@ -136,11 +136,14 @@ class Server:
         `connections_max`, and is otherwise empty.
         """
         self.plain_handler: Callable[[PlainCall, str], Coroutine[None, None, None]] | None = None
-        """`plain_handler(call, rejection)` serves an HTTP/2 request that is not gRPC."""
+        """`plain_handler(call, rejection)` serves an HTTP/2 request that is not gRPC.
+
+        `rejection` is an error message if the connection is beyond `connections_max`, and is otherwise empty.
+        """
         self.before_read: Callable[[], None] | None = None
         """Runs before a connection handles received data. Urgent work can run here, ahead of client requests."""
         self.overload_checks: dict[str, OverloadCheck] = {}
-        """The overload checks, by path. The server runs a path's check before it creates a task for a call."""
+        """The overload check for each gRPC method's path. The server runs it before it creates a task for a call."""
         self.traffic = Traffic()
         """The byte counters for all HTTP/2 connections combined."""
         self.buffers: Buffers | None = None
@@ -323,7 +326,8 @@ class Server:
             elif is_excess:
                 self._serve_excess(connection, call)
             elif call.headers.get("grpc-encoding", "identity") != "identity":
-                # Serve the call at once, so that it can be rejected before a compressed message arrives.
+                # Compression is not supported. Call `serve` at once, so that it rejects the call before a compressed
+                # message arrives.
                 self.serve(call)
             else:
                 new_calls.append(call)
