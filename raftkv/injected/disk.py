@@ -51,7 +51,7 @@ class Disk:
 
         def set_space(room: Room, space: Space, capacity: Capacity = UNREPORTED) -> None:
             # The full-disk fault is meant to raise the NOSPACE alarm. So report ample space to Raft, or the leader
-            # would leave this node out and the cluster would continue without an alarm.
+            # would stop sending entries to this node and the cluster would continue without an alarm.
             set_own(room, Space.AMPLE if self._is_full else space, capacity)
 
         Room.set_own = set_space  # type: ignore[method-assign, assignment]
