@@ -63,7 +63,7 @@ class Keyspace:
             try:
                 await client.revoke_lease(lease)
             except LeaseNotFound:
-                # The lease has expired since the scan.
+                # The lease has expired since `client.scan` found its lock.
                 return
 
         await share_out(revoke, [item.lease async for item in client.scan(self.locks_prefix) if item.lease], 32)
