@@ -71,10 +71,10 @@ def hook_driver(command: Sequence[str]) -> Driver:
 
     async def run_hook(*arguments: str) -> None:
         words = [*command, *arguments]
-        # Capture the output in a file rather than a pipe. If the hook starts a node, that node would inherit the pipe
-        # and keep it open after the hook has exited.
+        # Capture the output of the hook, the user's fault-injection command, in a file rather than a pipe. If the hook
+        # starts a node, that node would inherit the pipe and keep it open after the hook has exited.
         with tempfile.TemporaryFile() as output:
-            # The hook runs in a new process session so that Ctrl-C does not interrupt it.
+            # The user's command runs in a new process session so that Ctrl-C does not interrupt it.
             process = await asyncio.create_subprocess_exec(
                 *words, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
             )

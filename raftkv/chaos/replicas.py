@@ -122,7 +122,8 @@ async def _hash_of(client: AsyncClient, revision: int, deadline: float) -> HashK
             if asyncio.get_running_loop().time() >= deadline:
                 return error
         except RaftkvError as error:
-            # For example, HashKV is rejected if the user is not root, or if the member is an etcd learner.
+            # This error is not retried. It occurs, for example, if the user is not root, or if the member is an etcd
+            # learner.
             return error
         await asyncio.sleep(POLL_S)
 

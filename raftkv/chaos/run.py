@@ -184,7 +184,7 @@ class Run:
             if step.kind in INJECTED_FAULTS and step.target != CLIENTS_TARGET
         ]
         if self._cluster.is_local and self._cluster.driver and any(kind.is_network for kind in kinds):
-            # This fault drops traffic with the probability 0.
+            # This fault loses no traffic, because its drop probability is 0.
             async with self._cluster.driver("drop", "all", "0"):
                 pass
 
@@ -317,7 +317,7 @@ class Run:
                 for name, watch in watches.items():
                     timeout_message = f"the watch of {name} has not caught up"
                     try:
-                        # A watch ends when it delivers the write of `final_worker`.
+                        # Each watch ends when it delivers the run's last write, which `final_worker` has made.
                         await watch
                     except RaftkvError as error:
                         problems.append(f"the watch of {name} has failed: {error}")
