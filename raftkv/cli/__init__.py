@@ -209,7 +209,7 @@ def run(arguments: list[str] | None = None) -> int:
         exec("")
         return 130
     except Exception as error:
-        # Any other error is shown to the user as one line, not as a traceback.
+        # Show an unhandled error to the user as one line, not as a traceback.
         if standard_streams.is_broken_pipe(error):
             # The reader, such as `head`, has exited. Discard the remaining output, or the flush at exit would fail.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

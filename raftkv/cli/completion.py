@@ -144,7 +144,7 @@ def words_of(line: str, breaks: str) -> list[Word]:
             if quote == "$'":
                 match = _ESCAPE.match(line, position)
                 if match is None:
-                    # The line ends with the backslash.
+                    # The command line ends with this backslash, so the escape sequence is incomplete.
                     break
                 position = match.end()
                 hex_digits, octal_digits, letter = match.groups()

@@ -88,8 +88,8 @@ def save(
         else:
             file = _save_in_directory(settings, file, keep, min_free, compact)
     if not no_confirm:
-        # An error is ignored, because the backup is valid even if the node does not record it. etcd and older nodes do
-        # not support the confirmation at all.
+        # Tell the node that the backup is stored. An error is ignored, because the backup is valid even if the node
+        # does not record it. etcd and older nodes do not support this confirmation at all.
         _confirm(settings)
     if not is_stream(file):
         click.echo(f"{journal.prefix(1, 'info')}Snapshot saved at {file}")

@@ -43,7 +43,8 @@ class _ValueSize(Size):
         try:
             size = super().convert(value, param, ctx)
         except click.BadParameter:
-            # The message of `Size` states a different maximum, so let the check below report the error.
+            # The error message of the base class `Size` states the wrong maximum for this option. Use the invalid size
+            # 0, so that the range check below reports the error instead.
             size = 0
         if not 1 <= size <= VALUE_BYTES_MAX:
             self.fail(f"{value!r} is not a size from 1 byte to {VALUE_BYTES_MAX >> 20}M, such as 256 or 4K", param, ctx)

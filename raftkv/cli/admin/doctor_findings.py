@@ -248,7 +248,8 @@ def _conditions(survey: Survey) -> Iterator[Finding]:
                 continue
             subject = name if member == status.header.member_id else names.get(member, f"{member:x}")
             if row.name == "mixed_versions":
-                # Older and newer members report each other, so the finding names no member.
+                # Members of different versions each report the other's version as different, so the finding names no
+                # member.
                 yield _from_table(row, "", detail)
             else:
                 yield _from_table(row, subject if member else "", "" if row.alarm else detail)

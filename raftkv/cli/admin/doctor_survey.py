@@ -71,12 +71,12 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
         answer = await _with_facts(answer, node, settings.timeout_s)
     is_about_clients = any(each.name.startswith("client_") for each in (*status.conditions, *status.notes))
     if is_about_clients and answer.facts and settings.credentials:
-        # Request the status again, now with a login. A node names the clients that its conditions concern only to root,
-        # and the first request had no login.
+        # Request the status again, because the first request had no login. If a condition concerns particular clients,
+        # the node shows their names only to root.
         with contextlib.suppress(RaftkvError):
             answer = dataclasses.replace(answer, status=await node.status())
     if any(condition.name in ABOUT_THE_QUOTA for condition in status.conditions):
-        # The request fails if the node is too old for it, or if the caller is not root.
+        # The request for the largest key folders fails if the node is too old for it, or if the caller is not root.
         with contextlib.suppress(RaftkvError):
             if (largest := await node.call(_LARGEST, LargestRequest())).HasField("total"):
                 answer = dataclasses.replace(answer, largest=largest)
@@ -111,9 +111,10 @@ async def _members_without_login(node: NodeClient, settings: Settings) -> Member
 
 
 async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Answer:
-    """Return `answer` with the facts and the clock offset from the node's first activity report.
+    """Return `answer` with the node's `NodeFacts` and its clock offset, both taken from its first activity report.
 
-    While authentication is enabled, only root may read that report.
+    `NodeFacts` holds slowly changing data that the status lacks, such as certificate expiry times. While authentication
+    is enabled, only root may read the report.
     """
     try:
         async with time_limits.timeout(timeout_s):
@@ -121,7 +122,7 @@ async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Ans
             asked_at = time.time()
             async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True), node.headers)) as reports:
                 async for report in reports:
-                    # An older node sends no facts, so its `wall_clock` is 0.
+                    # An older node does not fill in `report.facts`, so its `wall_clock` is 0.
                     if not (clock := report.facts.wall_clock):
                         break
                     offset_s = (clock - time.time(), clock - asked_at)
@@ -129,6 +130,6 @@ async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Ans
     except AuthError:
         return dataclasses.replace(answer, are_facts_refused=True)
     except (RaftkvError, TimeoutError):
-        # The answer then has no facts, and `doctor` reports the node as `not_checked`.
+        # `answer.facts` then stays unset, and `doctor` reports the node as `not_checked`.
         pass
     return answer

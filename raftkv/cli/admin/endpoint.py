@@ -189,7 +189,8 @@ def endpoint() -> None:
 endpoint.add_command(status, "status")
 endpoint.add_command(health, "health")
 _as_in_etcdctl = copy.copy(hashkv)
-# The manual's command reference lists a command under its `name`, so the copy needs the name that etcdctl uses.
+# The manual's command reference lists a command under its `name`, so this copy of the `hash` command needs the name
+# that etcdctl uses.
 _as_in_etcdctl.name = "hashkv"
 endpoint.add_command(_as_in_etcdctl)
 

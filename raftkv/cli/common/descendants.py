@@ -238,11 +238,11 @@ class Descendants:
         title = earlier.title
         with contextlib.suppress(OSError, psutil.Error):
             name = process.name()
-            # Keep the earlier title if the command line is empty, as it is while a process exits.
+            # Keep the command line from the previous search if it is empty now, as it is while a process exits.
             title = " ".join(process.cmdline()).strip() or title
         if parent is None:
-            # Keep the runner from the previous search. Not every nested raftkv adopts orphans, so an orphan's parent
-            # may not show which raftkv it runs under.
+            # Keep the `runner`, the nested raftkv that this process runs under, from the previous search. Not every
+            # nested raftkv adopts orphans, so an orphan's parent may not show which raftkv it runs under.
             runner = earlier.runner
         elif parent.is_runner and _marks_of(process) != _marks_of(parent.process):
             # The parent is a nested raftkv, and this process is its command. A child whose `_MARKS` variables equal the

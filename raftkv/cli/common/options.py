@@ -253,7 +253,7 @@ def _explicit_endpoints(flag_value: str | None) -> tuple[str, ...]:
             if endpoints:
                 _check_endpoints(endpoints, source)
                 return endpoints
-            # An empty variable is ignored, but an empty flag is an error.
+            # An empty environment variable is ignored, but an empty --endpoints is an error.
             if text is flag_value:
                 raise click.BadParameter("must list at least one endpoint", param_hint="--endpoints")
     return ()

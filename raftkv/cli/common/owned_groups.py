@@ -67,17 +67,18 @@ class OwnedGroups:
         return [each for each in processes if not self.is_left_out(each.group)]
 
     def include_interrupted_scripts(self, processes: Sequence[Descendant]) -> None:
-        """Stop leaving out the group of each shell script whose current subcommand will get the next signal.
+        """Let signals reach the process group of each shell script whose current subcommand will get the next signal.
 
-        Such a script may have started the subcommand after the previous signal had left out the script's group.
+        Such a script may have started the subcommand after the previous signal had skipped the script's group.
         """
         for group in _interrupted_scripts(processes):
             self._left_out.pop(group, None)
 
     def release(self, killed: Collection[Descendant]) -> set[int]:
-        """Release and return the left-out groups whose owner has exited or is in `killed`.
+        """Stop skipping the process groups whose owner has exited or is in `killed`, and return those groups.
 
-        The caller must send SIGTERM to the returned groups. This method does not search the process table.
+        Signals skip a group while its owner, the program that created it, is expected to stop it. The caller must send
+        SIGTERM to the returned groups. This method does not search the process table.
         """
         self._left_out = {group: owner for group, owner in self._left_out.items() if _exists(group)}
         groups = {group for group, owner in self._left_out.items() if owner in killed or not _runs(owner)}

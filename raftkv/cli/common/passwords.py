@@ -16,7 +16,7 @@ from raftkv.common.user_text import decode_text
 if TYPE_CHECKING:
     from raftkv.client.connections.credentials import Credentials
 
-# The names under which click passes the options to a command.
+# The names under which click passes --user and --password to a command.
 PARAMETERS = ("user", "password")
 # The limit on reading a new password from stdin, which is far more than any password needs.
 STDIN_BYTES_MAX = 4096

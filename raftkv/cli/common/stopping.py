@@ -65,8 +65,8 @@ class Stopper:
         processes = self._recipients(processes)
         groups = _groups_of_timeouts(processes, signal_number)
         # The search above takes a while, and a script may start a subcommand meanwhile. List the pids again, so that
-        # such a subcommand is signalled too. A process that starts after the signal is taken for cleanup, and is not
-        # signalled.
+        # such a subcommand is signalled too. A process that starts after the signal is assumed to be cleaning up, and
+        # is not signalled.
         other_pids = set(list_pids() or ()) - known_pids
         targets = list(map(_with_current_group, processes))
         if self._own_group is not None and self._own_group not in groups:
@@ -93,7 +93,7 @@ class Stopper:
             # under `ssh -t`, so raftkv must signal its own process group too.
             _signal([each for each in processes if each.runner is None or each.group == our_group], signal_number)
             return
-        # Signal only the process groups that are older than the terminal's signal. A newer group is taken for a
+        # Signal only the process groups that are older than the terminal's signal. A newer group is assumed to be a
         # script's cleanup, as in `trap 'timeout 30 ./clean-up' EXIT`.
         sent_at = received_at - HEAD_START_S
         groups = {each.group for each in processes if time.monotonic() - each.age_s() < sent_at} - {our_group}
@@ -176,7 +176,9 @@ class Stopper:
     def _with_steps(self, processes: Sequence[Descendant], released: set[int]) -> set[int]:
         """Return the `released` process groups, plus the groups without an owner that their processes have started.
 
-        An example is the group of a subcommand under `timeout`. The additional groups are recorded as released too.
+        A group is *released* when signals stop skipping it, and its *owner* is a program that is expected to stop it.
+        An example of an additional group is that of a subcommand under `timeout`. The additional groups are recorded as
+        released too.
         """
         groups = set(released)
         for each in self._recipients(processes):
@@ -196,8 +198,8 @@ class Stopper:
     def _ask(self, processes: Sequence[Descendant]) -> None:
         """Send SIGTERM to the processes that have not received it yet, with two exceptions.
 
-        If a process has received SIGTERM, its new subprocesses are taken for its cleanup, such as the `rm` in a trap,
-        and are not interrupted. The subprocesses of a group that is left to its owner are not interrupted either,
+        If a process has received SIGTERM, its new subprocesses are assumed to be its cleanup, such as the `rm` in a
+        trap, and are not interrupted. The subprocesses of a group that is left to its owner are not interrupted either,
         because the group's script would just go on with its next subcommand.
         """
         recipients = self._recipients(processes)
