@@ -41,7 +41,8 @@ from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed, 
 from raftkv.recipes.coordination.leader_task import BACKOFF
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
 
-# The most bytes of the child's stderr that a run's recorded error includes. The other 50 bytes are for the exit code.
+# The most bytes of the child's stderr that a run's recorded error includes. This leaves 50 bytes of the error for the
+# exit code.
 STDERR_BYTES_MAX = ERROR_BYTES_MAX - 50
 KILL_WAIT_S = 5.0
 
@@ -211,7 +212,7 @@ class _Runner:
                 self._command,
                 {**self._environment, **variables},
                 inherit_stdin=False,
-                # Without the terminal, the child gets its own session, so that forwarded signals reach all its
+                # The child gets its own session instead of the terminal, so that forwarded signals reach all its
                 # processes.
                 inherit_terminal=False,
                 stderr=stderr.write_end,

@@ -73,7 +73,8 @@ def _note_delay_s(settings: Settings, wait_s: float | None) -> float | None:
     """
     context = click.get_current_context()
     sources = {each.get_parameter_source("timeout_s") for each in (context, context.find_root())}
-    # The extra 0.5 s lets the request to an unreachable cluster fail with its own error before the note is printed.
+    # The extra 0.5 s lets a request to an unreachable cluster fail with its own error before the note about --timeout
+    # is printed.
     return settings.timeout_s + 0.5 if wait_s is None and ParameterSource.COMMANDLINE in sources else None
 
 

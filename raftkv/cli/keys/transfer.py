@@ -208,7 +208,7 @@ def _selected(key_file: KeyFile, importer: Importer, options: dict[str, Any]) ->
         if not entry.key.startswith(prefix):
             importer.counts.skipped += 1
         elif entry.is_leased and not options["with_leased"]:
-            # An imported key has no lease, so a lock's key would hold its lock forever.
+            # Skip a leased key, because an imported key has no lease. An imported lock key would hold its lock forever.
             importer.counts.skipped += 1
             key_file.warnings.add("keys that had a lease are skipped; --with-leased imports them as permanent keys")
         elif key := new_prefix + entry.key[len(prefix) :]:

@@ -110,7 +110,8 @@ async def _run_for_event(
             child.forward_signal(signum)
         exit_code = await child.finish(GRACE_S)
     except OSError as error:
-        # For example, the event's value may exceed the OS limit on the size of the environment.
+        # The command may fail to start because the event's value exceeds the OS limit on the size of the environment,
+        # so report that size.
         size = sum(len(os.fsencode(value)) for value in environment.values())
         raise click.ClickException(
             f"{command[0]} cannot be run for {event_text}, with {size} bytes in its environment: {error.strerror}"

@@ -285,7 +285,7 @@ def _show(report: ChaosReport) -> None:
     }
     faults = "".join("━" if column in fault_columns else " " for column in range(_CHART_WIDTH))
     click.echo(f"\nfaults  {output.style(faults, fg='yellow')}")
-    # The chart has one row for each group of calls.
+    # The chart has one row each for the rates of writes, reads and errors.
     colours = {"writes": "blue", "reads": "cyan", "errors": "red"}
     for group, colour in colours.items():
         rates = report.rates(group, _CHART_WIDTH)

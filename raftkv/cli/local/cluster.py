@@ -277,7 +277,8 @@ async def _supervise(
     remove_data = False
     try:
         async with control, open_dashboard(local_cluster, enabled=open_page) as dashboard_message:
-            # Save `origin` for the next start, and delete all other copies of the raftkv package in `directory`.
+            # Save `origin`, which says where the nodes' code comes from, for the next start. Delete the copies of the
+            # raftkv package in `directory` that the nodes do not run.
             node_code.make_current(directory, origin)
             report_start(error=None, dashboard_message=dashboard_message)
             if ready_fd is None:

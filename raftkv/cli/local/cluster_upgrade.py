@@ -45,7 +45,7 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
     if not directory.is_dir() or read_state_file(directory)[0] is None:
         raise ClusterNotRunning(directory)
     detached, report_pipe = start_supervisor(directory, "upgrade", options, _supervisor_environment(directory))
-    # The most recently reported step.
+    # The latest step of the upgrade that the new supervisor has reported.
     step: dict[str, Any] = {}
     cancelled = False
     with report_pipe:
@@ -60,7 +60,7 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
                 cancelled = True
                 click.echo("rolling back; press Ctrl-C again to let it finish in the background …", err=True)
                 with contextlib.suppress(LocalClusterError):
-                    # This request goes to the detached process's control socket.
+                    # This request goes to the control socket of the new supervisor, which runs the upgrade.
                     ask_cluster(directory, "cancel-upgrade")
     # After a successful upgrade or an incomplete rollback, the detached process is the parent of running nodes, so it
     # must outlive this command. Setting `returncode` stops Popen from warning that the process is still running.

@@ -115,7 +115,8 @@ class Shop:
         price = await self.prices.get(f"prices/{order['item']}")
         data = {**order, "cents": int(price or 0) * order["count"], "placed": str(self.clock.now())}
         state = await self.orders.run(request_id, data)
-        # Each execution takes a new receipt number, so the audit would notice if an order got two different responses.
+        # Each call of `place` takes a new receipt number, so the audit would notice if an order got two different
+        # responses.
         answer = {"receipt": str(await self.ids.next()), "status": state.status, "reason": state.error}
         current_attempt().write(Put(f"receipts/{answer['receipt']}", request_id))
         return answer

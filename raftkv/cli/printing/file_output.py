@@ -49,8 +49,8 @@ def file_writer(path: Path, *, overwrite: bool, noun: str = "backup") -> Iterato
     with _translate_os_errors(path, noun):
         file = None
         try:
-            # `NewFile` creates FILE.part. If a signal such as Ctrl-C interrupted this code before `file` was assigned,
-            # `finally` could not remove FILE.part.
+            # Delay signals while `NewFile` creates FILE.part. If a signal such as Ctrl-C interrupted this code before
+            # `file` was assigned, `finally` could not remove FILE.part.
             with signals_delayed():
                 file = NewFile(path, replace=overwrite)
             yield file.write
