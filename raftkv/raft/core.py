@@ -325,7 +325,7 @@ class Raft:
             # The sender has not entered the term of its pre-vote yet, so do not adopt that term.
             return True
         if isinstance(message, PreVoteReply) and message.granted:
-            # The reply only echoes the future term from this node's request.
+            # A granted pre-vote only echoes the future term from this node's request, so do not adopt that term.
             return True
         # `message.transfer` marks a campaign that is part of a leadership transfer.
         if isinstance(message, Vote) and not message.transfer and election.has_live_leader(self):

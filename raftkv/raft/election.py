@@ -280,7 +280,7 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     """Reply whether we would vote for `sender`. Pre-votes are not binding, so we may grant several."""
     raft.learned_timeout.peer_doubts(sender)
     if raft.disk_stalled:
-        # A vote could not become durable.
+        # This node's disk has stalled, so its vote could not become durable. Do not reply.
         return
     if message.term > raft.term and has_live_leader(raft):
         _report_suspected_leader(raft, sender)
@@ -435,8 +435,8 @@ def _schedule_by_rank(raft: Raft, lost_leader: NodeId) -> None:
     config = raft.config
     rank = _rank(raft, raft.node_id, lost_leader)
     if raft.disk_latencies.write_ticks >= SLOW_WRITE_TICKS:
-        # Campaign after the other voters, because a voter with a faster disk would be elected sooner and would be a
-        # better leader.
+        # This node's disk is slow. Campaign after the other voters, because a voter with a faster disk would be elected
+        # sooner and would be a better leader.
         rank += len(raft.conf.voters)
     delay = rank * config.campaign_stagger_ticks + raft.random.randint(0, config.campaign_jitter_ticks)
     if rank == 0 and raft.candidacy.leader_is_dead:

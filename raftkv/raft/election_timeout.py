@@ -73,9 +73,9 @@ class ElectionTimeout:
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self._period_length = FIRST_PERIOD_HEARTBEATS * raft.config.heartbeat_ticks
-        # The ticks of the current period so far. Only time with a known leader counts.
+        # The length so far of the current measurement period, in ticks. Only time with a known leader counts.
         self._period_elapsed = 0
-        # The longest silence of the previous period.
+        # The longest gap between two messages from the leader in the previous measurement period.
         self._previous_longest = 0
         # The timeout without any extension for recurring interruptions. It is 0 during the first period of measurement.
         self._usual_ticks = 0
@@ -114,9 +114,9 @@ class ElectionTimeout:
         if silence >= MARGIN * max(config.election_ticks, self.ticks):
             return
         is_long = silence >= max(config.election_ticks, MARGIN * self.ticks)
-        # A silence has nearly caused an election if a majority suspected the leader meanwhile. This node learns of its
-        # peers' suspicions only after a delay, so a silence that exceeds the usual timeout by less than one heartbeat
-        # interval is treated in the same way.
+        # A gap between the leader's messages has nearly caused an election if a majority suspected the leader
+        # meanwhile. This node learns of its peers' suspicions only after a delay, so a gap that exceeds the usual
+        # timeout by less than one heartbeat interval also counts as having nearly caused an election.
         was_close = silence < usual_ticks + config.heartbeat_ticks or self._majority_doubted_since(now - silence)
         if (was_close and not has_deposed) or not (usual_ticks or is_long):
             self.longest_silence = silence
@@ -127,8 +127,8 @@ class ElectionTimeout:
             self._update_timeout()
 
     def _majority_doubted_since(self, tick: int) -> bool:
-        # Ignore suspicions that were reported in the current tick. They arrived together with the leader's message, so
-        # the network has delayed them too.
+        # Ignore the peers' suspicions of the leader that were reported in the current tick. They arrived together with
+        # the leader's message, so the network has delayed them too.
         peers = sum(tick < doubted_at < self._raft.now for doubted_at in self._peer_doubted_at.values())
         return peers + 1 >= quorum_size(len(self._raft.conf.voters))
 

@@ -269,7 +269,7 @@ class Log:
         assert index <= self.applied, f"the log was compacted up to {index}, but applied only up to {self.applied}"
         term = self.term(index)
         if term is None:
-            # The log on disk has been compacted further meanwhile.
+            # The log on disk has meanwhile been compacted beyond `index`.
             meta = self._storage.snapshot()
             index = meta.index
             term = meta.term

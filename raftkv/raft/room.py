@@ -363,8 +363,9 @@ class Room:
         return (
             began_at > long_ago
             and quorum.has_quorum(raft.conf, {**has_room, raft.node_id: self.own < Space.SHORT})
-            # A node of an older version does not make its writes wait, so the log may keep growing. Stop waiting once
-            # it has grown by more than `SMALL_BACKLOG_BYTES`.
+            # A node of an older version does not hold back its clients' writes, so the log may keep growing while the
+            # other nodes wait for a majority with free space. End the wait once the log has grown by more than
+            # `SMALL_BACKLOG_BYTES`.
             and written.fits(raft.log.last, SMALL_BACKLOG_BYTES) is True
         )
 
@@ -406,8 +407,8 @@ class Room:
         # The pause between snapshots doubles with each snapshot, in case the snapshots do not free the follower's disk.
         if self._offer_snapshot(peer, SNAPSHOT_PAUSE_FACTOR << catch_up.snapshots):
             return False
-        # Unlike a snapshot, entries keep occupying the follower's disk if they fail to free it. So send entries again
-        # only if the data has shrunk since the last attempt.
+        # Unlike a snapshot, entries stay on the follower's full disk even if applying them does not free enough space.
+        # So send entries again only if the data has shrunk since the last attempt.
         is_due = self._peers[peer] == Space.SHORT and self.snapshot_bytes < catch_up.relieved_bytes
         if is_due and progress.match < raft.log.last and self._backlog_fits(peer, raft.log.last):
             catch_up.relieved_bytes = self.snapshot_bytes

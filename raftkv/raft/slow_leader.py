@@ -28,12 +28,12 @@ STEADY_TIMEOUTS = 8
 transfers the leadership. Each transfer doubles this time.
 """
 DOUBLINGS_AFTER_CIRCLE = 10
-"""The wait before a transfer is doubled this many more times if the leadership has returned to this node and its disk
-is slow again. The next transfer then needs two hours of slow writes, and the transfer after that needs months.
+"""The wait before a leadership transfer is doubled this many more times if the leadership has returned to this node and
+its disk is slow again. The next transfer then needs two hours of slow writes, and the transfer after that needs months.
 """
 FORGET_TIMEOUTS = 1500
-"""The wait before a transfer returns to its initial length after this many election timeouts without a series of slow
-writes: 10 minutes by default.
+"""The wait before a leadership transfer returns to its initial length after this many election timeouts without a
+series of slow writes: 10 minutes by default.
 """
 SCORE_MIN = 3
 """The leader transfers its leadership only if `SlowLeader.score`, which counts its recent slow writes, is at least this

@@ -299,9 +299,9 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
     progress = raft.progress.get(peer)
     if progress is None:
         return
-    # A peer in a later term is exempt from this check, because it may have truncated uncommitted entries for a newer
-    # leader. The peer's report may also be an old one that was delayed. Resetting the peer's progress is then
-    # unnecessary, but costs only one probe.
+    # A peer that reports fewer entries than it has acknowledged has its progress reset. A peer in a later term is
+    # exempt, because it may have truncated uncommitted entries for a newer leader. The peer's report may also be an old
+    # one that was delayed. The reset is then unnecessary, but costs only one probe.
     lacks_entries = progress.store.id == store.id and term <= raft.term and last < progress.match
     if lacks_entries or progress.store.id not in (0, store.id):
         reset_progress(raft, peer, store)

@@ -84,7 +84,7 @@ class ThriftyReplication:
 
     def include_in_next_append(self, peer: NodeId) -> None:
         """Include `peer` in the next append, because one of its clients is waiting for the newest entries."""
-        # The request matters only if the leader has skipped followers or may skip them.
+        # `peer` gets every append anyway, unless the leader has left followers out of an append or may do so.
         if self._has_skipped_entries or self._preferred:
             self._required_peers.add(peer)
             # Send appends with the next Ready.
@@ -212,7 +212,8 @@ class ThriftyReplication:
             or any(peer not in progress or progress[peer].match < self._required_match for peer in self._preferred)
         ):
             self._preferred = ()
-        # Set the index that a preferred follower must reach by the next tick. Normally this is the commit index. But if
-        # a preferred follower is dead, the commit index stops advancing, and the dead follower would pass the check. So
-        # while the other followers are skipped, require the last entry instead.
+        # Set the index that a follower must reach by the next tick to stay in `_preferred`, the followers that get new
+        # entries first. Normally this is the commit index. But if a preferred follower is dead, the commit index stops
+        # advancing, and the dead follower would stay preferred. So while the other followers are skipped, require the
+        # last entry instead.
         self._required_match = raft.log.last if self._has_skipped_entries else raft.log.commit
