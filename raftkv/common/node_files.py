@@ -163,8 +163,8 @@ def file_in_the_way(data_dir: Path) -> Path | None:
 def _with_our_names(data_dir: Path) -> Iterator[Path]:
     found = entries(data_dir, DATA_DIRECTORY)
     yield from found.files
-    # `foreign` includes a link or a folder that has the name of one of raftkv's files, and a file that has the name of
-    # one of its folders.
+    # `found.foreign` lists the paths that are not raftkv's. It includes a link or a folder that has the name of one of
+    # raftkv's files, and a file that has the name of one of raftkv's folders.
     for path in found.foreign:
         is_replaced = path.is_symlink() and DATA_DIRECTORY.has_file(path.name)
         if is_replaced or path.name in _NEEDED_FOLDERS or _NEEDED_FILES.has_file(path.name):
