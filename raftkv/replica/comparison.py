@@ -93,7 +93,8 @@ def judge(
     elif content_votes + len(agreeing - reports.keys()) >= needed and len(groups) <= 1:
         wrong = other_hash - reports.keys()
 
-    # Without a majority, the voters that have not been found wrong count as right only if they all agree.
+    # If no majority agrees on the data, the voters that have not been found wrong count as right only if they all
+    # agree.
     candidates = counted - other_hash - wrong
     split_indexes = _split_indexes([contents[node] for node in candidates if node in contents])
     is_disputed: bool | None = False

@@ -269,7 +269,7 @@ class CorruptionCheck:
         self._round: Round | None = None
         # The state machine, term and round number of this node's last reply to a hash request.
         self._last_reply: tuple[StateMachine, int, int] | None = None
-        # The state machine that the last accepted verdict was about, and the action that the verdict demanded.
+        # The state machine that the last accepted `StateHashVerdict` was about, and the action that it demanded.
         self._last_reported: tuple[StateMachine, Sentence] | None = None
         # The last leader that has asked this node for a hash.
         self._asked_by: NodeId | None = None
@@ -335,8 +335,9 @@ class CorruptionCheck:
         if self._last_reply != (machine, verdict.term, verdict.round) and not is_wrong(machine.hashes, verdict):
             return
         if not verdict.round:
-            # A verdict without a round number comes from a leader whose version does not scrub. The majority behind it
-            # may itself be corrupt, so this node only stops serving, and keeps its data.
+            # A `StateHashVerdict` without a round number comes from a leader whose version does not scrub. The majority
+            # that has outvoted this node's hash may itself be corrupt, so this node only stops serving, and keeps its
+            # data.
             verdict = replace(verdict, sentence=Sentence.SUSPECT)
         is_final = machine.is_diverged and not machine.is_suspect
         if is_final and verdict.sentence in (Sentence.SUSPECT, Sentence.CLEARED):

@@ -68,9 +68,10 @@ def needs_pass(reports: Collection[ScrubReport]) -> bool:
 
 def _pass_steps(view: KeyValueView, index: LiveIndex) -> Generator[None, None, bytes]:
     index_agrees = yield from agrees_with_store(index, view, STEP_COST)
-    # Release the snapshot of the index early, because it keeps replaced pages in memory.
+    # Release the snapshot of the in-memory key index early, because it keeps the index's replaced pages in memory.
     del index
-    # Check the database before raising an error about the index, because a fault in the database explains more.
+    # Check the database before reporting a mismatch with the in-memory key index, because a fault in the database
+    # explains more.
     digest = yield from digest_steps(view, STEP_COST)
     if not index_agrees:
         raise StateInconsistent("the index in memory differs from the stored keys")
@@ -185,8 +186,9 @@ class Scrub:
         """
         due_at = self._ended_at
         if self.last is not None:
-            # Keep the last result while the leader still asks for hashes (`led_at`). The leader may be waiting for a
-            # slower member, to compare the two results.
+            # Postpone the next pass, and so keep the last pass's result, while the leader still asks for hashes
+            # (`led_at`). The leader may be waiting for a slower member, to compare that member's result with this
+            # node's.
             due_at = max(due_at, self.finished_at + INTERVAL_S, self.led_at)
         if self._clock() >= due_at + ASK_WAIT_S and self._machine().applied_index:
             self._begin()

@@ -232,7 +232,7 @@ class AdmissionCheck:
         # The rows of `STATES` that hold now and have a `standing`, each with the tick at which it began to hold.
         self._entered_at: dict[State, int] = {}
         self._greeted_as_formed = self._is_formed
-        # The id of the lineage whose messages need not pass `screen`; -1 if all messages must pass it.
+        # A peer with this lineage id is trusted, so `screen` need not check its messages; -1 if no peer is trusted.
         self._trusted_id = -1
         self.update()
 
@@ -372,7 +372,9 @@ class AdmissionCheck:
             if not self._may(Act.VOTE):
                 return False
             if other is not None and not other.id and (own.id or own.origin != other.origin == 0):
-                # The candidate cannot win. Without this check, each of the two nodes would adopt the other's term.
+                # The candidate has no lineage id, whereas this node has one or began with a restored or recovered
+                # state. The candidate cannot win, so ignore its request. Otherwise each of the two nodes would adopt
+                # the other's term.
                 return False
             if not own.id and greeting.is_formed:
                 # The candidate's cluster is formed, and this node has not joined its lineage yet, so this node's vote
@@ -552,9 +554,9 @@ class AdmissionCheck:
                 self._start_over(standing.BESIDE_RUNNING_CLUSTER, cluster)
 
     def _has_nothing_to_lose(self, rival: NodeId, greeting: Greeting) -> bool:
-        """Return whether this node should abandon its attempt to form the cluster, because that of `rival` has won.
+        """Return whether this node should abandon its attempt to form the cluster, because `rival`'s attempt has won.
 
-        That is only the case if this node has no data.
+        The result is True only if this node has no data.
         """
         own = self.history
         other = greeting.history or LEGACY
@@ -573,7 +575,8 @@ class AdmissionCheck:
     def _was_begun_beside(self, rival: NodeId, greeting: Greeting) -> bool:
         """Return whether this node's lineage began later than the lineage of `rival`."""
         if not self._has_data:
-            # If this node follows the leader of a formed cluster, the members that have that cluster's data decide.
+            # If this node follows the leader of a formed cluster, return False. The members that have that cluster's
+            # data decide which lineage began later.
             return not self._follows_formed_cluster
         own = self.history
         other = greeting.history or LEGACY
@@ -744,8 +747,8 @@ class AdmissionCheck:
     def _must_not_lead(self) -> bool:
         own = self.history
         is_unbound_beside_backup = self._has_met_backup and not (own.id or own.origin)
-        # This node lacks the backup if it has heard from a leader that was restored from it, but has not received a
-        # snapshot yet.
+        # This node may have adopted the lineage of a leader that was restored from a backup. It then lacks the backup's
+        # data until it has received a snapshot.
         lacks_backup = self._raft.log.last < own.base
         return self._must_not_form() or is_unbound_beside_backup or lacks_backup
 

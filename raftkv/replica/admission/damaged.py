@@ -20,7 +20,9 @@ class DamagedMember(NamedTuple):
     cluster_id: int
     node_id: NodeId
     name: str
-    """The node's name, from its settings. The ids come from its data directory, which may belong to another node."""
+    """The node's name, from its settings. In contrast, `cluster_id` and `node_id` come from its data directory, which
+    may belong to another node.
+    """
     history_id: int
     """The id of the node's lineage; 0 if it cannot be read."""
 

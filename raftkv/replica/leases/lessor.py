@@ -125,7 +125,9 @@ The module's docstring explains when the next leader *hurries* in this way.
 """
 
 BURST_S = 0.2
-"""Token buckets enforce the rate limits above. A bucket holds at most the tokens that accrue in this many seconds."""
+"""The burst size of the rate limits for expiries and checkpoints. Each token bucket holds at most the tokens that
+accrue in this many seconds.
+"""
 
 TIMERS_PER_CALL_MAX = 5_000
 """One `take_due` call starts at most this many lease timers, and checks at most this many. The same limits apply to
@@ -289,7 +291,8 @@ class Lessor:
         # Leases and sessions that are due wait here until the rate limits allow a proposal.
         self._due_leases: deque[int] = deque()
         self._due_checkpoints: deque[int] = deque()
-        # These leases already have a checkpoint, so they can wait until `_due_checkpoints` is empty.
+        # The leases whose existing checkpoint is due to be rewritten. They can wait until `_due_checkpoints`, the
+        # leases that need a first checkpoint, is empty.
         self._due_rewrites: deque[int] = deque()
         self._due_sessions: deque[int] = deque()
         # The same sessions as in `_due_sessions`.
@@ -420,7 +423,7 @@ class Lessor:
         now = self._clock()
         for change, lease in lease_events:
             if change is LeaseChange.GRANTED or change is LeaseChange.GRANTED_NEVER_RENEWED:
-                # The id may have been revoked and granted again within these events.
+                # The lease id may have been revoked and granted again within `lease_events`.
                 self._stop_timer(lease)
                 self._start_granted_lease(lease, now)
             elif change is not LeaseChange.CHECKPOINTED:
@@ -592,8 +595,8 @@ class Lessor:
             self._add_checkpoint(lease, timer, now, due_work)
         self._checkpoint_tokens.spend(len(due_work.checkpoints))
         batch_size = self._take_batch(now, due_work) if now >= self._no_batch_before else 0
-        # Batches are rate-limited by a pause after each batch. Waiting for tokens before a batch would make its
-        # checkpoints late.
+        # Batches of checkpoints are rate-limited by a pause after each batch. Waiting for the token bucket before a
+        # batch would make the batch's checkpoints late.
         pause_s = (first_count + batch_size) / CHECKPOINTS_PER_SECOND
         self._no_batch_before = max(self._no_batch_before, now - BURST_S) + pause_s
 

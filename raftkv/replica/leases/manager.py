@@ -137,7 +137,8 @@ class LeaseManager:
         """
         self._host = host
         self._unwanted_sessions = UnwantedSessions(stored_results_max)
-        # Whether the expiry of unwanted sessions has been proposed, and has no result yet.
+        # Whether the early expiry of the sessions that `UnwantedSessions` selected has been proposed, and has no result
+        # yet.
         self._is_ending_sessions = False
         # `lessor.term` is the term in which this node leads, or 0 while the lessor is stopped.
         self.lessor = Lessor(clock)
