@@ -60,11 +60,12 @@ def _unlent_bytes(reserve: int, is_shielded: bool) -> int:
 @dataclass(eq=False, slots=True)
 class _Claim:
     size_bytes: int
-    # The timeout that interrupts the work. None if the work cannot be interrupted, or already was.
+    # The timeout that interrupts the work for which the space is reserved. None if the work cannot be interrupted, or
+    # already was.
     interrupt: asyncio.Timeout | None
-    # Whether the work continues when the free space falls below the reserve.
+    # Whether the work for which the space is reserved continues when free space falls below `reserve_bytes`.
     borrows: bool
-    # The value of `DiskBudget.is_shielded` when the work began.
+    # The value of `DiskBudget.is_shielded` when the space was reserved.
     is_shielded: bool
 
 
@@ -80,9 +81,10 @@ class DiskBudget:
         self._kept: dict[Callable[[], None], float | None] = {}
         # Whether any reservation has ended since the last `check`. `check` also sets this when it preempts a long read.
         self._was_used = False
-        # The time by which the files of the most recent work will be gone.
+        # The time by which the files of the latest work that has reserved disk space will be gone.
         self._released_at = -math.inf
-        # The time by which the files of interrupted work that had borrowed from the reserve will be gone.
+        # The time by which the files of an interrupted job will be gone, if that job was allowed to take the free space
+        # below `reserve_bytes`.
         self._repaid_at = -math.inf
         # The time by which the tables that an interrupted scrub has kept will be gone.
         self._scrub_released_at = -math.inf
@@ -107,8 +109,8 @@ class DiskBudget:
         free_bytes, total_bytes = self._disk_space()
         kept_bytes = reserve_bytes(total_bytes)
         if may_borrow:
-            # Only the reservations that also borrow from the reserve count here, because the others are preempted
-            # first.
+            # Subtract only the reservations that may also take the free space below `reserve_bytes`, because all other
+            # reservations are preempted first.
             kept_bytes = _unlent_bytes(kept_bytes, self.is_shielded)
             return free_bytes - kept_bytes - sum(claim.size_bytes for claim in self._claims if claim.borrows)
         if makes_room:

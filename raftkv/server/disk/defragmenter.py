@@ -18,11 +18,13 @@ from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY, COMPACTION_EDGES_BYTE
 
 PART_BYTES_MAX: Final = 64 << 20
 PART_BYTES_MIN: Final = 4 << 20
-"""A defragmentation rewrites the state in parts, which are as large as the free space allows, within these limits."""
+"""A defragmentation rewrites the state in parts, which are as large as the free space allows, between `PART_BYTES_MIN`
+and `PART_BYTES_MAX`.
+"""
 LIVE_MARGIN_BYTES: Final = 8 << 20
 """The amount by which the output of a LevelDB compaction may exceed the size of the live data.
 
-It writes only live records, except for tombstones and for the tables at the ends of its range.
+A compaction writes only live records, except for tombstones and for the tables at the ends of its range.
 """
 RETURN_PAUSE_S: Final = 1.0
 """How long it may take until the tables that a defragmentation has just replaced are freed.

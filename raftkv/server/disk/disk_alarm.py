@@ -116,8 +116,8 @@ class DiskAlarm:
         machine = self._storage.machine
         changes, machine.nospace_changes = machine.nospace_changes, {}
         if machine is not self._machine:
-            # A snapshot has replaced the state. Its alarms may have been raised again for another reason, so forget
-            # which of them were for the disks.
+            # A snapshot has replaced the state. The other members' NOSPACE alarms may meanwhile have been raised again
+            # for another reason, so forget which of them were caused by full disks.
             self._machine = machine
             changes = dict.fromkeys(self._others, False) | changes
         for member, for_disks in changes.items():

@@ -130,8 +130,8 @@ class Growth:
         return _slowest([(each.time, size(each)) for each in (latest, earlier)]) if earlier.time < latest.time else 0.0
 
     def _steady_pace(self, latest: Sample, size: _Size) -> float:
-        # The first estimate requires growth in each eighth of the last day. Random variation hardly ever gives eight
-        # rises in a row, and a daily cycle never does.
+        # The first estimate of the growth rate requires growth in each eighth of the last day. Random variation hardly
+        # ever gives eight rises in a row, and a daily cycle never does.
         paces = [_slowest([(each.time, size(each)) for each in self._ends(latest, 8, DAY_S / 8)])]
         for days in range(1, _WEEK_DAYS + 1):
             ends = self._ends(latest, 3, days * DAY_S)

@@ -127,8 +127,8 @@ class HistoryCompactor:
                 await self._finish_sweep()
                 machine = self._storage.machine
                 if machine.is_sweep_stuck or (machine.damage and not machine.size.known):
-                    # Because of damage, this node would see no space being freed. It would keep compacting until the
-                    # whole cluster's history is gone.
+                    # This node's state is damaged, so the node would see no space being freed. Stop, or it would keep
+                    # compacting until the whole cluster's history is gone.
                     break
                 if not machine.size.known:
                     await asyncio.sleep(SIZE_POLL_S)

@@ -103,8 +103,8 @@ def interrupted_join(data_dir: Path) -> JoinInfo | None:
         fault = f"cannot read how to rejoin from the data that was set aside: {error}"
         raise StoreDamaged(data_dir, fault, DAMAGED_STORE_ADVICE) from error
     if owner is None:
-        # If `REJOINING_FILE` is missing too, an operator has emptied the directory except for the data that was set
-        # aside.
+        # The log's watermark file is missing or unreadable. If `REJOINING_FILE` is missing too, an operator has emptied
+        # the directory except for the data that was set aside.
         return join_info if (data_dir / REJOINING_FILE).exists() else None
     if join_info is None or owner != (join_info.cluster_id, join_info.node_id):
         return None
@@ -268,7 +268,8 @@ class NodeStorage:
         log.close()
         if snapshot.index:
             # A log that has a snapshot before its cluster has bootstrapped was restored from a backup, so it must not
-            # be discarded. Its members' addresses are known only from the settings, so those must be the new ones.
+            # be discarded. The members' addresses are known only from the settings, so the settings must describe the
+            # restored cluster.
             raise StoreForeign(
                 self.directory,
                 f"was restored or recovered for cluster {cluster_id:x} of {len(snapshot.conf.voters)}, "

@@ -36,7 +36,8 @@ class StateMeter:
         self._storage = storage
         self._executor = executor
         self._count_job = BackgroundJob("count-state", spawn, exit_fatal=storage.exit_fatal)
-        # This is the state machine whose count was started last. Installing a snapshot replaces `storage.machine`.
+        # The state machine whose bytes this meter has last begun to count. Installing a snapshot replaces
+        # `storage.machine`.
         self._counted_machine: StateMachine | None = None
         self._closing = threading.Event()
         self._bytes_until_remeasure = 0.0
