@@ -238,7 +238,8 @@ class Invariants:
             or tracked.leading_term != message.term
             or index < max(log.first_index(), tracked.base_index)
         ):
-            # The terms cannot be compared if the leader has stepped down, or if either node has compacted the entry.
+            # The acknowledged entry's term cannot be compared with the leader's log if the leader has stepped down, or
+            # if either node has compacted the entry.
             return
         if log.term(index) != tracked.terms[index - tracked.base_index]:
             raise InvariantViolation(

@@ -353,7 +353,8 @@ class SimCluster:
         if self.nodes[peer].up and (peer not in network.firewalled or network.is_connected(node, peer)):
             return
         if self._random.random() < self.config.faults.crash_detection_chance:
-            # This delay is sometimes long enough for the peer to come back.
+            # The delay before the node is told of its leader's death is sometimes long enough for the leader to come
+            # back.
             delay = self._random.randint(1, UNITS_PER_TICK)
             # Tell the node that its leader's process is dead.
             self.scheduler.after(delay, lambda: observer.post_event(lambda: observer.replica.peer_died(peer)))

@@ -43,7 +43,7 @@ class Lesson:
 
 def _explain(stage: Stage, text: str) -> Script:
     """Add a line of narration, then wait briefly so that the line gets its own position on the timeline."""
-    # With `major`, the web page highlights the line.
+    # With `major`, the web page highlights this line of narration.
     stage.narrate(text, major=True)
     yield 5
 

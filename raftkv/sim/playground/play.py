@@ -92,7 +92,7 @@ def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), l
         runner.advance(min(max(length_ms, lesson.length_ms), LENGTH_MS_MAX))
     except InvariantViolation as error:
         violation = str(error)
-        # With `major`, the web page highlights the line.
+        # With `major`, the web page highlights this line of narration.
         stage.narrate(f"A check has failed: {violation}", major=True)
     return {
         **stage.recording,
