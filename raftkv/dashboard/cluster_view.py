@@ -265,8 +265,8 @@ class ClusterView:
             if (own.report.header.raft_term, own.report.leader) == (term, leader):
                 since = own.to_dashboard_time(own.report.leader_since) if own.report.leader_since else None
             elif own.report.role == "follower":
-                # The reported leader is now a follower. A candidate would not be ruled out here, because the report of
-                # its victory may still be on its way.
+                # The reported leader says that it is now a follower. If it said that it is a candidate, it would still
+                # be returned as the leader, because the report of its victory may still be on its way.
                 return 0, None
         return leader, {"name": self.name_of(leader), "term": term, "since": since}
 

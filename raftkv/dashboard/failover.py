@@ -123,7 +123,8 @@ def build_story(
         [event for event in events if event.kind == "first_write" and event.term == term and event.at < end], last_write
     )
     if last_write and first_write and first_write.revision > last_write.revision + 1:
-        # There are revisions between the two writes, and the old leader may have acknowledged some of them.
+        # There are revisions between the last known write under the old leader and the first under the new leader. The
+        # old leader may have acknowledged some of them.
         last_write = replace(last_write, detail="at least")
     writes = [event for event in (last_write, first_write) if event and event.at > began - LAST_WRITE_AGE_S]
     interruption = _interruption(events, writes[0], writes[1], began, new_election, had_load) if writes[1:] else None
@@ -319,7 +320,8 @@ def _flights(story_events: Sequence[NodeEvent]) -> list[Flight]:
             event.kind == "pre_vote_won"
             and (requested_at := latest_times.get((event.node, "pre_campaign"))) is not None
         ):
-            # Voters do not record pre-votes, so only the round trip is known.
+            # Voters do not record pre-votes, so only the time of the round trip is known. Assume that the request
+            # arrived halfway through it.
             halfway = (requested_at + event.at) / 2
             add(event.node, event.peer, "vote", requested_at, halfway)
             add(event.peer, event.node, "vote-reply", halfway, event.at)

@@ -78,8 +78,8 @@ class LockDescriber:
     """Determines the holders of the locks on one page of the Locks view. It caches the results between updates."""
 
     def __init__(self) -> None:
-        # The cached results by queue id. Each value is the time of the read, the related queues at that time, and the
-        # resulting row.
+        # The cached results by queue id. Each value is the time of the read, the queues that the result depends on as
+        # they were at that time, and the resulting row.
         self._recent: dict[str, tuple[float, list[Row], Row]] = {}
 
     async def describe(self, client: AsyncClient, queues: list[Row], *, has_next_page: bool) -> list[Row]:
@@ -197,8 +197,8 @@ async def _find_queues(client: AsyncClient, prefix: bytes) -> tuple[dict[bytes, 
         with contextlib.suppress(PermissionDenied):
             leases = set(await client.leases())
             names.update(name for name, lease in overwritten if lease in leases)
-    # Skip a lock if `prefix` is longer than the common prefix of the keys of the lock or its recipe, because the scan
-    # may then have found only some of the contenders.
+    # All keys of a lock begin with its name, or its recipe's name, and a slash. Skip a lock if `prefix` extends beyond
+    # that part, because the scan may then have found only some of the contenders.
     whole = (name for name in names if _is_lock(name) and (name.partition(b"/.")[0] + b"/").startswith(prefix))
     queues = {
         # In the queue of a recipe, whose name contains "/.", every key that was found counts as a contender.

@@ -62,7 +62,7 @@ def _quantile_ms(counts: Counter[tuple[float, float]], quantile: float) -> float
 
     `counts` maps (low, high) bucket bounds to request counts. The bounds are in seconds. For p99, `quantile` is 0.99.
     """
-    # `rank` is the position of the quantile's request when all requests are sorted by latency.
+    # `rank` is the position of the quantile among all requests, when they are sorted by latency.
     rank = counts.total() * quantile
     for (low, high), count in sorted(counts.items()):
         if rank <= count:

@@ -108,9 +108,9 @@ class Scenes:
         seen = [(self._in_story(at), state) for at, state in sightings]
         yield from seen
         if not any(at <= self._start for at, _ in seen):
-            # The dashboard has no observation of this node from before the replay's start. A node is known to have been
-            # running only if it has its own events both before and during the replay. Show any other node as silent,
-            # and also the old leader.
+            # The dashboard has no observation of this node from before the replay's start. Show the node as silent at
+            # the start if it is the old leader, or if it is not known to have been running. It is known to have been
+            # running only if it has its own events both before and during the replay.
             is_active = any(self._start < at <= self._end for at, _ in own)
             if was_leader or not is_active:
                 yield self._start, NodeState(process="silent")
