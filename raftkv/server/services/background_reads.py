@@ -208,8 +208,8 @@ class BackgroundReads:
         """Return a function that calls `finish_write`, for a response that is built only when the client is ready for
         it.
 
-        Until then, the response holds a database view. If the node preempts that view, the function raises
-        `TooManyRequests`.
+        Until then, the response holds a database view. If the node drops that view because it keeps too much disk space
+        or memory in use, the function raises `TooManyRequests`.
         """
 
         def preempt(_: NoRoom) -> None:
@@ -228,9 +228,7 @@ class BackgroundReads:
         return finish_now
 
     def may_be_too_much_work(self, request: TxnRequest) -> bool:
-        """Return whether a transaction's ranges may be too costly, so that it must pass `check_work` before its
-        proposal.
-        """
+        """Return whether a transaction's ranges may be so costly that `check_work` must run before it is proposed."""
         with contextlib.suppress(TooMuchWork):
             if len(txn.ranges_of(request)) > FREE_RANGES:
                 finish(txn.rehearse(self._node.machine.reader(), request), LOOP_COST_MAX)
@@ -387,7 +385,7 @@ class BackgroundReads:
         try:
             return await self.in_thread(read)
         finally:
-            # Make the thread stop. Otherwise the hashes of callers that have given up would occupy all threads.
+            # Make the thread stop. Otherwise all threads could be busy with checksums whose callers have given up.
             running.is_wanted = False
             self._hashes.remove(running)
 

@@ -29,7 +29,7 @@ MemberList on this follower then shows the change."""
 _RETRYABLE_ERRORS = (raft_errors.NotLeader, raft_errors.ConfChangePending, raft_errors.TransferInProgress)
 """The errors that cause a retry when this node is the leader."""
 _RETRYABLE_ERROR_NAMES = ("NOT_LEADER", "LEADER_CHANGED", "CONF_CHANGE_PENDING", "NO_LEADER")
-"""The names of the errors that cause a retry when they come from another node, to which the change was forwarded."""
+"""The names of the errors that cause a retry when this node has forwarded a membership change to the leader."""
 
 
 class ClusterService:

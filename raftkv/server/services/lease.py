@@ -269,8 +269,8 @@ class LeaseService:
             return None
         join = join_txn(name, lease, value, if_free=request.lock_if_free)
         if name in self._requested_locks:
-            # Another request for this lock is already in flight on this node, so the lock will probably be taken. Skip
-            # the check for a free lock, and join the queue directly.
+            # Another request for this lock is already in flight on this node, so the lock will probably not be free.
+            # Skip the check for a free lock, and join the queue directly.
             return join.SerializeToString()
         if len(self._requested_locks) >= REQUESTED_LOCKS_MAX:
             self._requested_locks.clear()

@@ -204,7 +204,7 @@ class LockQueue:
                 response = await self._create_key(caller, key_calls, _create_txn(name, lease, value), lease, deadline)
                 has_written = True
                 held_key = await self._finish_acquire(caller, name, key, lease, response, key_calls, deadline)
-                # The key is about to be reported as held, so forbid withdrawals.
+                # The key is about to be reported as held, so keep failed calls from withdrawing (deleting) it.
                 key_calls.written_revision = 0
                 return held_key
         except RequestError as error:
@@ -241,10 +241,10 @@ class LockQueue:
     async def wait_for_existing_key(
         self, caller: Caller, name: bytes, lease: int, create_revision: int, deadline: float | None
     ) -> HeldKey:
-        """Wait until a key that the client has created is the oldest in its queue. This never withdraws the key.
+        """Wait until a key that the client has created is the oldest in its queue. A failure does not delete the key.
 
         Raises:
-            KeyGone: no key with this lease was created at that revision, or it was deleted while the call waited.
+            KeyGone: no key with this lease was created at `create_revision`, or it was deleted while the call waited.
             InvalidField: the next older key may be ordinary data, which would never be deleted, and not a waiter's key.
                 The SDK then handles the wait itself.
             RequestError: the node abandoned the request.
@@ -518,8 +518,9 @@ class LockQueue:
                 revision = response.header.revision
                 # Wait until either key is deleted. If the listener missed changes (HistoryGone), read again at once.
                 with contextlib.suppress(HistoryGone), self.listen(check_permissions) as listener:
-                    # A put can detach the predecessor from its lease, and then nothing would delete that key. So with
-                    # `refuses_data`, a put to the predecessor also ends the wait.
+                    # A put can detach the predecessor (the next older key) from its lease, and then nothing would
+                    # delete that key. `refuses_data` forbids waiting behind such a key, so with that flag, a put to the
+                    # predecessor also ends the wait.
                     for watched_key, no_put in ((predecessor_kvs[0].key, not refuses_data), (key, True)):
                         listener.add(watched_key, watched_key + b"\0", revision + 1, no_put=no_put)
                     await listener.next()

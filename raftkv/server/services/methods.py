@@ -389,8 +389,8 @@ class MethodRegistry:
         """Raise `Refused` unless the caller has the login that `method` needs."""
         needs = method.strict_login if method.strict_login and self._node.config.strict_auth else method.login
         if needs is not RequiredLogin.NONE:
-            # A method that needs no login by default works without a leader. If --strict-auth requires a login for such
-            # a method, the rejection must not wait for a leader either.
+            # A method that normally needs no login works even without a leader. If --strict-auth requires a login for
+            # such a method, the rejection must not wait for a leader either.
             await self._access.authorize(
                 context, needs, deadline_of(context), waits_for_leader=method.login is not RequiredLogin.NONE
             )

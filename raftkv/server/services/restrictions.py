@@ -71,9 +71,9 @@ async def _prepare_first_restriction(
     # `apply` returns a list of results for each group, with one result for each command.
     [[result]] = scratch_machine.apply(entry_index, entry_term, [command_group])
     if not scratch_machine.has_had_restrictions and not node.machine.has_had_restrictions:
-        # Keep this no-op out of the log, because a member may still be downgraded while the cluster has no users, roles
-        # or quotas. After applying the entry, an older version would compute a different checksum, so the member's
-        # state would appear corrupt.
+        # The command changes nothing. Keep it out of the log, because a member may still be downgraded while the
+        # cluster has no users, roles or quotas. After applying the command, an older version would compute a different
+        # checksum, so the member's state would appear corrupt.
         return result
     for _ in range(GREETING_POLLS):
         if _all_members_support_restrictions(node):

@@ -222,8 +222,8 @@ class SessionService:
                 lock_fields = self._lease.encode_lock_result(locked.result())
 
         def encode(result: Result) -> bytes:
-            # The lock's fields are appended to the encoded bytes and not set in `result`, because the session stores
-            # `result` for retries.
+            # `lock_fields` holds the result of the lock transaction. These fields are appended to the encoded bytes and
+            # not set in `result`, because the session stores `result` for retries.
             return self._lease.encode_result(result) + lock_fields
 
         granted.add_done_callback(collect)
@@ -306,13 +306,13 @@ class SessionService:
         """Submit a command, and respond with its result.
 
         `message.perhaps_done` marks a retry whose earlier attempt may have been executed. Such a retry is submitted
-        even if the store is full, because the client must learn the outcome. If the earlier attempt was executed, the
-        state machine returns the stored result. Otherwise the NOSPACE alarm rejects the command. Each such retry adds
-        a log entry although the store is full. That is acceptable, because these retries are rare.
+        even if there is no space left, because the client must learn the outcome. If the earlier attempt was executed,
+        the state machine returns the stored result. Otherwise the NOSPACE alarm rejects the command. Each such retry
+        adds a log entry despite the lack of space. That is acceptable, because these retries are rare.
 
         Args:
             encode_result: encodes the result as the response.
-            uses_space: whether the command needs space in the store.
+            uses_space: whether the command needs space under the storage quota.
             unchecked: the transaction, if it has yet to pass `KVService.check_work`.
             lock: for a lease grant, the transaction that joins a lock with the new lease; see `_grant_and_lock`. It is
                 not submitted if the storage quota may lack space, or if it would exceed the limit on in-flight bytes.
@@ -354,8 +354,8 @@ class SessionService:
                     raise
             except InvalidField as error:
                 if perhaps_done:
-                    # An earlier attempt may have passed the check and been executed, because the transaction's ranges
-                    # may have held fewer keys then.
+                    # An earlier attempt may have passed `check_work` and been executed, because the transaction's
+                    # ranges may have held fewer keys then.
                     error.executed = "unknown"
                 raise
             result = await self._node.propose(kind, payload, request.deadline)

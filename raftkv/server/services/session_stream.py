@@ -351,7 +351,7 @@ class SessionStreamHandler:
             await budget.wait(charged_count + MESSAGE_COST)
             # Requests that arrived during the wait join the batch, so that their responses share a message.
             count = min(len(self._deferred), REQUESTS_PER_BUDGET_CHECK)
-            # Charge the budget for the added requests without waiting again.
+            # Charge the budget for the requests that arrived during the wait, without waiting again.
             budget.overdraw(max(0, count - charged_count))
             now = self._loop.time()
             for _ in range(count):
@@ -719,7 +719,8 @@ class SessionStreamHandler:
         while responses and size < MESSAGE_BYTES_MAX:
             request_id, payload, error = responses.popleft()
             if isinstance(payload, Pieces):
-                # A payload in `Pieces` exceeds `MESSAGE_BYTES_MAX`, so it is the last response of this message.
+                # A payload that is kept as a list of parts (`Pieces`) exceeds `MESSAGE_BYTES_MAX`, so it is the last
+                # response of this message.
                 head = pb.SessionResponse(id=request_id).SerializeToString()
                 head += field_header(pb.SessionResponse.PAYLOAD_FIELD_NUMBER, len(payload))
                 outer_head = field_header(pb.SessionResponses.RESPONSES_FIELD_NUMBER, len(head) + len(payload))

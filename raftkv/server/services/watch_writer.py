@@ -21,10 +21,10 @@ TURN_BYTES = 64 * 1024
 """After writing this many bytes, a stream lets other streams write."""
 ITERATION_BYTES = 128 * 1024
 STREAM_COST_BYTES = 4096
-"""The fixed cost, in bytes, that each stream's turn to write adds to the bytes that it has written.
+"""The fixed cost, in bytes, of letting one stream write. It is charged in addition to the bytes written.
 
-No further stream gets a turn in an event-loop iteration once the total reaches `ITERATION_BYTES`, which takes about
-half a millisecond.
+Once the total cost in an event-loop iteration reaches `ITERATION_BYTES`, no further stream may write in that iteration.
+That much work takes about half a millisecond.
 """
 
 

@@ -245,7 +245,8 @@ class StreamBuffer:
         if item.watch_id:
             prefix += _WATCH_ID_TAG + varint(item.watch_id)
         if item.size < FRAGMENT_BYTES // 8:
-            # The response is far too small to need fragments or `Pieces`, so simply join its events.
+            # The response is far too small to be split into fragments or kept as a list of parts (`Pieces`), so simply
+            # join its events.
             return (prefix + b"".join(item.events),)
         return self._fragments(prefix, item)
 

@@ -50,8 +50,9 @@ THREAD_COST_MAX = 20_000
 (`THREAD_COST_MAX`). One unit is about one small key; see `raftkv.state.steps`.
 """
 PACKED_BYTES_MAX = 16 << 20
-"""The limit on the encoded events that are collected from one very large (*packed*) revision, in total for all watches
-except the first. A watch whose events do not fit waits for a later chunk.
+"""The limit on the total size of the events that one read of a very large revision collects for its watches.
+
+The events of the first watch do not count. A watch whose events do not fit waits for a later read.
 """
 
 CHUNK_WATCHES_MAX = 1_024
@@ -99,7 +100,7 @@ class HistoryPacer:
         self._time = time
         self._busy_until = 0.0
         self._paused_until = 0.0
-        # The time since which there have been unsynced watches, or infinity while there are none.
+        # The time since which there have always been watches that are catching up, or infinity while there are none.
         self._unsynced_since = float("inf")
         # The cost, in bytes, of the work since the last pause. A pause starts when this cost reaches `SLICE_BYTES`.
         self._slice_bytes = 0
@@ -184,7 +185,8 @@ class HistoryChunk(NamedTuple):
     def covers(self, watch: Watcher) -> bool:
         """Return whether the chunk contains the next revision that `watch` needs.
 
-        Unless the chunk is packed, `watch` must be one of the watches for which the chunk was read.
+        Unless the chunk is one very large revision (`packed`), `watch` must be one of the watches for which the chunk
+        was read.
         """
         if self.packed is None:
             return watch.next_revision <= self.last_revision

@@ -226,8 +226,9 @@ class WatchHub:
         self._sorting: Steps[None] | None = None
         # The first and the last revision of the changes for which `_sorting` is finding the affected watches.
         self._unsorted_revision = self._sorted_revision = 0
-        # Database views that preserve revisions which were compacted while `_sorting` was still busy with earlier
-        # revisions. Each entry holds a reader on a view, and the last revision to examine with that reader.
+        # Database views that preserve revisions which were compacted while the hub was still finding the watches that
+        # earlier revisions affect. Each entry holds a reader on a view, and the last revision to examine with that
+        # reader.
         self._compacted_meanwhile: deque[tuple[Reader, int]] = deque()
         # The sinks that are blocked because the node lacks memory for responses, with the number of bytes that each
         # sink needs.
@@ -649,7 +650,7 @@ class WatchHub:
         try:
             job = self._in_thread(plan.read)
         except Stopping:
-            # The reading threads have stopped.
+            # The node's threads for background reads have been shut down, so no more history can be read.
             self._closed = True
             return
         self._reading = True

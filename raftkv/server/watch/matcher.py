@@ -31,7 +31,7 @@ class Matcher:
         # The number of watched prefixes of each length.
         self._length_counts: Counter[int] = Counter()
         self._prefix_lengths: tuple[int, ...] = ()  # the keys of `_length_counts`
-        # All other watches, by (key, stop).
+        # The watches that cover neither a single key nor a prefix, by (key, stop).
         self._ranges: dict[tuple[bytes, bytes | None], dict[Watcher, None]] = {}
         for watch in watches:
             self.add(watch)
@@ -41,7 +41,7 @@ class Matcher:
 
     @property
     def lookup_cost(self) -> int:
-        """The approximate factor by which matching a key is slower now than it is with only a few watches."""
+        """The approximate cost of matching one key, relative to the cost when there are only a few watches."""
         return 1 + (len(self._ranges) + len(self._prefix_lengths)) // 16
 
     def add(self, watch: Watcher) -> None:

@@ -39,8 +39,8 @@ def watches_for_turn(turn: int, lagging: list[Watcher], revision: int, recent_co
         lagging = _with_shortest_backlogs(lagging, revision, recent_count)
     phase = turn // 2 % 4
     if phase == 1 and (quiet := [watch for watch in lagging if watch.is_quiet]):
-        # Watches with few matching changes (`is_quiet`) advance much faster if they do not share a chunk with the
-        # watches whose events fill it.
+        # Watches with few matching changes (`is_quiet`) advance much faster if they do not share a chunk of history
+        # with busy watches, whose events would fill the chunk.
         first = min(quiet, key=attrgetter("next_revision"))
         lagging = [watch for watch in lagging if watch.is_quiet is not False]
     elif phase == 3:
