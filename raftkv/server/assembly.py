@@ -245,8 +245,8 @@ class Node:
         # Build the health checks, and the `NodeApi` that the gRPC services use.
         def probe_read(probe: Waiter) -> None:
             consensus.read_without_timeout(probe)
-            # One heartbeat round confirms both the probe's read and the read of this refresh, so the refresh costs no
-            # extra messages.
+            # One heartbeat round confirms both the health probe's read and the linearizable read that `refresh` starts,
+            # so the refresh costs no extra messages.
             freshness.refresh()
 
         self.serving_status = serving_status = ServingStatus(config.election_ms / 1000, clock)

@@ -153,9 +153,11 @@ INVALID_REQUEST_NAMES: Final[dict[InvalidCode, str]] = {
     InvalidCode.KEY_TOO_LARGE: "KEY_TOO_LARGE",
     InvalidCode.LEASE_TTL_TOO_LARGE: "LEASE_TTL_TOO_LARGE",
     InvalidCode.TOO_MANY_GUARDS: "TOO_MANY_GUARDS",
-    # GUARD_TOKEN means that a guard's fencing token is not positive.
+    # GUARD_TOKEN means that the fencing token of a guard (a write's condition that a lock is still held) is not
+    # positive.
     InvalidCode.GUARD_TOKEN: "GUARD_TOKEN",
-    # GUARD_NESTED means that a guard is on a nested request.
+    # GUARD_NESTED means that a request inside a transaction has a guard (a condition that a lock is still held). Only
+    # the outermost request may have guards.
     InvalidCode.GUARD_NESTED: "GUARD_NESTED",
     InvalidCode.SESSION_TTL_NEGATIVE: "SESSION_TTL_NEGATIVE",
     # SESSION_CALL means that a write in a session has an invalid field.

@@ -181,8 +181,8 @@ class Caller:
         except Refused as refused:
             # If the read barrier fails, repeat the check on the state that this node has.
             with contextlib.suppress(RequestError):
-                # With an invalid token, do not wait for a leader either. The client must log in again, which may
-                # succeed without a quorum.
+                # Do not wait for a leader if `waits_for_leader` is False or the token is invalid. A client with an
+                # invalid token must log in again, which may succeed without a quorum.
                 if not waits_for_leader or refused.refusal.code is RefusalCode.INVALID_AUTH_TOKEN:
                     await try_to_catch_up(self._node, deadline)
                 else:
@@ -193,9 +193,10 @@ class Caller:
         """Wrap a command with the caller's identity, so that the state machine checks the caller's permissions."""
         machine = self._node.machine
         identity = self._identity or self._find_identity()
-        # Wrap the command even while authentication is disabled, because authentication may be enabled before the
-        # command is applied. Skip the wrapper if the cluster has never had restrictions (users, roles or quotas). Only
-        # such a cluster may have members that run an older raftkv version, which cannot decode the wrapper.
+        # Attach the caller's identity even while authentication is disabled, because authentication may be enabled
+        # before the command is applied. Skip the wrapper that carries the identity if the cluster has never had
+        # restrictions (users, roles or quotas). Only such a cluster may have members that run an older raftkv version,
+        # which cannot decode the wrapper.
         if identity and machine.has_had_restrictions:
             return _AS_USER, encode_as_user(identity, kind, payload)
         if machine.auth.enabled:

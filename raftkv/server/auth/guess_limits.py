@@ -70,8 +70,8 @@ class GuessLimits:
         self._by_connection = TokenBuckets(GUESSES_PER_S / 3, CONNECTION_GUESSES, clock)
         self._by_address_and_user = TokenBuckets(GUESSES_PER_S, USER_GUESSES, clock)
         self._by_address = TokenBuckets(GUESSES_PER_S, ADDRESS_GUESSES, clock)
-        # Each of these buckets holds one token, which is missing if the address has recently sent a wrong password for
-        # the user.
+        # There is one bucket, of size 1, for each IP address and user. Its token is missing if the address has recently
+        # sent a wrong password for the user.
         self._recent_failures = TokenBuckets(1 / RECENT_FAILURE_S, 1, clock)
         # The dict serves as an ordered set, with the oldest login first.
         self._successful_logins: dict[LoginAttempt, None] = {}
@@ -90,7 +90,7 @@ class GuessLimits:
         reject_if_must_wait(self._by_address.wait_s(attempt.host, reserved_tokens + 1))
 
     def charge_guess(self, attempt: LoginAttempt, tokens: int = 1) -> None:
-        """Charge a guess to the buckets per connection and user, and per address and user.
+        """Charge a password guess to two buckets: that of the connection and user, and that of the address and user.
 
         Callers pass a negative `tokens` to refund a guess that was correct.
         """

@@ -144,7 +144,8 @@ class Passwords:
     async def _run_check(self, attempt: LoginAttempt, password: bytes, digest: bytes) -> bool:
         try:
             async with self._bcrypt_lock:
-                # Check the limit again, because other checks may have reached it while this one waited for the lock.
+                # Check the IP address's limit on wrong passwords again, because other password checks may have reached
+                # that limit while this one waited for the lock.
                 self._limits.check_bcrypt_allowed(attempt)
                 future = self._thread.submit(self._environment.check_password, password, attempt.password_hash)
                 is_correct = await asyncio.wrap_future(future)

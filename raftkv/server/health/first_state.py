@@ -32,7 +32,7 @@ class FirstState:
         raft = self._raft
         # While a new cluster is forming, an empty state is correct. The state counts as missing only once there is a
         # sign that the cluster exists already: another node leads, this node is barred from leading, or its membership
-        # lists no `founders`.
+        # lists no `founders` (the members that must take part in forming a new cluster).
         if raft.leader != raft.node_id and (raft.leader or raft.is_barred or not raft.conf.founders):
             self._is_known_to_lack = True
         return self._is_known_to_lack

@@ -33,8 +33,8 @@ UPDATE_GAP_MAX_S: Final = 0.2
 """A long gap between two `update` calls means that the process was not running. So when the probe measures a read,
 each gap counts for at most max(UPDATE_GAP_MAX_S, 2 * update interval) seconds."""
 LAG_FRACTION: Final = 0.5
-"""A follower counts as lagging if a read waits this fraction of the stall timeout for entries to reach its disk. A
-majority already has those entries, so this test identifies a slow follower even if the whole cluster is slow.
+"""A follower counts as lagging if a read waits this fraction of `stall_timeout_s` for entries to reach the follower's
+disk. A majority already has those entries, so this test identifies a slow follower even if the whole cluster is slow.
 """
 DEPOSED_S: Final = 0.3
 """The time within which a former leader must get a read index from the new leader, or the election timeout if that is
@@ -93,8 +93,8 @@ class ReadProbe:
         self.passed_s = 0.0
         """The time between the last two calls of `update`. It is capped, so that it omits most of a suspension."""
         self.is_excused = False
-        """Whether the node is still applying the same batch of entries as at the previous `update`. A read that has its
-        read index is not charged for that time.
+        """Whether the node is still applying the same batch of entries as at the previous `update`. Once a read has its
+        read index, that time does not count toward the read's timeouts.
         """
         self.reason = ""
         """The reason why requests are not completing, or "" if they are."""

@@ -49,7 +49,7 @@ class RetrySchedule:
         # The time of the last scheduled retry.
         self._last_retry_at = 0.0
         self._rejection_count = 0
-        # The additional delay for the current `RETRY_GROUP`.
+        # The extra retry delay that the current group of `RETRY_GROUP` consecutive rejections shares.
         self._group_delay_s = 0.0
 
     def next_delay_s(self) -> float:

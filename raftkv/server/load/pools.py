@@ -55,7 +55,7 @@ class Claim:
     id: int | None
     """The id of the session or lease, or None until the id is known."""
     pending_until: float
-    """Until this time, the claim counts against the limit even if its session or lease does not exist in the state."""
+    """Until this time, the requested session or lease counts against the limit even if the state lacks it."""
 
 
 class ReplicatedPool:
@@ -71,7 +71,7 @@ class ReplicatedPool:
         self._existing = existing
         self._shares = Shares(limit)
         self._claims: deque[Claim] = deque()
-        # The number of claims whose id is still unknown. Their sessions are not in `existing` yet, and may never be.
+        # The number of requested sessions whose id is still unknown. They are not in `existing` yet, and may never be.
         self._unknown_ids = 0
 
     def claim(self, holder: Hashable, id: int | None, pending_s: float, at_least_held: int = 0) -> Claim:
@@ -101,7 +101,7 @@ class ReplicatedPool:
         claim.pending_until = 0.0
 
     def _forget_ended(self, count: int) -> None:
-        """Check the next `count` claims, round-robin, and drop those whose session or lease has ended."""
+        """Check the next `count` recorded sessions or leases, round-robin, and stop counting those that have ended."""
         existing = self._existing()
         now = self._clock()
         for _ in range(min(count, len(self._claims))):

@@ -29,7 +29,7 @@ class TokenBuckets:
         # A bucket is stored as the time when it is full again, which implies its token count.
         # A full bucket needs no entry.
         self._full_at: dict[Hashable, float] = {}
-        # The next sweep runs when `_full_at` reaches this size.
+        # When `_full_at` reaches this size, the entries of the buckets that are full again are removed.
         self._sweep_size = _SWEEP_SIZE_MIN
 
     def __len__(self) -> int:

@@ -207,8 +207,8 @@ class MemberChanges:
         await self._ensure_leading(deadline)
         node = self._node
         member = self._require_member(member_id)
-        # Find the other joining members that are catching up, because no voter is replaced while there is one. A member
-        # that is down or was never started does not catch up, so it is ignored.
+        # Find the other members that are catching up to become voters (`joining`), because no voter is replaced while
+        # such a member exists. A member that is down or was never started does not catch up, so it is ignored.
         other_joining_ids = [
             other_id
             for other_id, progress in node.members.peer_progress().items()

@@ -24,7 +24,7 @@ class IncomingHandler(Protocol):
     """The callbacks through which the peers' streams reach the local node."""
 
     def on_greeted(self, caller: PeerCaller | None) -> None:
-        """Handle a peer's greeting after the admission check has accepted or refused it.
+        """Handle a peer's greeting (its handshake) after the admission check has accepted or refused it.
 
         `caller` is the peer if its stream was admitted, and None otherwise.
         """

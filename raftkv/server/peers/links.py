@@ -104,7 +104,8 @@ class Link:
         self._call: Call | None = None  # None while disconnected
         # The newest stream, which is set even before the peer has accepted it, so that `reset` can cancel it.
         self._opening: Call | None = None
-        # This flag is set if the greeting has changed since it was put into the metadata of the stream that is opening.
+        # This flag is set if the greeting (this node's description of itself) has changed since it was put into the
+        # metadata of the stream that is opening.
         self._is_greeting_outdated = False
         self.peer_is_up = asyncio.Event()
         """Set this event when the peer is known to be up. That ends the backoff after a failed connection attempt."""
@@ -172,7 +173,7 @@ class Link:
             call.cancel()
 
     def greet_again(self) -> None:
-        """Send this node's current greeting on the stream, ahead of all later messages.
+        """Send this node's current greeting (its description of itself) on the stream, ahead of all later messages.
 
         If the stream is still opening, the greeting is sent once the peer has accepted the stream.
         """
@@ -226,7 +227,8 @@ class Link:
                 # The address may belong to a different program or node.
                 self._deprioritize(address)
                 return call.final_status
-            # The list of addresses may have been reordered while this link was connecting.
+            # Put the connected address first again, because the list of addresses may have been reordered while this
+            # link was connecting.
             self.prefer([address])
             self._call = call
             call.on_unblocked = lambda: self.flush(encoded_batches={})
@@ -324,12 +326,15 @@ class Peers:
         self._link_tasks.pop(peer).cancel()
 
     def redial(self) -> None:
-        """Reopen all streams to send each peer a new greeting. Unlike `greet_again`, this works with older peers."""
+        """Reopen all streams to send each peer a new greeting (this node's description of itself).
+
+        Unlike `greet_again`, this works with peers that run older versions.
+        """
         for link in self._links.values():
             link.reset()
 
     def greet_again(self) -> None:
-        """Send this node's current greeting to all peers, without reopening their streams."""
+        """Send this node's current greeting (its description of itself) to all peers, without reopening the streams."""
         for link in self._links.values():
             link.greet_again()
 

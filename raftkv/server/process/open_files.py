@@ -60,8 +60,8 @@ def raise_limit() -> None:
 
 def connections_max() -> int:
     """Return the maximum number of client connections, which is at least a quarter of the descriptor limit."""
-    # The extra tables count twice. After a snapshot has replaced the state, the old database stays open beside the new
-    # one until its last readers finish.
+    # The descriptors for extra LevelDB table files count twice. After a snapshot has replaced the state, the old
+    # database stays open beside the new one until its last readers finish.
     reserved = RESERVED_FILES + pinned_files_max() + 2 * extra_tables_max()
     return max(_soft_limit() - reserved, _soft_limit() // 4)
 

@@ -33,8 +33,8 @@ COLLECTED_BLOCKS_MAX = 500_000
 """`reclaim_memory` skips its garbage collection if Python has more allocated blocks than this, because a full
 collection could then take over 15 ms. A node starts with about 250,000 blocks.
 """
-# `reclaim_memory` leaves the blocks of at most this many indexed keys out of its estimate of the heap. This is about as
-# many keys as fit into an index of the default size.
+# `reclaim_memory` leaves the memory blocks of the in-memory key index out of its estimate of the heap's size, but only
+# for up to this many keys. This is about as many keys as fit into an index of the default size.
 _DISCOUNTED_KEYS_MAX = 400_000
 # These are the parameters of `mallopt` from <malloc.h>.
 _M_TRIM_THRESHOLD = -1

@@ -669,7 +669,8 @@ def _check_tls(config: NodeConfig) -> None:
         if not any(is_plaintext) or not getattr(config, certificate) or config.allow_plaintext:
             continue
         if name == "listen_client_http_urls":
-            # These addresses may all be plaintext, because they only supplement the addresses of `listen_client`.
+            # The addresses of `listen_client_http_urls` may all be plaintext, because they only supplement those of
+            # `listen_client`.
             continue
         # The client port may have plaintext addresses, provided that it also has an address with TLS. Connections
         # between nodes must either all use TLS or all be plaintext.

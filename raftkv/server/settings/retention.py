@@ -110,8 +110,8 @@ class AutoCompaction:
         self._samples: deque[_Sample] = deque(_Sample(now - age_s, revision) for age_s, revision in ages)
         self._started_at = self._next_sample_at = self._next_save_at = now
         self._new_leader_wait_s = min(NEW_LEADER_WAIT_S, self._check_every_s)
-        # Wait after a start too, because the only node of a cluster is its leader from the start, and its watches need
-        # time to resume.
+        # Delay the first compaction after a start, as after an election, because the only node of a cluster is its
+        # leader from the start, and its watches need time to resume.
         self._next_check_at = now + self._new_leader_wait_s
         self._next_compaction_at = now  # in "periodic" mode
         # The revision of the last compaction.
