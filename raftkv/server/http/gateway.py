@@ -145,7 +145,7 @@ class Gateway:
                     body += part
             message, _ = await self._parse(json_codec.text_of(bytes(body)).strip() or "{}", route)
             if route.request is AlarmRequest:
-                # Only etcd's gRPC tools must not see the alarm LOST_WRITES, so include it over HTTP; see
+                # The alarm LOST_WRITES needs to be hidden only from etcd's gRPC tools, so include it over HTTP; see
                 # `alarm_matches`.
                 message += AlarmRequest(all_types=True).SerializeToString()
             return message
@@ -184,7 +184,7 @@ class Gateway:
                 self._reserve_buffer(len(text), len(new_text))
                 text += new_text
                 # Only try to parse after a new closing brace. Long values are base64, which has no braces, so they do
-                # not cause a new attempt for every slice.
+                # not cause a new attempt for every part of the body that is decoded.
                 while text and (not has_more or "}" in text[incomplete_length:]):
                     try:
                         message, remaining_text = await self._parse(text, route)

@@ -1,7 +1,7 @@
 """Logs who has changed users, roles or members, who has taken a backup, and whose login or call was rejected.
 
-Only callers that have passed the check for root permissions cause one log line per call. Anybody can cause a rejection,
-so rejections are logged at a bounded rate.
+A call gets a log line of its own only if the caller has passed the check for root permissions. Anybody can cause a
+rejection, so rejections are logged at a bounded rate.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ field of a request may be logged.
 """
 DENIALS: Final = frozenset(("PERMISSION_DENIED", "INVALID_AUTH_TOKEN", "USER_NAME_EMPTY"))
 COMBINATIONS_MAX: Final = 1024
-"""The maximum number of (user, method, reason) combinations that are tracked and logged at once for each event. A
-single user cannot produce this many.
+"""The maximum number of (user, method, reason) combinations that are tracked and logged at the same time for each kind
+of rejection, such as `login_failed`. A single user cannot produce this many.
 """
 _HEALTH_READ: Final = kv_pb2.RangeRequest(key=HEALTH_KEY).SerializeToString()
 

@@ -258,8 +258,8 @@ class Runtime:
     def scheduled_turn(self) -> None:
         """Run the driver, as scheduled by `TurnScheduler`."""
         self._turn_scheduler.is_scheduled = False
-        # Only scheduled turns resume a paused batch, so that each iteration of the event loop applies at most one step
-        # of a large command.
+        # Only a scheduled run of the driver resumes applying a paused batch of entries, so that each iteration of the
+        # event loop applies at most one step of a large command.
         self.turn(resumes_apply=True)
 
     def turn(self, *, resumes_apply: bool = False) -> None:
@@ -359,14 +359,15 @@ class Runtime:
     def _must_pause_apply(self) -> bool:
         now = self._clock()
         if not self._pause_apply_at:
-            # This is the first check after a pause, so start the time limit for the next step.
+            # Applying the batch of entries has just resumed after a pause, so start the time limit for the next step.
             self._pause_apply_at = now + APPLY_STEP_S
         if now < self._pause_apply_at:
             return False
         self._pause_apply_at = 0.0
         self._turn_scheduler.schedule()
         if not self._tasks.stopping:
-            # Make `FilePins` start pinning files now, because even a short command may write a lot of data.
+            # Make `FilePins` start holding LevelDB's files open now, so that deleting them does not block the event
+            # loop. Even a short command may write a lot of data.
             self._file_pins.on_written(START_BYTES)
         return True
 
@@ -384,8 +385,8 @@ class Runtime:
         self._activity.on_applied(self._machine.revision, self._machine.applied_term, self._machine.applied_index)
         self._node.on_applied()
         if not self._tasks.stopping:
-            # The index can be loaded only between two batches of entries. On a busy node, the periodic work may never
-            # run at such a moment, so try here too.
+            # The in-memory key index can be loaded only between two batches of entries. On a busy node, the periodic
+            # work may never run at such a moment, so try here too.
             self._index_loader.work()
         if self._has_postponed_background_work:
             self._work_in_background()

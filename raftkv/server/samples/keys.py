@@ -89,9 +89,9 @@ class KeySampler(Sampler):
             else:
                 window.pop(store_key, None)  # the key was deleted
             self._has_changed = True
-        # Logging a change takes a token from the rate limit's bucket. With no tokens left, the only effect of a change
-        # is to set `_has_skipped_changes`. So look for changes to log only if tokens are left or that flag is still
-        # unset.
+        # Adding a change to the sample's list of recent changes takes a token from a rate limit's bucket. With no
+        # tokens left, the only effect of a change is to set `_has_skipped_changes`. So look for changes to list only if
+        # tokens are left or that flag is still unset.
         if self._change_tokens or not self._has_skipped_changes:
             window_has_all_keys = start == self._prefix_start and end == self._prefix_end
             if self._has_key_to_log(store_keys if window_has_all_keys else writes):

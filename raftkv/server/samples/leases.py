@@ -74,11 +74,11 @@ class LeaseSampler(Sampler):
         # The encoder adds only new or changed leases to a sample.
         self._lease_encoder = LeaseEncoder(machine, expiry_times, clock)
         self._lease_ids: list[int] = []  # on the page
-        # The unfinished scans by lease id, oldest first.
+        # The unfinished scans of the keys attached to leases, by lease id, oldest first.
         self._scans: dict[int, _KeyScan] = {}
         # The key previews from the last finished scan, by lease id.
         self._previews: dict[int, list[bytes]] = {}
-        # The ids of the leases that have not changed since their last scan was queued.
+        # The ids of the leases that have not changed since the last scan of their keys was queued.
         self._unchanged_ids: set[int] = set()
         # True if the next sample must list the page's leases again and continue the scans of their keys.
         self._has_changed = True
@@ -116,15 +116,15 @@ class LeaseSampler(Sampler):
         self._scans = {lease_id: scan for lease_id, scan in self._scans.items() if lease_id in page_ids}
         self._previews = {lease_id: previews for lease_id, previews in self._previews.items() if lease_id in page_ids}
         for lease_id in self._lease_ids:
-            # If a lease changes during its scan, the next scan is queued only after the current one has finished.
-            # Restarting the scan instead would keep the scan of a busy lease from ever finishing.
+            # If a lease changes while its keys are being scanned, the next scan is queued only after the current one
+            # has finished. Restarting the scan instead would keep the scan of a busy lease from ever finishing.
             if lease_id not in self._unchanged_ids and lease_id not in self._scans:
                 prefix = KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease_id)
                 self._scans[lease_id] = _KeyScan(prefix, prefix_end(prefix))
                 self._unchanged_ids.add(lease_id)
 
     def _advance_scans(self) -> None:
-        """Run the queued scans until all have finished or this call has read READ_BYTES_MAX bytes of keys."""
+        """Run the queued scans of the leases' keys until all are done or this call has read READ_BYTES_MAX of keys."""
         read_bytes = 0
         for lease_id, scan in list(self._scans.items()):
             entries = self._machine.store.iterate(scan.next_store_key, scan.end_store_key)

@@ -65,8 +65,8 @@ def _pop_batch(store_keys: set[bytes]) -> Iterator[bytes]:
 class LockSampler(Sampler):
     """Produces the samples of one page of locks.
 
-    The sampler reads two kinds of store entries. The attachments are under `KEYS_BY_LEASE_PREFIX`. The current metadata
-    of each key is under `LIVE_KEY_PREFIX`.
+    The sampler reads two kinds of database entries. The *attachments*, which link keys to their leases, are under
+    `KEYS_BY_LEASE_PREFIX`. The current metadata of each key is under `LIVE_KEY_PREFIX`.
     """
 
     def __init__(
@@ -122,8 +122,8 @@ class LockSampler(Sampler):
         """Track what a batch of applied commands wrote to the database.
 
         Args:
-            writes: the new value of each store key, or None for a deletion.
-            lease_store_keys: the keys in `writes` that describe leases or attachments.
+            writes: the new value of each database key, or None for a deletion.
+            lease_store_keys: the keys in `writes` that describe leases or attach keys to leases.
         """
         for attachment in [store_key for store_key in lease_store_keys if store_key.startswith(KEYS_BY_LEASE_PREFIX)]:
             if writes[attachment] is None:

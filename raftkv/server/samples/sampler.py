@@ -121,7 +121,7 @@ class VersionEncoder:
         self._sent_ids: set[bytes] = set()
         # The recently written records, by change id. Each sample clears this cache.
         self._cached_records: dict[bytes, bytes] = {}
-        # The index in `change_ids` at which `encode` starts.
+        # `encode` starts at this index of its argument `change_ids`, to resume where it last reached `READ_BYTES_MAX`.
         self._first_row = 0
 
     def cache_record(self, change_id: bytes, writes: StoreWrites) -> None:

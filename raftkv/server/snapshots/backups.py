@@ -29,7 +29,8 @@ from raftkv.server.tasks import NewExecutor, Spawn
 from raftkv.state.consistency import StateInconsistent
 from raftkv.storage.errors import SnapshotFailed
 
-# The copy is named like an unfinished state directory, so that the next start removes it after a crash.
+# A worker process reads from a temporary copy of the state. The copy is named like an unfinished state directory, so
+# that the next start removes it after a crash.
 _COPY_NAME: Final = "state-0000.tmp"
 _UNSOUND: Final = "this node's data is damaged or differs; save the backup from another node, and run `raftkv doctor`"
 
@@ -154,8 +155,8 @@ class Backups:
             machine = self._storage.machine
             failure: Exception | None = None
             try:
-                # Both the worker and the thread keep LevelDB's replaced tables on disk, so the backup must be
-                # preemptible.
+                # Whether a worker process or a thread writes the backup, it keeps tables on disk that LevelDB has since
+                # replaced. So the node must be able to interrupt the backup.
                 async with storage.budget.long_reads.interruptible("this attempt at a backup"):
                     if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
                         await self._produce_in_worker(theirs, portable, compact)

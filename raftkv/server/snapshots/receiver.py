@@ -96,8 +96,8 @@ class SnapshotReceiver:
                     # Space is needed for both the received file and the state that is built from it, because not every
                     # file system can free the parts of the file that have already been read.
                     needed_bytes = 2 * total_bytes - min(total_bytes, received_bytes(self._storage.directory))
-                    # Delete the ballast file if its space lets this follower receive the snapshot. That space may take
-                    # a moment to show as free, so it is subtracted from the reservation.
+                    # Delete the ballast file, which only reserves disk space, if that lets this follower receive the
+                    # snapshot. The space may take a moment to show as free, so it is subtracted from the reservation.
                     missing_bytes = needed_bytes - budget.room(may_borrow=True)
                     if ballast.release_for(self._storage.directory, missing_bytes):
                         needed_bytes -= missing_bytes

@@ -82,8 +82,8 @@ class WorkerProcess:
             result = self._run("build", _BUILDER, part=str(snapshot_path), directory=str(directory))
         except WorkerFailed as error:
             if self._process is not None:
-                # The worker did start. It frees the file's disk space as it reads, so the file may be unusable by now.
-                # Do not retry in this process.
+                # The worker did start. It frees the received snapshot file's disk space as it reads, so that file may
+                # be unusable by now. Do not retry in this process.
                 raise SnapshotFailed(str(error)) from error
             # The worker could not be started, so build "here", in the node's own process.
             structlog.get_logger().warning("snapshot_built_here", reason=str(error))
