@@ -78,8 +78,9 @@ class CommandKind(enum.IntEnum):
     ALARM = 5
     """An `AlarmRequest`, which activates or deactivates an alarm."""
     REVISION_JUMP = 6
-    """Skips the revisions, session ids and auth revisions that a cluster may have used after its data directories were
-    copied. It has no payload, and only appears in the `context` field of the conf change that records the copies.
+    """Raises the revision when a cluster starts from copies of its data directories. This skips the revisions, session
+    ids and auth revisions that the cluster may have used after the copies were made. The command has no payload, and
+    only appears in the `context` field of the conf change that records the use of the copies.
     """
     LEASE_GRANT = 8
     """A `LeaseGrantRequest` whose ID the proposing node has filled in."""

@@ -69,7 +69,7 @@ class _ChangeIds:
     def __contains__(self, change_id: bytes) -> bool:
         bucket = self._buckets.get(hash(change_id) & 0x3FFF, b"")
         offset = bucket.find(change_id)
-        # Skip any match that spans two adjacent ids in the bucket.
+        # `bucket` holds fixed-size change ids back to back, so skip any match that spans two of them.
         while offset > 0 and offset % CHANGE_ID_BYTES:
             offset = bucket.find(change_id, offset + 1)
         return offset >= 0

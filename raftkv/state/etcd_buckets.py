@@ -96,8 +96,8 @@ def import_etcd(read: ReadBucket, store: KeyValueStore, digest: bytes) -> Conver
     Every revision keeps its number, and stays readable if it was readable in etcd.
 
     Args:
-        digest: the SHA-256 of the etcd database. It is used instead of random numbers, which would differ between the
-            nodes.
+        digest: the SHA-256 of the etcd database. The rolling hash and the users' token keys are derived from it,
+            because random numbers would differ between the nodes.
     Raises:
         StateDamaged: the database is damaged, or too new.
     """

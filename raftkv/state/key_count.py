@@ -19,7 +19,7 @@ class KeyCount:
     __slots__ = ("_count", "_is_known", "_saved_revision")
 
     def __init__(self, store: KeyValueStore, revision: int) -> None:
-        # The number of live keys. While `_is_known` is False, only the changes of this number are meaningful.
+        # The number of live keys. While `_is_known` is False, it may be off by a constant, which a recount corrects.
         self._count = 0
         # The revision at which the count was last saved. An empty database has revision 1.
         self._saved_revision = 1

@@ -221,8 +221,8 @@ class Reader:
         base = known or Difference(start, stop, cutoff, cutoff, [], [])
         by_records = base.extended(self._source, self.now, pasts.bytes_max // 2)
         by_history = in_steps(self._walk_at(start, stop, cutoff))
-        # Do not advance either way of reading while it cannot finish first. The scan of the records costs at least 1
-        # for each revision, and the walk through the history costs at least 1 for each live key.
+        # Do not advance the scan of the records or the walk through the history while it cannot be the first to finish.
+        # The scan costs at least 1 for each revision, and the walk costs at least 1 for each live key.
         records_cost_min: float = CHANGE_ID.unpack(self.now)[0] - CHANGE_ID.unpack(base.until)[0]
         records_cost = history_cost = keys = 0
         past: Past | None = None
@@ -464,8 +464,8 @@ class Reader:
         for store_key, record in records:
             revision, _ = CHANGE_ID.unpack_from(store_key, 1)
             revision_cost = (_ASSUMED_REVISIONS + scan_cost) / (_ASSUMED_REVISIONS + revision - first_revision)
-            # The compaction deletes the history entries of the changes at the compact revision, so only the scan can
-            # find those changes.
+            # The compaction deletes the history entries of the changes at the compact revision, so only the scan of the
+            # records can find those changes.
             if revision > self.compact_revision and (self.revision + 1 - revision) * revision_cost > lookup_cost:
                 for change_id in change_ids(self._source, metas, store_key[1:]):
                     if change_id < CHANGE_ID.pack(self.revision + 1, 0):

@@ -52,7 +52,7 @@ NOT_PENDING = b"\xff absent"
 """A sentinel for a key that is not in `Overlay.pending`. None cannot be used, because it marks a deleted key."""
 SPILL_CHANGES = 4096
 """An overlay *spills* (writes its changes to the database before the batch ends) when it holds this many changes. Puts
-on the fast path of `plain_puts` do not count, because they are only as large as their log entry.
+on the fast path of `plain_puts` do not count, because the size of their log entry already limits what they write.
 """
 BYTES_PER_CHANGE = 2048
 """A large change counts as several towards `SPILL_CHANGES`: one more for every `BYTES_PER_CHANGE` bytes."""

@@ -125,9 +125,9 @@ def apply_plain_puts(
     is_auth_enabled = auth.enabled
     # The key prefixes that have a limit on their number of keys or bytes.
     quota_prefixes = quotas.prefixes
-    # This is set only while a put under a quota is being applied.
+    # The updated quotas, encoded for the rolling hash. This is set only while a put under a quota is being applied.
     quota_hash_input: list[bytes] | None = None
-    # The user's identity and the wrapped kind in the previous AS_USER command.
+    # The header of the previous AS_USER command: the user's identity, and the kind of the command that it wraps.
     last_user_header = b""
     # A range of keys that the user in `last_user_header` may write. A stop of None means no upper bound.
     writable_start, writable_stop = _NO_KEYS

@@ -169,8 +169,8 @@ def apply_txn(
     if quotas.prefixes and (code := (yield from quotas.check_writes(reader, _writes(branch)))):
         return reader.refusal(code)
     if requires_keys and (yield from _deletes_required_key(branch)):
-        # Sessions store this refusal, so it must be the same as in older versions of raftkv. They notice the missing
-        # key only after the delete, and so report the revision of that delete.
+        # Sessions store this refusal, so it must be the same as in older versions of raftkv. Those versions notice that
+        # a put's key is missing only after the transaction has deleted it, and so report the revision of that delete.
         return Refusal(RefusalCode.KEY_NOT_FOUND, overlay.revision + 1, compact_revision)
     response = TxnResponse()
     yield from _run_branch(overlay, branch, compact_revision, response, builder)
@@ -243,7 +243,7 @@ def rehearse(reader: Reader, request: TxnRequest) -> Steps[None]:
     # transaction that writes may change many keys, so measure its reads of the past without the index.
     past_reader = reader if is_read_only(request) else reader.without_index()
     for each in ranges_of(request):
-        # The transaction's own puts may add keys to this range, so count them too.
+        # Each of the transaction's own puts may add a key to this range, so yield one unit of cost for each put.
         yield put_count
         cutoff = reader.now
         reads_values = isinstance(each, Compare) and each.target == Compare.VALUE

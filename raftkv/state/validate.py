@@ -302,7 +302,7 @@ class _Spans:
 
     def __init__(self) -> None:
         self.starts: list[bytes] = []
-        # Only the last stop may be None, which means that there is no upper bound.
+        # The exclusive end of each interval. Only the last may be None, which means that there is no upper bound.
         self.stops: list[bytes | None] = []
 
     def add(self, start: bytes, stop: bytes | None) -> None:

@@ -21,7 +21,7 @@ def agrees_with_store(index: LiveIndex, source: ReadableStore, step_cost: int) -
     cost = 0
     for piece, start, stop in index.parts(b"", None):
         if piece.count is None:
-            # Only the last piece of the index can lack a count. Its keys have never been loaded, so there is nothing to
+            # Only the index's last key range can lack a count. Its keys have never been loaded, so there is nothing to
             # compare.
             break
         count = 0

@@ -88,18 +88,19 @@ class LiveIndex:
         self.bytes_max = bytes_max
         self.encoded = EncodedKeys(bytes_max // 4)
         self.pasts = Pasts(bytes_max // 16)
-        # This token marks the pieces that no snapshot shares, and that this index may therefore change in place.
+        # This token marks the pages and summaries that no snapshot shares, and that this index may therefore change in
+        # place.
         self._owner = object()
         self._pieces: list[Page | Summary] = [Summary(b"", None, None, self._owner)]
-        # The `first` key of each piece, for `bisect`.
+        # The key at which each page or summary in `_pieces` begins, for `bisect`.
         self._firsts = [b""]
         # Whether a snapshot shares the lists `_pieces` and `_firsts`, so that they must be copied before a change.
         self._shares_lists = False
         self._page_bytes = 0
         self._summary_bytes = self._pieces[0].size_bytes
-        # The position in `_pieces` of the next piece that `trim` considers for eviction.
+        # The position in `_pieces` of the next page or summary that `trim` considers when it frees memory.
         self._hand = 0
-        # A lower bound for the number of keys in the index, as of the time when `_hand` last wrapped around.
+        # A lower bound for the number of keys in the index. `trim` updates it after each full pass over `_pieces`.
         self._counted_keys = 0
         # The `first` keys of the summaries that should be loaded into memory. Snapshots share this dict, and add to it
         # too.
@@ -189,7 +190,7 @@ class LiveIndex:
         low = bisect_left(self._firsts, start)
         high = len(self._firsts) if stop is None else bisect_right(self._firsts, stop) - 1
         counts = list(map(_count_of, self._pieces[low:high]))
-        # Only the last piece of the index can have an unknown number of keys.
+        # Only the index's last key range can have an unknown number of keys.
         if counts and counts[-1] is None:
             counts.pop()
             high -= 1
@@ -356,7 +357,7 @@ class LiveIndex:
         return [*pages]
 
     def _merge_pages(self, number: int) -> None:
-        """Merge the page at position `number` with a neighbour, wherever the two fill at most half a page."""
+        """Merge the page at position `number` with each neighbouring page, if the two fill at most half a page."""
         for low in range(min(number, len(self._pieces) - 2), max(number - 2, -1), -1):
             left, right = self._pieces[low : low + 2]
             if (
@@ -460,7 +461,8 @@ class LiveIndex:
         self._load = None
         piece, start, stop = next(self.parts(load.start, None))
         if not isinstance(piece, Summary) or (piece.first, stop) != (load.start, load.stop):
-            # Discard the load, because its summary has been merged or emptied since the load began.
+            # Discard the loaded keys, because the `Summary` that they were to replace has been merged or emptied since
+            # `begin_load`.
             return
         end = stop if load.next_key is None else load.next_key
         changes = {key: meta for key, meta in load.changes.items() if start <= key and (end is None or key < end)}

@@ -22,7 +22,8 @@ array.
 """
 PAGE_OVERHEAD_BYTES: Final = 400
 FINGERPRINT_BYTES: Final = 2
-# For up to this many keys, sorting them is faster than finding them in a page's list of all keys by create revision.
+# If a read by create revision covers at most this many keys of a page, sorting them is faster than finding them in the
+# page's sorted cache `_by_creation`.
 _SORTED_AT_ONCE: Final = 16
 
 
@@ -40,8 +41,8 @@ class Page:
         self.size_bytes = PAGE_OVERHEAD_BYTES + len(first) + sum(map(len, keys)) + KEY_OVERHEAD_BYTES * len(keys)
         self.is_used = False
         """Whether the page was used since the index last looked for memory to free."""
-        # A cache of the create revisions of the page's keys in ascending order, and of the keys in the same order. It
-        # is built only for pages that are read in this order.
+        # A cache of two parallel lists: the create revisions of the page's keys in ascending order, and the keys. It is
+        # built only for pages that are read in the order of create revisions.
         self._by_creation: tuple[array[int], list[bytes]] | None = None
 
     def copy(self, owner: object) -> Page:
