@@ -140,7 +140,7 @@ def remove_node(data_dir: Path) -> None:
 
     The log must have no entries. If the removal is interrupted, a node can start on what is left.
     """
-    # First remove all files that would make a missing log look like damage to the next start.
+    # Before the log is removed, remove the files that would make the next start mistake a missing log for damage.
     log_marker.remove_markers(data_dir)
     remove_own_files(data_dir, SCRATCH | TRANSFERS)
     watermark = data_dir / "log.watermark"

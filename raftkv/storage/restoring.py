@@ -138,7 +138,8 @@ def _take_after(staging_dir: Path, prepared: Path) -> None:
         # Only root can give files to another user, or to a group of which it is not a member.
         with contextlib.suppress(PermissionError):
             _change_owner(staging_dir, wanted.st_uid if wanted.st_uid and os.geteuid() == 0 else -1, wanted.st_gid)
-    # Copy the mode only if the groups match. Otherwise the mode would give access to the wrong group.
+    # Copy the mode of `prepared` only if `staging_dir` has the same group. Otherwise the mode would give access to the
+    # wrong group.
     if staging_dir.stat().st_gid == wanted.st_gid:
         # This also copies the access control list and the security label.
         shutil.copystat(prepared, staging_dir)
@@ -186,7 +187,7 @@ def new_data_dir(target: Path, *, replace: bool = False, sources: Iterable[Path]
         if staging_dir is not None:
             remove_tree(staging_dir)
         for parent in missing_parents:
-            # The parent may not have been created yet, or may no longer be empty.
+            # `rmdir` fails if this parent directory was never created, or is no longer empty.
             with contextlib.suppress(OSError):
                 parent.rmdir()
         raise

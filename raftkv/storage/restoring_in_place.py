@@ -63,7 +63,8 @@ _OLD_DATA = (
     | TRANSFERS
     | Names(
         rf"differs|rejoining|{GROWTH_NAME}(\.tmp)?|{LAST_BACKUP_NAME}",
-        # Any name that begins with "preserved-" matches, because `recover` also finds such a directory after a rename.
+        # Any name that begins with "preserved-" matches, because `recover` finds a directory of preserved data even if
+        # an operator has changed the rest of its name.
         {EVIDENCE_NAME: SET_ASIDE, "preserved-.*": SET_ASIDE},
     )
 )

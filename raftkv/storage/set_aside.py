@@ -86,7 +86,8 @@ def _directories(data_dir: Path, pattern: str = f"{EVIDENCE_NAME}|{_ANY_PRESERVE
 
 def _is_ours(directory: Path) -> bool:
     if not re.fullmatch(f"{EVIDENCE_NAME}|{PRESERVED_NAME}", directory.name):
-        # An operator may have renamed the directory. Recognize it by its marker file, so that lost writes stay visible.
+        # An operator may have renamed this directory of set-aside data. Recognize it by the file that `mark` wrote, so
+        # that its lost writes stay visible.
         return has_facts(directory)
     return any(own_files(directory, SET_ASIDE)) or not any(foreign_paths(directory, SET_ASIDE))
 
@@ -128,12 +129,13 @@ def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
             then says whether the data may hold clients' writes that the cluster lacks.
     """
     if "cause" in facts:
-        # The directory's name is stored in the marker, so that an interrupted move resumes into the same directory.
+        # Choose the name of the directory that will preserve the data now, and store it in the marker file, so that an
+        # interrupted move resumes into the same directory.
         name = f"preserved-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(3)}"
         facts = {**facts, "directory": name}
     elif "cause" in (read_facts(data_dir) or {}):
-        # Keep the existing marker. Otherwise data that must be preserved would go to an evidence-… directory, which is
-        # eventually deleted.
+        # Keep the existing marker file, which has a `cause`. Otherwise data that must be preserved would go to an
+        # evidence-… directory, which is eventually deleted.
         return
     temp_path = data_dir / f"{_MARKER_FILE}.tmp"
     with open(temp_path, "w", opener=own_file_opener) as file:
@@ -178,8 +180,8 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
         return None
     if "cause" in facts:
         target = data_dir / facts["directory"]
-        # If `target` has a marker, an earlier move into it has finished, and the marker in `data_dir` has come back
-        # with a restored copy. Choose a new name in that case.
+        # The marker file is moved with the data. If `target` has one, an earlier move into `target` has finished, and
+        # the marker in `data_dir` has come back with a restored copy. Choose a new name in that case.
         while (target / _MARKER_FILE).exists():
             target = target.with_name(f"{target.name}-again")
     else:
@@ -248,7 +250,8 @@ def _successor_marker(data_dir: Path, store: StoreId) -> Path:
 def unreported(data_dir: Path) -> list[Path]:
     """Return the preserved directories whose lost writes are yet to be reported with an alarm, the oldest first.
 
-    Data that has never accepted writes from clients needs no alarm.
+    A directory needs no alarm unless its fact `committed` says that it may hold clients' writes, or its facts cannot be
+    read.
     """
     return [
         path
@@ -261,7 +264,8 @@ def _took_writes(preserved: Path) -> bool:
     try:
         return bool((read_facts(preserved) or {}).get("committed"))
     except (OSError, ValueError):
-        # Assume that writes were lost, because a damaged marker must neither hide a loss nor stop the node.
+        # Assume that the directory holds lost writes, because an unreadable marker file must neither hide a loss nor
+        # stop the node.
         return True
 
 

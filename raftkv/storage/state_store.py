@@ -451,7 +451,7 @@ def _sync_file(path: Path) -> None:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        # A synced table has replaced this log.
+        # LevelDB has deleted this write-ahead log, because a synced table has replaced it.
         return
     try:
         sync_descriptor(descriptor)

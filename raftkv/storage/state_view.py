@@ -141,7 +141,7 @@ class StateView:
         if number:
             self._on_close(number)
 
-    # Garbage collection also closes the view, because several readers may share one view.
+    # Garbage collection closes a view too, because none of the readers that share a view can close it for the others.
     __del__ = close
 
     def _get_with_cursor(self, key: bytes) -> bytes | None:

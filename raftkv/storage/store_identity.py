@@ -77,7 +77,7 @@ class _Saved:
 
 
 def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedIdentity:
-    """Read the identity of the store in `data_dir`. Assign a new id if the store has none or is a copy.
+    """Read the identity of `data_dir`. Assign a new id if the directory has none or is a copy.
 
     The identity is durable on return.
 
@@ -88,7 +88,8 @@ def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedI
         new: whether the log has just been created. If so, an existing identity file is outdated and is replaced.
         batch: the number of the last batch that the log had when it was opened.
     Raises:
-        StoreDamaged: the store has had an identity, but the identity file and the spare are both missing or damaged.
+        StoreDamaged: the directory has had an identity, but the identity file and its spare copy are both missing or
+            damaged.
     """
     path = data_dir / FILE_NAME
     spare_path = data_dir / SPARE_NAME
@@ -105,15 +106,15 @@ def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedI
     if _is_copy(data_dir, watermark, saved, batch):
         return ClaimedIdentity(assign_new_id(data_dir, watermark, saved.store), copied=True)
     is_spare_damaged = spare is None and spare_path.exists()
-    # The two files differ if an older version of raftkv has written only the identity file, or after a crash between
-    # the two writes.
+    # The identity file and its spare copy differ if an older version of raftkv has written only the identity file, or
+    # after a crash between the two writes.
     if saved != spare:
         _write(data_dir, watermark, saved.store)
     return ClaimedIdentity(saved.store, copied=False, repaired=f"{spare_path}: rebuilt" if is_spare_damaged else None)
 
 
 def original_id(data_dir: Path, watermark: Path, batch: int) -> StoreId:
-    """Return the id that `claim` would keep, or 0 if it would assign a new one. Change nothing."""
+    """Return the data directory's id if `claim` would keep it, or 0 if it would assign a new one. Change nothing."""
     saved = _read(data_dir / FILE_NAME)
     return 0 if saved is None or _is_copy(data_dir, watermark, saved, batch) else saved.store.id
 
@@ -126,7 +127,7 @@ def _is_copy(data_dir: Path, watermark: Path, saved: _Saved, batch: int) -> bool
 
 def assign_new_id(data_dir: Path, watermark: Path, store: Store) -> Store:
     """Durably give a store a new id. Use this if the store is a copy or has lost acknowledged writes."""
-    # `renewed` adds the old id to the origins.
+    # `renewed` adds the old id to `origins`, the list of the data directory's earlier ids.
     return _write(data_dir, watermark, store.renewed(_new_id()))
 
 
@@ -151,7 +152,7 @@ def _checksum(fields: dict[str, object]) -> int:
 
 
 def _read(path: Path) -> _Saved | None:
-    """Return the content of an identity file or a spare, or None if the file is missing or damaged."""
+    """Return the content of the identity file or of its spare copy, or None if the file is missing or damaged."""
     try:
         fields = dict(json.loads(path.read_bytes()))
         if fields.keys() != _OLD_FIELDS and fields.pop("crc32c") != _checksum(fields):

@@ -29,11 +29,11 @@ from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged, StoreForeign, SyncFailed
 from raftkv.storage.leveldb.bad_sectors import is_unreadable
 
-# The layout of a slot, without the checksum that follows it.
+# The layout of each of the file's two slots: magic, cluster id, node id and batch number. A checksum follows.
 _SLOT = struct.Struct(">8sQQQ")
 _CHECKSUM = struct.Struct(">I")
 _MAGIC = b"rkvWMRK1"
-# The slots are this far apart, because it is the largest common disk sector size.
+# The file's two slots are this far apart, because that is the largest common disk sector size.
 _SLOT_SPACING = 4096
 _FILE_BYTES = 2 * _SLOT_SPACING
 

@@ -145,7 +145,8 @@ class _Handle:
         self.closed = False
         self._process = os.getpid()
         self._releases: dict[int, Callable[[int], None]] = {pointer: lambda _: close()}  # oldest first
-        # This list has one item for each running call. A lock in its place would make reads wait for writes.
+        # This list has one item for each call that is using the database, so that `close` can wait for them. A lock in
+        # its place would make reads wait for writes.
         self._calls: list[None] = []
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:

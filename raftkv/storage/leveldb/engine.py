@@ -387,8 +387,8 @@ def is_locked(path: Path) -> bool:
     except FileNotFoundError:
         return False
     except (BlockingIOError, PermissionError):
-        # Only these two errors count as a held lock. Other errors are raised, because callers skip their repairs for a
-        # locked database.
+        # Only `BlockingIOError` and `PermissionError` count as a held lock. Other errors are raised, because callers
+        # skip their repairs for a locked database.
         return True
     return False
 

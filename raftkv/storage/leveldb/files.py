@@ -127,13 +127,13 @@ def oldest_needed_log(path: Path) -> int | None:
         manifest = current_manifest(path)
         content = read_log(manifest)
         if content.fault is not None:
-            # The edits after the fault may name a newer log.
+            # The manifest is damaged, and its unreadable edits may name a newer log file.
             return None
         number = 0
         for record in content.records:
             number = _log_number(record.payload) or number
     except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
-        # LevelDB will report the error.
+        # CURRENT or the manifest is missing or damaged, which LevelDB will report when it opens the database.
         return None
     return number
 
@@ -253,7 +253,7 @@ def _log_number(edit: bytes) -> int | None:
         tag, offset = read_varint(edit, offset)
         if tag == _EDIT_LOG_NUMBER:
             return read_varint(edit, offset)[0]
-        # LevelDB writes nothing but the comparator before the log number.
+        # In a manifest edit, LevelDB writes nothing but the comparator's name before the log number.
         if tag != _EDIT_COMPARATOR:
             return None
         _, offset = read_string(edit, offset)
@@ -297,7 +297,8 @@ def repair_manifest(path: Path) -> None:
             log_number = _log_number(record.payload) or log_number
     except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
         return
-    # LevelDB uses a manifest only once it names a log, so the remaining edits must name a log.
+    # LevelDB starts to use a manifest only after writing a log number to it, so the edits that remain after the
+    # truncation must include a log number.
     if log_number and {log_number}.union(*levels) <= existing_file_numbers:
         _truncate(manifest, records[-1].end, fault)
 

@@ -18,8 +18,8 @@ from raftkv.storage.leveldb.files import empty_manifest, link_or_copy
 
 DIAGNOSTIC_FILES = ("LOCK", "LOG", "LOG.old")
 """The files of a database that hold no data."""
-# The manifest that `remove_database` writes. An interrupted creation leaves the same name, so this file is not taken as
-# a sign of lost data.
+# The manifest that `remove_database` writes. An interrupted creation of a database leaves a manifest of the same name,
+# so this file is not taken as a sign of lost data.
 _LAST_MANIFEST = "MANIFEST-000002"
 
 

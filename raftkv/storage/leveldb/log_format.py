@@ -220,7 +220,8 @@ def _hides_records(data: bytes, offset: int, fragments: list[tuple[int, int]], *
         return True
     is_plausible = kind in (_FULL, _FIRST, _MIDDLE, _LAST) and offset + _HEADER.size + length <= _block_end(offset)
     signs = not is_plausible, are_in_sequence, fragments[-1][1] == len(data)
-    # Two signs are required, because a torn write that contains an unusual value can show any single sign.
+    # Require two of the three `signs` of hidden records, because a torn write that contains an unusual value can show
+    # any single one.
     return sum(signs) >= 2
 
 

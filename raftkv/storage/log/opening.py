@@ -157,8 +157,8 @@ def _inspect_files(path: Path) -> TornWrite | None:
     except (StoreUnusable, leveldb.Error, BadRecord, OSError) as error:
         if quotes_io_error(error_text(error)):
             raise _explain_failed_copy(path, error) from error
-        # Skip the check, because a full disk leaves both incomplete writes and no space for a copy. `load` still
-        # detects lost batches.
+        # The log could not be copied and read, so skip the check against the watermark: a full disk both causes
+        # incomplete writes and leaves no space for a copy. `load` still detects lost batches.
         return None
     _check_complete(path, tail, _durable_batches(path))
     return None
@@ -330,7 +330,7 @@ def open_watermark(path: Path, identity: Identity, *, new: bool) -> Watermark:
             raise StoreDamaged(
                 file, "the file is missing, so the log beside it cannot be verified as complete", DAMAGED_STORE_ADVICE
             ) from None
-        # Any markers belong to an earlier log.
+        # This log is new, so any `log.reached-<n>` marker files belong to an earlier log.
         remove_markers(path.parent)
         return Watermark.create(file, identity.cluster_id, identity.node_id)
     if new and watermark.batch > 0:
@@ -413,8 +413,8 @@ def _verify_entries(engine: Engine, log_index: LogIndex, tail_key: bytes) -> Non
 
     Args:
         log_index: a table of the entries' terms, not a position in the log.
-        tail_key: the key of the newest tail, which must not be deleted. If all entries are compacted, this key lies
-            among the keys of the compacted entries.
+        tail_key: the key of the newest *tail* (the record with the hard state), which must not be deleted. If all
+            entries are compacted, this key lies among the keys of the compacted entries.
     """
     compacted_index = log_index.first - 1
     # Every log write is synced, so that only the last write can be torn.

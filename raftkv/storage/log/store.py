@@ -84,7 +84,7 @@ class LogStore:
         self._engine = engine
         self._watermark = watermark
         self._marker: LogMarker | None = None
-        # The tail of the last batch.
+        # The hard state and the position of the log's last entry, as of the last write batch.
         self._tail = loaded.tail
         # The index, term and conf state at the end of the compacted prefix.
         self._meta = loaded.meta
@@ -397,7 +397,7 @@ class LogStore:
             put(*encode(entry, prev_term))
             prev_term = term
             next_index += 1
-        # Delete the rest of the replaced suffix.
+        # Delete any old entries that follow the new ones.
         _delete_entries(batch, next_index, last)
         assert prev_term <= tail.term, f"entry term {prev_term} is above the current term {tail.term}"
         return Tail(tail.batch, tail.term, tail.vote, tail.commit, next_index - 1, prev_term)
@@ -423,8 +423,9 @@ class LogStore:
 
     def _purge(self, low: int, high: int) -> None:
         """Delete the compacted entries in [low, high] and their tail records from disk."""
-        # The tail of the log's last entry is never deleted, because it holds the current hard state. So the previous
-        # purge may have left a tail at `low - 1`; start there. If a crash interrupts the purge, `open` completes it.
+        # The `Tail` record beside the log's last entry is never deleted, because it holds the current hard state. So
+        # the previous purge may have left such a record at `low - 1`; start there. If a crash interrupts the purge,
+        # `open` completes it.
         last = self._tail.last_index
         assert high <= last, f"cannot drop entries up to {high} from a log that ends at {last}"
         for start in range(max(low - 1, 0), high + 1, _PURGE_CHUNK):

@@ -177,7 +177,8 @@ class AssembledSnapshot(ReceivedFile):
             if block_digest(payload) == want.digest:
                 self.write_at(offset, pack_block(payload))
             else:
-                # The digests of pieces are short, and two of them have collided. Request the whole block.
+                # The rebuilt block is wrong, because two different pieces (parts of a block) had the same short digest.
+                # Request the whole block.
                 self._unsent_wants.append(Want(offset, want.length))
         else:
             if offset != expected_offset or not 0 < len(data) <= want.length - self._received_bytes:

@@ -218,7 +218,7 @@ def make_recipe(payload: bytes, digests: bytes) -> tuple[list[int], bytes]:
 
 
 def _piece_ends(payload: bytes) -> Iterator[int]:
-    """Yield the offsets at which pieces end.
+    """Split a block's payload into *pieces*, which a transfer can reuse one by one, and yield their end offsets.
 
     A piece ends after a record if `CRC32C(key) / 2**32 < record size / PIECE_BYTES`. The left side acts as a random
     number between 0 and 1, so pieces have about PIECE_BYTES on average. The rule depends only on the record's key and

@@ -28,7 +28,7 @@ from raftkv.storage.snapshots.sparse import punch_hole_at_start
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 
 DISK_RESERVE_BYTES = 64 << 20
-"""The disk space that a recovery leaves free for the Raft log."""
+"""The disk space that the recovery of a lost cluster leaves free for the Raft log."""
 
 FREE_STEP_BYTES = 2 << 20
 """`build_state` frees the consumed part of the received file in steps of this size."""

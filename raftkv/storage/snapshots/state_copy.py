@@ -67,7 +67,7 @@ class StateCopy:
                 link = directory / f"{path.name}{_LINK_SUFFIX}"
                 os.link(path, link)
                 logs[path.name] = link.stat().st_size
-        # LevelDB removes none of these tables before `close`.
+        # This keeps LevelDB from deleting any of the state's current tables before `close`.
         self._held_tables = state.hold_tables()
         self.content = CopyContent(logs, self._held_tables.version)
 
