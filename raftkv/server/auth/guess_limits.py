@@ -77,7 +77,7 @@ class GuessLimits:
         self._successful_logins: dict[LoginAttempt, None] = {}
 
     def check_guess_allowed(self, attempt: LoginAttempt) -> None:
-        """Raise `TooManyRequests` unless buckets 1 and 2 allow another guess."""
+        """Raise `TooManyRequests` unless this user may make another guess from this connection and address."""
         # A connection that has logged in as this user before may try a password even if the bucket for its address and
         # user is empty. That attempt overdraws the bucket.
         required_tokens = 0 if attempt in self._successful_logins else 1
@@ -85,7 +85,7 @@ class GuessLimits:
         reject_if_must_wait(max(self._by_connection.wait_s(attempt), user_wait_s))
 
     def check_bcrypt_allowed(self, attempt: LoginAttempt) -> None:
-        """Raise `TooManyRequests` unless bucket 3 allows another bcrypt check."""
+        """Raise `TooManyRequests` unless the limit for the whole IP address allows another bcrypt check."""
         reserved_tokens = ADDRESS_RESERVE if self._recent_failures.wait_s(attempt.host_and_user) else 0
         reject_if_must_wait(self._by_address.wait_s(attempt.host, reserved_tokens + 1))
 

@@ -14,9 +14,9 @@ SWITCH_INTERVAL_S = 1e-3
 default of 5 ms, a busy event loop would delay that thread."""
 
 TRIM_THRESHOLD_BYTES = 16 << 20
-"""How much freed memory the process keeps until `reclaim_memory` runs. By default, glibc returns everything above 128
-KiB to the system. Reallocating that memory causes page faults, which would take 5% of the time of a node that writes
-fifty batches of log entries per second."""
+"""How much freed memory the process keeps until `reclaim_memory` runs. By default, glibc returns everything above
+128 KiB to the system. Reallocating that memory causes page faults, which would take 5% of the time of a node that
+writes fifty batches of log entries per second."""
 TOP_PAD_BYTES = 256 << 10
 """How much extra memory glibc requests from the system whenever it grows the heap."""
 MMAP_THRESHOLD_BYTES = 2 << 20
