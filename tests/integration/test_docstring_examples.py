@@ -9,12 +9,18 @@ import asyncio
 import dataclasses
 import enum
 import inspect
+import pkgutil
 import shutil
+import subprocess
+import sys
+import textwrap
 
 import pytest
 
 import raftkv
 from raftkv import local, recipes
+from raftkv.integrations.celery import Scheduler
+from tests.support import ROOT
 from tests.support.docstrings import example_in, exports, public_classes
 
 PACKAGE_OF = public_classes()
@@ -27,7 +33,7 @@ def name_of(cls):
 
 
 def run_example(cls, namespace="", **options):
-    """Run an example twice, so that it also works on the keys that it has left behind."""
+    """Run an example twice, so that it also meets the keys of its first run. Return its variables."""
     text = example_in(cls.__doc__)
     code = compile(text, name_of(cls), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
     names = {"__name__": "__main__", "raftkv": raftkv}
@@ -36,14 +42,17 @@ def run_example(cls, namespace="", **options):
 
     async def run_with_asyncio():
         async with raftkv.AsyncClient(namespace=namespace, **options) as client:
-            await eval(code, names | {"client": client})
+            names["client"] = client
+            await eval(code, names)
 
     for _ in range(2):
         if code.co_flags & inspect.CO_COROUTINE:
             asyncio.run(run_with_asyncio())
         else:
             with raftkv.Client(namespace=namespace, **options) as client:
-                exec(code, names | {"client": client})
+                names["client"] = client
+                exec(code, names)
+    return names
 
 
 def test_docstring_of_every_public_class_has_an_example():
@@ -89,3 +98,25 @@ def test_docstring_example_of_tls_runs(raftkv_cluster_factory, tmp_path, monkeyp
     run_example(raftkv.TLS, tls=cluster.tls)
     with raftkv.Client(tls=cluster.tls) as client:
         assert client.get("color").text == "green"
+
+
+def test_docstring_example_of_the_celery_scheduler_names_that_class():
+    assert pkgutil.resolve_name(run_example(Scheduler, endpoints="127.0.0.1:1")["app"].conf.beat_scheduler) is Scheduler
+
+
+@pytest.mark.full
+@pytest.mark.timeout(600)
+def test_docstring_examples_are_well_typed(tmp_path):
+    """This finds misspelt names in the branches that a run does not reach."""
+    for cls in WITH_AN_EXAMPLE:
+        example = example_in(cls.__doc__)
+        kind = "AsyncClient" if "await " in example or "async with" in example else "Client"
+        imported = "" if PACKAGE_OF[cls] == "raftkv" else f"from {PACKAGE_OF[cls]} import *"
+        program = f"import raftkv\n{imported}\nasync def main(client: raftkv.{kind}) -> None:\n"
+        (tmp_path / f"{name_of(cls).replace('.', '_')}.py").write_text(program + textwrap.indent(example, "    "))
+    (tmp_path / "wrong.py").write_text("import raftkv\nraftkv.Client().lock('x').hold\n")
+    # The examples know that their keys exist, and do not check the result of `get` for None.
+    command = [sys.executable, "-m", "mypy", "--disable-error-code=union-attr", *tmp_path.glob("*.py")]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert [line for line in done.stdout.splitlines() if ": error:" in line and "wrong.py" not in line] == []
+    assert "wrong.py:2: error:" in done.stdout, done.stdout + done.stderr

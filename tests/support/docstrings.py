@@ -28,8 +28,8 @@ def exports(package):
 
 
 def public_classes():
-    """Return the package of each public class. For a class that several packages export, it is the last one."""
-    exported = {each: package for package in PACKAGES for each in exports(package).values() if inspect.isclass(each)}
+    """Return the package of each public class. For a class that several packages export, it is the first one."""
+    exported = {each: name for name in PACKAGES[::-1] for each in exports(name).values() if inspect.isclass(each)}
     return exported | dict.fromkeys(PARTS_OF_A_CLIENT, "raftkv")
 
 

@@ -440,11 +440,13 @@ class BlockingLock(BlockingBaseLock):
 
     The lock is a key attached to a lease, which the client renews. It is lost if the key is deleted or the lease
     expires, for example during a process pause or a network partition. The body of the `with` is not interrupted.
-    Instead, `held` becomes False, `check` raises, and the event `lost` is set. The block raises `LockLost` when it
-    ends.
+    Instead, when the holder notices the loss, `held` becomes False, `check` raises, and the event `lost` is set. The
+    block raises `LockLost` when it ends.
 
-    Pass the lock in the `guards` of each write, so that the cluster rejects the write unless the lock is still held. To
-    an external system, send the fencing token `lock.fence`, which increases with each new holder.
+    A holder may notice a loss late: after a process pause, or up to 2 s after somebody has deleted its key. A block
+    that ends before then may raise nothing. So pass the lock in the `guards` of each write, which makes the cluster
+    reject the write unless the lock is still held. To an external system, send the fencing token `lock.fence`, which
+    increases with each new holder.
 
     This class is for blocking code. Its asyncio twin is `raftkv.Lock`.
 
@@ -500,9 +502,10 @@ class BlockingLeadership(BlockingLock):
     """One process's candidacy in an election. `BlockingElection.campaign` creates it.
 
     A candidacy works like a `BlockingLock`, and the candidate that holds it is the leader. If the leadership is lost,
-    the body of the `with` is not interrupted. Instead, `held` becomes False, `check` raises, and the event `lost` is
-    set. When the block ends, it raises `NotLeading`, a subclass of `LockLost`. The cluster rejects a former leader's
-    write if the write has the leadership in its `guards`.
+    the body of the `with` is not interrupted. Instead, when the leader notices the loss, `held` becomes False, `check`
+    raises, and the event `lost` is set. When the block ends, it raises `NotLeading`, a subclass of `LockLost`. The
+    leader may notice a loss late, so pass the leadership in the `guards` of each write. The cluster then rejects a
+    former leader's writes.
 
     This class is for blocking code. Its asyncio twin is `raftkv.Leadership`.
 

@@ -126,9 +126,10 @@ class Election:
 class Leadership(Lock):
     """One process's candidacy in an election. `Election.campaign` creates it.
 
-    A candidacy works like a `Lock`, and the candidate that holds it is the leader. If the leadership is lost, the body
-    of the `async with` is cancelled, and the block raises `NotLeading`, a subclass of `LockLost`. The cluster rejects a
-    former leader's write if the write has the leadership in its `guards`.
+    A candidacy works like a `Lock`, and the candidate that holds it is the leader. When the leader notices that it has
+    lost the leadership, the body of the `async with` is cancelled, and the block raises `NotLeading`, a subclass of
+    `LockLost`. The leader may notice a loss late, so pass the leadership in the `guards` of each write. The cluster
+    then rejects a former leader's writes.
 
     This class is for asyncio. Its blocking twin is `raftkv.BlockingLeadership`.
 

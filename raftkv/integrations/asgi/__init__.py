@@ -82,19 +82,26 @@ def is_final(status: int) -> bool:
 class IdempotencyMiddleware:
     """ASGI middleware that runs a request with an `Idempotency-Key` header once, across all processes.
 
-    A retry with the same key gets the stored response of the first request. WebSockets, lifespan events and requests
+    A retry with the same key gets the stored response of the first request. By default, a 5xx response, or one such as
+    409 or 429, is not stored, so a retry runs the handler again; see `store`. WebSockets, lifespan events and requests
     without a key pass through. The statuses 400, 409 and 422 are those of the IETF draft *The Idempotency-Key HTTP
     Header Field*. docs/build/web.md has the details.
 
     ```python
+    import uuid
+
     from fastapi import FastAPI
+    from fastapi.testclient import TestClient
 
     app = FastAPI()
     app.add_middleware(IdempotencyMiddleware, name="shop/once")  # or app = IdempotencyMiddleware(app)
 
     @app.post("/payments")
-    def pay(cents: int) -> dict[str, int]:
-        return {"paid": cents}
+    def pay() -> dict[str, str]:
+        return {"receipt": str(uuid.uuid4())}
+
+    with TestClient(app, headers={"Idempotency-Key": "order-17"}) as web:
+        assert web.post("/payments").json()["receipt"] == web.post("/payments").json()["receipt"]
     ```
 
     Args:

@@ -160,7 +160,7 @@ class Cache(BlockingBaseCache[V]):
     This class is for blocking code. Its asyncio twin is `raftkv.recipes.Cache`.
 
     ```python
-    database = {"42": "Ada"}
+    database: dict[str, str | None] = {"42": "Ada"}
     with Cache(client, "users", database.get, store=database.__setitem__) as users:
         assert users.get("42") == "Ada"
         users.put("42", "Ada L.")

@@ -62,7 +62,8 @@ class BlockingHolding(BlockingBaseLock):
     """A semaphore's permit, a read lock or a write lock. It is also the base class of claims and double barriers.
 
     It is acquired, released and lost like a `raftkv.BlockingLock`. If it is lost, the body of the `with` is not
-    interrupted. Instead, `held` becomes False, `check` raises, and the event `lost` is set.
+    interrupted. Instead, when the holder notices the loss, `held` becomes False, `check` raises, and the event `lost`
+    is set. The block raises `LockLost` when it ends.
 
     This class is for blocking code. Its asyncio twins are `raftkv.recipes.Permit`, `raftkv.recipes.ReadLock` and
     `raftkv.recipes.WriteLock`.
@@ -160,7 +161,8 @@ class Semaphore(Wrapper):
 class ReadWriteLock(Wrapper):
     """A distributed lock that is held either by any number of readers or by one writer.
 
-    The lock is granted in the order of arrival, so neither readers nor writers starve.
+    The lock is granted in the order of arrival, so neither readers nor writers starve. It is not reentrant: a reader
+    that asks for a second read lock waits for itself if a writer has arrived in between.
 
     This class is for blocking code. Its asyncio twin is `raftkv.recipes.ReadWriteLock`.
 
@@ -272,8 +274,8 @@ class DoubleBarrier(BlockingHolding):
     """Makes a fixed number of processes, called *parties*, begin a piece of work together and end it together.
 
     The `with` block begins when all parties have arrived, and ends when all have finished. `acquire` and `leave` do the
-    same without a block. Each party holds a lease. If that is lost inside the block, the body is not interrupted, but
-    the block raises `LockLost` when it ends.
+    same without a block. Each party holds a lease. If a party notices inside the block that it has lost its lease, the
+    body is not interrupted, but the block raises `LockLost` when it ends.
 
     This class is for blocking code. Its asyncio twin is `raftkv.recipes.DoubleBarrier`.
 
@@ -535,7 +537,7 @@ class BlockingClaim(BlockingHolding):
 class Counter(Wrapper):
     """An integer that many processes can change at the same time, without losing a change.
 
-    `add` can keep the number within bounds. If a change would cross a bound, it raises `ConditionFailed` instead.
+    `add` can keep the number within bounds. If the result would be out of bounds, it raises `ConditionFailed` instead.
 
     This class is for blocking code. Its asyncio twin is `raftkv.recipes.Counter`.
 
@@ -673,8 +675,8 @@ class Registration(Block):
 class Registry(Wrapper):
     """A registry for service discovery, which lists the live instances of each service and their addresses.
 
-    Each instance is registered under a lease, so it disappears when its process dies. `instances` reads the current
-    list, and `follow` yields the list again after each change.
+    Each instance is registered under a lease, so it disappears about one TTL after its process has died. `instances`
+    reads the current list, and `follow` yields the list again after each change.
 
     This class is for blocking code. Its asyncio twin is `raftkv.recipes.Registry`.
 

@@ -29,9 +29,9 @@ class ShardedTask(Wrapper):
     Each shard has at most one owner. It moves only after its `work` has stopped, or after its owner has lost its lease.
 
     `work` is a plain function, which runs in a thread for each shard and is never interrupted. It must check its
-    `BlockingLock` and end: `lock.lost` is set and `lock.check()` raises when the shard is to move or is lost, when the
-    task stops, and on a SIGTERM that the application does not handle. The lock's guard stays valid until `work` has
-    returned, unless the lease expires first.
+    `BlockingLock` and end: `lock.lost` is set and `lock.check()` raises when the shard is to move or is lost, and when
+    the task stops. The lock's guard stays valid until `work` has returned, unless the lease expires first. SIGTERM also
+    stops the task, provided that the main thread has started the task and the application does not handle the signal.
 
     Call `run`, or use `with ShardedTask(...):` to run the task in the background until the block exits. Entering the
     block does not wait for shards. Leaving it stops each call of `work` and hands the shards over.
@@ -56,8 +56,8 @@ class ShardedTask(Wrapper):
             The limit is 1,024 shards. If processes have different lists, as during a deployment, each takes only shards
             from its own list.
         work: called with a shard and its lock. Pass the lock in the `guards` of each write. If `work` raises or
-            returns, the process keeps the shard and calls `work` again after a pause. The pause doubles from 0.1 s to 5
-            s, and is reset once a call has lasted 10 s. Exceptions are logged.
+            returns, the process keeps the shard and calls `work` again after a pause. The pause doubles from 0.1 s to
+            5 s, and is reset once a call has lasted 10 s. Exceptions are logged.
         owner: what `owners` and `raftkv locks` show for this process; by default `HOST:PID`.
         ttl: seconds after which an unresponsive process loses its shards.
 
@@ -73,8 +73,8 @@ class ShardedTask(Wrapper):
     The task logs each shard that it gains or hands over at level INFO. It logs an error if `work` is still running
     `ttl` seconds after it was asked to stop.
 
-    After a SIGTERM that the application does not handle, the process exits once it has handed its shards over, or after
-    20 s. Context variables are passed to `work` as in `LeaderTask`. Unlike a job, a sharded task keeps no run records.
+    After SIGTERM has stopped the task, the process exits once it has handed its shards over, or after 20 s. Context
+    variables are passed to `work` as in `LeaderTask`. Unlike a job, a sharded task keeps no run records.
     """
 
     def __init__(

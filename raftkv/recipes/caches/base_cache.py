@@ -219,6 +219,8 @@ class CacheOptions(TypedDict, total=False):
     """The keyword arguments of `Cache` and `KeyCache`, which set their expiry times, capacity and write buffering.
 
     ```python
+    from raftkv.recipes.blocking import KeyCache
+
     with KeyCache(client, "config/", ttl=30, max_items=1000) as config:
         print(config.get("config/color"))
     ```

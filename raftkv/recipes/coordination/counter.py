@@ -39,7 +39,7 @@ from raftkv.recipes.support.waiting import Deadline
 class Counter(Named):
     """An integer that many processes can change at the same time, without losing a change.
 
-    `add` can keep the number within bounds. If a change would cross a bound, it raises `ConditionFailed` instead.
+    `add` can keep the number within bounds. If the result would be out of bounds, it raises `ConditionFailed` instead.
 
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Counter`.
 

@@ -29,8 +29,8 @@ class DoubleBarrier(RecipeLock):
     """Makes a fixed number of processes, called *parties*, begin a piece of work together and end it together.
 
     The `async with` block begins when all parties have arrived, and ends when all have finished. `acquire` and `leave`
-    do the same without a block. Each party holds a lease. If that is lost inside the block, the body is cancelled and
-    the block raises `LockLost`.
+    do the same without a block. Each party holds a lease. If a party notices inside the block that it has lost its
+    lease, the body is cancelled and the block raises `LockLost`.
 
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.DoubleBarrier`.
 

@@ -116,15 +116,18 @@ class JobGroup(Named):
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.JobGroup`.
 
     ```python
+    import time
     import uuid
 
     async with JobGroup(client, "shop/scheduler") as group:
         while (states := await group.states()) is None:  # until this process leads
             await group.wait(1)
         group.publish({"report": JobPlan("every hour")})
-        revision = states["report"].mod_revision if "report" in states else 0
-        if await group.claim("report", revision, str(uuid.uuid4())):
-            print("this process runs the report")
+        hour = int(time.time() // 3600)
+        last = states.get("report")
+        is_due = last is None or int(last.text.split()[0]) < hour
+        if is_due and await group.claim("report", last.mod_revision if last else 0, f"{hour} {uuid.uuid4()}"):
+            print("this process runs the report for this hour")
     ```
 
     Args:

@@ -226,10 +226,12 @@ async def leave_before_death(client: AsyncClient, lease: int) -> None:
 
 
 class LeaderTask(Named, Generic[T]):
-    """Runs the function `work` in only one of many processes, the leader of an election.
+    """Runs the function `work` in one process at a time, the leader of an election.
 
-    If this process loses the leadership, `work` is cancelled, and the process becomes a candidate again. If the
-    application does not handle SIGTERM, that signal also cancels `work`. The process then resigns and exits.
+    When `work` returns, this process resigns, and the next candidate runs its own `work`. If this process loses the
+    leadership, `work` is cancelled, and the process becomes a candidate again. SIGTERM also cancels `work`, provided
+    that the main thread has started the task and the application does not handle the signal. The process then exits
+    once it has resigned, or after 20 s.
 
     Await `run`, or use `async with LeaderTask(...):` to run the task in the background until the block ends, for
     example in a web framework's lifespan. In the background, an error of `work` is logged, and the task starts again.
@@ -237,10 +239,15 @@ class LeaderTask(Named, Generic[T]):
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.LeaderTask`.
 
     ```python
-    async def clean_up(leadership: raftkv.Leadership) -> None:
-        await client.delete("tmp/", prefix=True, guards=[leadership])
+    import asyncio
 
-    await LeaderTask(client, "cleanup", clean_up).run()
+    async def send_heartbeats(leadership: raftkv.Leadership) -> None:
+        while True:
+            await client.put("scheduler/heartbeat", "alive", guards=[leadership])
+            await asyncio.sleep(1)
+
+    async with LeaderTask(client, "scheduler", send_heartbeats):
+        await asyncio.sleep(0.5)  # a service stays here
     ```
 
     Args:

@@ -22,7 +22,8 @@ from raftkv.recipes.support.waiting import is_delete
 class ReadWriteLock(Named):
     """A distributed lock that is held either by any number of readers or by one writer.
 
-    The lock is granted in the order of arrival, so neither readers nor writers starve.
+    The lock is granted in the order of arrival, so neither readers nor writers starve. It is not reentrant: a reader
+    that asks for a second read lock waits for itself if a writer has arrived in between.
 
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.ReadWriteLock`.
 
@@ -91,9 +92,15 @@ class ReadLock(_ReadOrWriteLock):
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.BlockingHolding`.
 
     ```python
+    import asyncio
+
     catalog = ReadWriteLock(client, "catalog")
-    async with catalog.read() as first, catalog.read() as second:
-        assert first.held and second.held
+
+    async def show() -> None:
+        async with catalog.read():
+            print(await client.get("products/tea"))
+
+    await asyncio.gather(show(), show())  # both may read at once
     ```
     """
 

@@ -77,8 +77,8 @@ class Instance:
 class Registry(Named):
     """A registry for service discovery, which lists the live instances of each service and their addresses.
 
-    Each instance is registered under a lease, so it disappears when its process dies. `instances` reads the current
-    list, and `follow` yields the list again after each change.
+    Each instance is registered under a lease, so it disappears about one TTL after its process has died. `instances`
+    reads the current list, and `follow` yields the list again after each change.
 
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Registry`.
 

@@ -490,7 +490,8 @@ class ScheduledTask(Named):
     """Runs the function `work` on a schedule, in only one of many processes for each scheduled time.
 
     The processes elect a leader, which runs `work`. If the leader dies, another process takes over. `work` is cancelled
-    if this process loses the leadership, or if the run exceeds `max_runtime`.
+    if this process loses the leadership, if the run exceeds `max_runtime`, or if the task is stopped. SIGTERM also
+    stops the task, provided that the main thread has started the task and the application does not handle the signal.
 
     Await `run`, or use `async with ScheduledTask(...):` to run the task in the background until the block exits.
 

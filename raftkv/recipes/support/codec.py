@@ -23,6 +23,8 @@ class Codec(Protocol):
     ```python
     import json
 
+    from raftkv.recipes.blocking import EventLog
+
     log = EventLog(client, "accounts/17", codec=json)
     log.append({"amount": 30})
     ```

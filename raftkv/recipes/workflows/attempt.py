@@ -25,6 +25,8 @@ class Attempt:
     threads.
 
     ```python
+    from raftkv.recipes.blocking import current_attempt, once
+
     @once(client, key="order", name="once/pay")
     def pay(order: str) -> None:
         current_attempt().write(raftkv.Put(f"paid/{order}", "yes"))

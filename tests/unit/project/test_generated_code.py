@@ -97,15 +97,16 @@ def test_a_docstring_that_holds_only_for_asyncio_is_not_copied(checkout: Path) -
     edit(checkout / "raftkv/client/auth.py", '"""Disable authentication.', '"""An `AsyncClient` needs a loop.')
     code, output = run_blocking(checkout)
     assert code == 1
-    assert "the docstring of `disable` would say 'AsyncClient'" in output
+    assert "the docstring of `Auth.disable` would say 'AsyncClient'" in output
 
 
 @pytest.mark.slow
-def test_blocking_docstring_is_not_reworded_where_a_task_is_cancelled(checkout: Path) -> None:
-    edit(checkout / "raftkv/recipes/coordination/scheduled_task.py", "work: called with", "work: Cancelled if late;")
+@pytest.mark.parametrize("word", ["Cancelled", "cancels"])
+def test_blocking_docstring_is_not_reworded_where_a_task_is_cancelled(checkout: Path, word: str) -> None:
+    edit(checkout / "raftkv/recipes/coordination/scheduled_task.py", "work: called with", f"work: {word},")
     code, output = run_blocking(checkout)
     assert code == 1
-    assert "the docstring of `ScheduledTask` would say 'Cancelled'; write it by hand" in output
+    assert f"the docstring of `ScheduledTask` would say {word!r}; write it by hand" in output
 
 
 @pytest.mark.slow

@@ -178,8 +178,9 @@ class Saga(Named):
     """Runs a sequence of steps that is either completed or undone, even if the process that runs it crashes.
 
     Each run of the steps is called a saga, and has its own id. If a step fails for good, the earlier steps are
-    compensated in reverse order. A process that calls `work` resumes the sagas of dead workers. A saga that cannot go
-    on without an operator is *stuck* until `resolve` is called.
+    compensated in reverse order. A failed `external` step is compensated too, because it may have had an effect. A
+    process that calls `work` resumes the sagas of dead workers. A saga that cannot go on without an operator is *stuck*
+    until `resolve` is called.
 
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.Saga`.
 

@@ -37,6 +37,8 @@ class StepAttempt(Attempt):
     returned, and only if no other worker has taken over the saga.
 
     ```python
+    from raftkv.recipes.blocking import Saga
+
     def reserve(step: StepAttempt) -> None:
         step.write(raftkv.Put(f"reserved/{step.saga_id}", step.data["item"]))
 
@@ -84,9 +86,12 @@ class StepAttempt(Attempt):
 class Step:
     """One step of a saga: an action, and optionally a compensation that undoes the action.
 
-    Both functions take a `StepAttempt`. They are async functions, unless the blocking `Saga` is used.
+    Both functions take a `StepAttempt`. They are async functions for the asyncio `Saga`, and plain functions for the
+    blocking `Saga`.
 
     ```python
+    from raftkv.recipes.blocking import Saga
+
     def charge(step: StepAttempt) -> None:
         print("charging the card with the idempotency key", step.id)
 
