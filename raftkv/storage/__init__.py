@@ -16,7 +16,7 @@ The *state* is the state machine's data. A node's data directory contains:
     disk-alarm-ID   DiskAlarm        The same for an alarm that the member ID has raised.
     last-backup     LastBackup       When the last backup was taken from this node, in seconds since 1970. Optional.
     revision-ages   revision_ages    The minimum ages of some revisions, for automatic compaction. Optional.
-    growth-samples  GrowthMeter      The size of the keys in each hour of the last weeks. Optional.
+    growth-samples  GrowthMeter      Hourly samples of the live data's size over the last weeks. Optional.
     peer-addresses  data_dir         The peers to contact if the databases are damaged. Optional.
     damaged         data_dir         A description of the damage that ended the last process. The next start removes it.
     uncut-state/    uncut_state      The state before a repair discarded writes. Removed if log/ has all those writes.

@@ -207,7 +207,7 @@ def state_directories(data_dir: Path) -> list[Path]:
 
 
 def linked_states(data_dir: Path) -> list[Path]:
-    """Return the symbolic links with which an operator has put a state directory other than `state-1` elsewhere.
+    """Return the state directories, other than `state-1`, that an operator has replaced with symbolic links.
 
     A node reads through these links and may move them, but never deletes the files behind them.
     """

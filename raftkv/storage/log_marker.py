@@ -1,8 +1,8 @@
 """The *marker*: an empty file whose name holds the number of a durable batch of the Raft log.
 
 When an older copy of the data directory is put back in place, as by `cp -a copy/. data/`, the files are overwritten but
-keep their birth (creation) times, which therefore do not reveal the copy. However, files with newer names remain. A
-marker that is ahead of the log thus shows that the directory was rolled back.
+keep their birth (creation) times, which therefore do not reveal the copy. However, the current marker survives, because
+the copy's marker has another name. A marker that is ahead of the log thus shows that the directory was rolled back.
 
 The marker is renamed only after its batch is durable, so it needs no sync: a power cut can only make it lag.
 """

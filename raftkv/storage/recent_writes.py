@@ -26,8 +26,8 @@ class RecentWrites:
         # The highest view number in `older`.
         self._older_view = 0
         self.written_view = 0
-        """The number of the newest open view at the last recorded write. Views with higher numbers have missed no
-        write.
+        """The number of the newest open view at the last recorded write. Views with higher numbers were taken after
+        that write.
         """
         self.forgotten_view = 0
         """Views with this number or a lower one treat every key as written, so writes need not be recorded for them."""

@@ -129,11 +129,12 @@ def _take_after(staging_dir: Path, prepared: Path) -> None:
     """Give `staging_dir` the owner, group and mode of `prepared`, the existing target directory of the restore."""
     wanted = prepared.stat()
     if not wanted.st_uid and wanted.st_gid and wanted.st_mode & 0o020:
-        # The directory belongs to root and is writable by its group, so the node will write as a member of that group.
+        # `prepared` belongs to root and is writable by its group, so the node will write as a member of that group.
+        # Make the new files writable by the group too.
         for path in staging_dir.rglob("*"):
             path.chmod(0o770 if path.is_dir() else 0o660)
-    # If root owns the prepared directory, that does not show who will run the node. The owner that `copy_owner` has set
-    # must then stay.
+    # If the existing target directory belongs to root:root, its owner does not show who will run the node. The new
+    # files then keep their owner, which `copy_owner` may have set.
     if wanted.st_uid or wanted.st_gid:
         # Only root can give files to another user, or to a group of which it is not a member.
         with contextlib.suppress(PermissionError):

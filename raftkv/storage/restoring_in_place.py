@@ -147,9 +147,10 @@ def move_into(target: Path, staging_dir: Path) -> Path | None:
 
 
 def note_sources(target: Path, staging_dir: Path, sources: Iterable[Path]) -> None:
-    """Write the file `recovered-from` if a recovery into `target` reads that directory's own current or replaced data.
+    """Write the file `recovered-from` if a recovery reads its own `target`, or a replaced-… directory in `target`.
 
-    The file identifies the replaced-… directory that will hold this data, so that `original_source` can find it.
+    The file identifies the replaced-… directory that will hold the source data after the recovery, so that
+    `original_source` can find it.
     """
     target = target.resolve()
     for source in map(Path.resolve, sources):
@@ -160,9 +161,9 @@ def note_sources(target: Path, staging_dir: Path, sources: Iterable[Path]) -> No
 def original_source(directory: Path) -> Path:
     """Return the directory that a recovery should read when the operator names `directory`.
 
-    If `directory` was recovered from its own data and no node has run in it since, this is the replaced-… directory
-    with the earlier data, if that still exists. Otherwise it is `directory` itself. Recovering the recovered data would
-    raise the revision again, and so begin another lineage.
+    If `directory` was recovered in place from its own earlier data and no node has run in it since, this is the
+    replaced-… directory with that earlier data, if it still exists. Otherwise it is `directory` itself. Recovering the
+    recovered data would raise the revision again, and so begin another lineage.
     """
     if (replaced_id := _replaced_id(directory)) is None:
         return directory
@@ -170,7 +171,7 @@ def original_source(directory: Path) -> Path:
 
 
 def is_unused_recovery(directory: Path) -> bool:
-    """Return whether `directory` was recovered from its own data, and no node has run there since."""
+    """Return whether `directory` was recovered in place from its own earlier data, and no node has run there since."""
     return _replaced_id(directory) is not None
 
 
@@ -193,8 +194,8 @@ def _id_of(directory: Path) -> str:
 
 
 def _move(paths: Iterable[Path], source: Path, destination: Path) -> None:
-    # The reverse order moves the log after the state and the watermark. After an interruption, older versions of
-    # raftkv, which ignore `restore-unfinished`, then find a damaged directory.
+    # Reverse alphabetical order moves the log after the state and the watermark. Older versions of raftkv ignore
+    # `restore-unfinished`, but with this order they see a half-moved directory as damaged rather than as usable.
     for path in sorted(paths, reverse=True):
         path.rename(destination / path.name)
     # Sync both directories, because POSIX does not say which of the two syncs makes a rename durable.

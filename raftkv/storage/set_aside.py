@@ -87,7 +87,7 @@ def _directories(data_dir: Path, pattern: str = f"{EVIDENCE_NAME}|{_ANY_PRESERVE
 def _is_ours(directory: Path) -> bool:
     if not re.fullmatch(f"{EVIDENCE_NAME}|{PRESERVED_NAME}", directory.name):
         # An operator may have renamed this directory of set-aside data. Recognize it by the file that `mark` wrote, so
-        # that its lost writes stay visible.
+        # that the node can still report any writes in it that the cluster lacks.
         return has_facts(directory)
     return any(own_files(directory, SET_ASIDE)) or not any(foreign_paths(directory, SET_ASIDE))
 
@@ -180,8 +180,9 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
         return None
     if "cause" in facts:
         target = data_dir / facts["directory"]
-        # The marker file is moved with the data. If `target` has one, an earlier move into `target` has finished, and
-        # the marker in `data_dir` has come back with a restored copy. Choose a new name in that case.
+        # The marker file is moved with the data, so a marker in `target` means that an earlier move into `target` has
+        # finished. The marker in `data_dir` then stems from an old copy of the data directory that was put back. Choose
+        # a new name for `target` in that case.
         while (target / _MARKER_FILE).exists():
             target = target.with_name(f"{target.name}-again")
     else:
@@ -250,8 +251,8 @@ def _successor_marker(data_dir: Path, store: StoreId) -> Path:
 def unreported(data_dir: Path) -> list[Path]:
     """Return the preserved directories whose lost writes are yet to be reported with an alarm, the oldest first.
 
-    A directory needs no alarm unless its fact `committed` says that it may hold clients' writes, or its facts cannot be
-    read.
+    A directory needs an alarm only if its fact `committed` says that it may hold clients' writes, or if its facts
+    cannot be read.
     """
     return [
         path

@@ -77,8 +77,9 @@ _COMPACTION_FAULT = "a LevelDB compaction found a damaged table"
 _BEFORE_EVERY_KEY = b"\0"
 """An unused key that each write also deletes while `StateStore.compact` runs.
 
-The key ranges of a manual compaction's input tables can have gaps. LevelDB may flush a memtable into such a gap, where
-the new table overlaps the compaction's output and hides keys. A memtable that begins with this key fits in no gap.
+There can be gaps between the key ranges of a manual compaction's input tables. LevelDB may flush a memtable into such a
+gap, where the new table overlaps the compaction's output and hides keys. This key sorts before all others, so a
+memtable that contains it fits in no gap.
 """
 
 
@@ -152,7 +153,7 @@ class StateStore:
     ) -> StateStore:
         """Open the state in the directory `path`. After a power loss, discard any writes that follow a lost write.
 
-        This also keeps deleted keys from coming back in a database that an earlier release wrote; see `split_keys`.
+        Opening also keeps deleted keys from coming back in a database that an earlier release wrote; see `split_keys`.
 
         Args:
             path: the state's directory.
@@ -291,7 +292,7 @@ class StateStore:
         """Return the end of the next key range for `compact`, and the free space that compacting the range needs.
 
         The range begins at `start` and takes about `bytes_max` on disk. The first range starts at b"", and the last
-        range ends at `AFTER_EVERY_KEY`. This blocks like `compact`.
+        range ends at `AFTER_EVERY_KEY`. Like `compact`, this call blocks the calling thread and `sync`.
         """
         with self._maintenance_lock:
             if self._retired:

@@ -141,7 +141,8 @@ class StateView:
         if number:
             self._on_close(number)
 
-    # Garbage collection closes a view too, because none of the readers that share a view can close it for the others.
+    # Garbage collection closes a view too, because a reader of a shared view cannot close it while other readers may
+    # still need it.
     __del__ = close
 
     def _get_with_cursor(self, key: bytes) -> bytes | None:

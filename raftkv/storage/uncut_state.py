@@ -28,7 +28,8 @@ def exists(data_dir: Path) -> bool:
 def save(state: Path) -> None:
     """Copy the closed database `state` to `uncut-state/`.
 
-    No copy is kept if an earlier copy still exists, or if too little disk space would remain for the node to start.
+    No new copy is made if an earlier one still exists. The new copy is discarded if it would leave too little disk
+    space for the node to start.
     """
     data_dir = state.parent
     if exists(data_dir) or (data_dir / UNCUT_NAME).is_symlink():

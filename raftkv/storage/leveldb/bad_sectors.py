@@ -46,7 +46,8 @@ def names_unreadable_table(database: Path, message: str) -> bool:
     try:
         manifest = read_manifest(database)
     except OSError:
-        # Do not report damage now. The next start reads the manifest again.
+        # Without the manifest, it is unknown whether the database needs the table, so report no damage for now. The
+        # node's next start reads the manifest again.
         return False
     table = database / named[1]
     return manifest is not None and table in _tables(database, manifest) and is_unreadable(table)

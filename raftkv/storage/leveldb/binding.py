@@ -11,7 +11,8 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-# If the whole extra `server` is missing, this import reports that, instead of an error about LevelDB.
+# If `raftkv[server]` is not installed, this import fails first, so that the error names a missing Python package
+# instead of the LevelDB library.
 import raftkv.storage.checksum  # noqa: F401
 from raftkv.storage.leveldb.library import VARIABLE
 

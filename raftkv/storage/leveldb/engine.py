@@ -127,7 +127,8 @@ class Engine:
                 # A killed process may have left LevelDB's rename of the file CURRENT unsynced.
                 sync_directory(path)
             elif not is_locked(path):
-                # Without the file CURRENT, LevelDB starts an interrupted creation of the database again.
+                # An interrupted creation of the database may have left the file CURRENT. Delete it, so that LevelDB
+                # creates the database from scratch.
                 (path / "CURRENT").unlink(missing_ok=True)
             handle = leveldb.DB(
                 str(path),
@@ -367,8 +368,8 @@ def _backwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) ->
 def has_database(path: Path) -> bool:
     """Return whether LevelDB has finished creating a database in `path`.
 
-    LevelDB begins with MANIFEST-000001, which it never syncs, and replaces that manifest before it accepts the first
-    write.
+    The creation is unfinished while the file CURRENT names MANIFEST-000001. LevelDB never syncs that first manifest,
+    and replaces it before it accepts the first write.
     """
     try:
         return (path / "CURRENT").read_bytes() != b"MANIFEST-000001\n"
@@ -387,8 +388,8 @@ def is_locked(path: Path) -> bool:
     except FileNotFoundError:
         return False
     except (BlockingIOError, PermissionError):
-        # Only `BlockingIOError` and `PermissionError` count as a held lock. Other errors are raised, because callers
-        # skip their repairs for a locked database.
+        # Only `BlockingIOError` and `PermissionError` count as a held lock. Returning True for other errors would make
+        # callers skip their repairs of a database that may not be in use.
         return True
     return False
 

@@ -109,7 +109,7 @@ def link_or_copy(table: Path | str, target: Path | str) -> None:
         shutil.copyfile(table, target)
 
 
-# Manifests.
+# Reading and writing manifests.
 
 
 def current_manifest(path: Path) -> Path:
@@ -306,8 +306,9 @@ def repair_manifest(path: Path) -> None:
 def lacks_edits(path: Path) -> bool:
     """Return whether the manifest has lost edits that were durable.
 
-    Opening the database would then delete the tables that those edits added. The loss can be detected because LevelDB
-    deletes a log only after an edit has added a table with the log's content and has named a newer log.
+    Opening the database would then delete the tables that those edits added. LevelDB deletes a write-ahead log only
+    after an edit has added a table with the log's content and has named a newer log. So edits were lost if the log that
+    the manifest names is gone, while a newer log and a newer, unlisted table exist.
     """
     if (manifest := read_manifest(path)) is None or not manifest.log_number:
         return False

@@ -4,7 +4,7 @@
     "i"                       identity: format version, cluster id, node id, creation time, name
     "b"                       boot count: how many times this log has been opened
     "h"                       the lineage that the entries belong to (`raftkv.replica.admission.history`); optional
-    "t"                       the `TermStart` of each of the latest terms that are compacted; optional
+    "t"                       a `TermStart` for each of the latest terms that begin in the compacted prefix; optional
     "m"                       the compacted prefix: index and term of its last entry, and the conf state after it
     "s"                       name of the directory with the state machine's current database
     "x" <index>               entry: term of the entry before it, its own term, kind, data

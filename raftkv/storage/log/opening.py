@@ -80,7 +80,7 @@ class LoadedLog:
     index: LogIndex
     # The encoded lineage of the cluster. It is empty if the log stores none.
     history: bytes
-    # The first entry of each of the latest terms in the compacted prefix.
+    # The index, term and checksum of the first entry of each of the latest terms in the compacted prefix.
     term_starts: list[TermStart]
 
 
@@ -157,8 +157,9 @@ def _inspect_files(path: Path) -> TornWrite | None:
     except (StoreUnusable, leveldb.Error, BadRecord, OSError) as error:
         if quotes_io_error(error_text(error)):
             raise _explain_failed_copy(path, error) from error
-        # The log could not be copied and read, so skip the check against the watermark: a full disk both causes
-        # incomplete writes and leaves no space for a copy. `load` still detects lost batches.
+        # The log could not be copied and read, so skip the check against the watermark. The node must still start,
+        # because a full disk both causes incomplete writes and leaves no space for a copy. `load` still detects lost
+        # batches.
         return None
     _check_complete(path, tail, _durable_batches(path))
     return None

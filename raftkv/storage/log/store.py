@@ -77,7 +77,7 @@ class LogStore:
         self.history = loaded.history
         """The encoded cluster lineage that `save_history` has last stored, or b"" if none was ever stored."""
         self.term_starts = loaded.term_starts
-        """The first entry of each of the latest terms in the compacted prefix."""
+        """The index, term and checksum of the first entry of each of the latest terms in the compacted prefix."""
         self.batch_at_open = loaded.tail.batch
         """The number of the last write batch that the log had when it was opened."""
         self.path = engine.path
@@ -132,7 +132,7 @@ class LogStore:
             raise
         return store
 
-    # Reading.
+    # Reading: by any thread.
 
     def initial_state(self) -> tuple[HardState, ConfState]:
         """Return the hard state, and the conf state (the membership) at `snapshot().index`."""
@@ -423,9 +423,9 @@ class LogStore:
 
     def _purge(self, low: int, high: int) -> None:
         """Delete the compacted entries in [low, high] and their tail records from disk."""
-        # The `Tail` record beside the log's last entry is never deleted, because it holds the current hard state. So
-        # the previous purge may have left such a record at `low - 1`; start there. If a crash interrupts the purge,
-        # `open` completes it.
+        # A purge keeps the `Tail` record beside the log's last entry, because it holds the current hard state. The
+        # previous purge may thus have left such a record at `low - 1`, so this purge starts there. If a crash
+        # interrupts the purge, `open` completes it.
         last = self._tail.last_index
         assert high <= last, f"cannot drop entries up to {high} from a log that ends at {last}"
         for start in range(max(low - 1, 0), high + 1, _PURGE_CHUNK):
@@ -433,7 +433,8 @@ class LogStore:
             batch = self._engine.batch(sync=True)
             _delete_entries(batch, start, min(end, last - 1))
             if start <= last <= end:
-                batch.delete(keys.entry_key(last))  # but not its tail
+                # Delete the last entry, but keep the `Tail` record beside it, which holds the current hard state.
+                batch.delete(keys.entry_key(last))
             self._engine.write(batch, sync=True)
 
     def _save_boot_count(self) -> None:
