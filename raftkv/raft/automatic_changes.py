@@ -88,7 +88,10 @@ def _is_active(raft: Raft, peer: NodeId) -> bool:
 
 
 def _propose_founding(raft: Raft) -> None:
-    """Propose the founding change once all founders are present. Wait up to `founding_ticks` for other members."""
+    """Propose a new cluster's first conf change, which decides who votes, once all of `conf.founders` are present.
+
+    Wait up to `founding_ticks` for the other initial members.
+    """
     members = raft.conf.voters
     # Collect a record of the data directory of each responsive member. `current_record` returns None if the leader does
     # not know the member's data directory.
@@ -132,8 +135,12 @@ def _record_stores(raft: Raft) -> bool:
 
 
 def _refresh_store_records(raft: Raft) -> None:
-    """Propose updating the last log index in each store record, if the records are stale. Store ids do not change."""
-    # All records are updated together, so only the age of the leader's own record is checked.
+    """Propose updating the last log index that the conf state records for each voter's data directory.
+
+    Do so only if the records are stale. The ids of the data directories do not change.
+    """
+    # The records of the voters' data directories are updated together, so only the age of the leader's record is
+    # checked.
     leader_record = raft.store_records.get(raft.node_id)
     is_stale = (
         leader_record is not None and raft.log.commit - leader_record.last >= raft.config.store_record_interval_entries
@@ -141,7 +148,7 @@ def _refresh_store_records(raft: Raft) -> None:
     if not is_stale or raft.pending_conf_index > raft.log.applied:
         return
     current_records = {voter: stores.current_record(raft, voter) for voter in raft.conf.voters}
-    # For two records of the same store, `max` picks the record with the higher last index.
+    # For two records of the same data directory, `max` picks the record with the higher last index.
     records = [
         max(old_record, record)
         if (record := current_records[old_record.node]) is not None and record.store == old_record.store
@@ -165,7 +172,7 @@ def _promote_learners(raft: Raft, previous_commit: int) -> None:
         and progress.state is ProgressState.REPLICATE
         and progress.match >= max(previous_commit, raft.term_start_index)
         and _is_active(raft, peer)
-        # Skip a learner whose store is unknown. Otherwise `membership.propose` would reject the whole change.
+        # Skip a learner whose data directory is unknown. Otherwise `membership.propose` would reject the whole change.
         and (not raft.conf.stores or stores.current_record(raft, peer))
     ]
     if not caught_up_learners:

@@ -11,8 +11,8 @@ A `ConfChange` lists its `changes` as (kind, node) pairs. These are the transiti
     plain   -> joint    a change of several nodes
     joint   -> plain    an empty change, which the leader proposes automatically (`auto_leave`)
 
-Each voter's *store record* holds the id and last log index of its store, so that a replaced disk or lost entries can be
-detected. A change that lists no nodes but has store records only replaces the records.
+Each voter's *store record* holds the id and last log index of its data directory, so that a replaced disk or lost
+entries can be detected. A change that lists no nodes but has store records only replaces the records.
 
 The functions here depend only on the log, so all nodes compute the same conf states (invariant C3). The `membership`
 module proposes and applies the changes.
@@ -51,7 +51,8 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
         # The cluster is still being formed, so this is its first conf change.
         return _conf_after_founding(conf, change)
     if not change.changes:
-        # An empty change either replaces the store records or ends the joint conf state.
+        # A change that lists no nodes either replaces the records of the voters' data directories, or ends the joint
+        # conf state.
         if change.stores:
             return _with_new_records(conf, change)
         if not conf.joint:
@@ -136,14 +137,14 @@ def _stores_after(conf: ConfState, change: ConfChange, voters: set[NodeId]) -> t
 
 
 def _with_new_records(conf: ConfState, change: ConfChange) -> ConfState:
-    """Return `conf` with all store records replaced by the records in `change`."""
+    """Return `conf` with the records of all voters' data directories replaced by the records in `change`."""
     if conf.joint or tuple([record.node for record in change.stores]) != conf.voters:
         raise InvalidConfChange("the change must have a store record for each voter")
     return replace(conf, stores=change.stores)
 
 
 def _conf_after_founding(conf: ConfState, change: ConfChange) -> ConfState:
-    """Return the conf state after the founding change."""
+    """Return the conf state after a new cluster's first conf change, which decides which initial members vote."""
     if sorted([node for _, node in change.changes]) != sorted(conf.voters):
         raise InvalidConfChange("the cluster is still being formed")
     voters = _sorted({node for kind, node in change.changes if kind is ConfChangeKind.ADD_VOTER})

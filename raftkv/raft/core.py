@@ -280,7 +280,7 @@ class Raft:
         Args:
             sender: the sending node.
             message: the received message.
-            store: the sender's store at the time of sending.
+            store: the identity of the sender's data directory at the time of sending.
         """
         self.sender_store = store
         term = message.term
@@ -485,7 +485,7 @@ class Raft:
 
         Args:
             peer: the node that opened the stream.
-            store: the peer's store.
+            store: the identity of the peer's data directory.
             term: the peer's current term.
             last: the last index of the peer's durable log.
             blank: whether the peer is joining without the cluster's initial conf state, and therefore needs a snapshot.
@@ -493,9 +493,9 @@ class Raft:
         stores.peer_connected(self, peer, store, term, last, blank=blank)
 
     def adopt_store(self, store: Store) -> None:
-        """Switch to the new identity `store`, because the old store has lost data.
+        """Give this node's data directory the new identity `store`, because the directory has lost data.
 
-        The new store is not on record, so this node's votes stop counting.
+        The membership does not list the new identity, so this node's votes stop counting.
         """
         self.store = store
         stores.conf_changed(self)

@@ -55,7 +55,7 @@ class IgnoredPreVote(NamedTuple):
     """The tick at which the request arrived."""
     request: PreVote
     store: Store
-    """The sender's store."""
+    """The identity of the sender's data directory."""
 
 
 class Candidacy:
@@ -106,7 +106,7 @@ class Candidacy:
         self.ignored_pre_votes: dict[NodeId, IgnoredPreVote] = {}
 
     def record_vote(self, voter: NodeId, store: Store, granted: bool) -> None:
-        """Record a voter's reply and its store."""
+        """Record a voter's reply, and the data directory from which the reply came."""
         self.votes[voter] = granted
         self.stores[voter] = store
 
@@ -127,7 +127,7 @@ def promotable(raft: Raft) -> bool:
         and raft.log.snapshot_to_install is None
         and not raft.is_barred
         and (raft.log.last_term, raft.log.last) >= raft.commit_floor
-        # This node's store must be on record, or be a copy of the store on record.
+        # This node must use the data directory that the membership lists for it, or a copy of that directory.
         and (raft.on_record or stores.is_recorded_or_copy(raft, raft.node_id, raft.store))
     )
 
@@ -167,8 +167,8 @@ def resume_campaign(raft: Raft) -> None:
     """Retry a postponed campaign after more entries have been applied."""
     candidacy = raft.candidacy
     if candidacy.postponed_reason == TRANSFER and candidacy.postponed_last_index != raft.log.last:
-        # Our log has changed since the campaign was postponed. A leader appends nothing during a transfer, so the
-        # leader must have aborted the transfer (see `on_timeout_now`).
+        # The postponed campaign belongs to a leadership transfer, and our log has changed since then. A leader appends
+        # nothing during a transfer, so the leader must have aborted the transfer (see `on_timeout_now`).
         candidacy.postponed_reason = ""
     else:
         campaign(raft, candidacy.postponed_reason)
@@ -298,7 +298,8 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
             # would split the vote.
             candidacy.campaign_delay = max(candidacy.campaign_delay, raft.config.pre_vote_resend_ticks)
         elif raft.role is Role.PRE_CANDIDATE and _rank(raft, sender) < _rank(raft, raft.node_id):
-            # Both nodes could win, so they would split the vote. The node with the lower rank campaigns first.
+            # Both nodes could win, so they would split the vote. Yield to the sender, which comes earlier in the order
+            # in which voters campaign.
             raft.become_follower(raft.term, leader=0, why=f"{sender:x} goes first")
             schedule_retry(raft)
         raft.send(sender, PreVoteReply(message.term, granted=True, disk_ticks=raft.disk_latencies.write_ticks))

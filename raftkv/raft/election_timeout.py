@@ -86,9 +86,11 @@ class ElectionTimeout:
         # For each voter, the last tick at which a pre-vote request or a granted pre-vote showed that it had no leader.
         self._peer_doubted_at: dict[NodeId, int] = {}
         self.longest_silence = 0
-        """The longest silence in the current period. Callers may skip `record_silence` for shorter silences."""
+        """The longest gap between the leader's messages in the current measurement period. Callers may skip
+        `record_silence` for shorter gaps.
+        """
         self.ticks = 0
-        """The learned timeout, or 0 during the first period."""
+        """The adaptive election timeout, or 0 during the first period of measurement."""
 
     def tick(self) -> None:
         """Advance the measurement period by one tick. Call this only while a leader is known."""
@@ -114,9 +116,9 @@ class ElectionTimeout:
         if silence >= MARGIN * max(config.election_ticks, self.ticks):
             return
         is_long = silence >= max(config.election_ticks, MARGIN * self.ticks)
-        # A gap between the leader's messages has nearly caused an election if a majority suspected the leader
-        # meanwhile. This node learns of its peers' suspicions only after a delay, so a gap that exceeds the usual
-        # timeout by less than one heartbeat interval also counts as having nearly caused an election.
+        # `was_close` is True if this gap between the leader's messages nearly caused an election, that is, if a
+        # majority suspected the leader meanwhile. This node learns of its peers' suspicions only after a delay, so any
+        # gap shorter than `usual_ticks` plus one heartbeat interval counts too.
         was_close = silence < usual_ticks + config.heartbeat_ticks or self._majority_doubted_since(now - silence)
         if (was_close and not has_deposed) or not (usual_ticks or is_long):
             self.longest_silence = silence

@@ -58,7 +58,7 @@ class _Write:
         self.number = number  # the Ready's sequence number
         # The last index that this write makes durable. A truncation lowers it.
         self.last = last
-        # If a snapshot has replaced the log during this write, this is the value that `last` had until then.
+        # When a snapshot replaces the log during this write, `last` is reset to 0 and its old value is kept here.
         self.old_log_last: Index = 0
 
 

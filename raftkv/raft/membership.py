@@ -82,8 +82,8 @@ def _require_enough_active(raft: Raft, new_conf: ConfState) -> None:
     is_healthy = {raft.node_id: True}
     for peer, progress in raft.progress.items():
         is_responsive = raft.now - progress.last_reply_tick < raft.config.election_ticks
-        # A voter counts only if it is on record. A learner is exempt, because its store is not recorded until the
-        # learner is promoted.
+        # A voter counts only if it uses its registered data directory. A learner is exempt, because its data directory
+        # is not registered until the learner is promoted.
         vote_counts = progress.on_record or peer not in raft.conf.voters
         is_up_to_date = progress.match >= raft.term_start_index and peer not in raft.room.left_out
         is_healthy[peer] = is_responsive and vote_counts and is_up_to_date

@@ -52,8 +52,8 @@ def broadcast_append(raft: Raft) -> None:
         # If `target_peers` is None, the append goes to all followers.
         may_skip = target_peers is not None and peer not in target_peers
         if may_skip and progress.next > raft.thrifty.last_index_sent_to_all:
-            # This follower has been sent all entries up to the last append that went to every follower. It is therefore
-            # not catching up, and can get the newer entries later.
+            # This follower lacks only entries that were appended after the last broadcast to all followers. So it is
+            # not catching up, and can get those entries later.
             continue
         while progress.next <= log.last and not progress.paused:
             is_in_memory = log.in_memory(progress.next)
@@ -178,8 +178,8 @@ def maybe_commit(raft: Raft) -> bool:
     matches = {peer: progress.match for peer, progress in raft.progress.items()}
     # The leader's own match index is `log.stable`, the last entry that is durable on its disk.
     index = stores.value_reached_by_quorum(raft, log.stable, matches)
-    # `copies_needed` is set only in a new cluster that has a single voter so far. So that an entry does not depend
-    # on one disk, it then commits only when `copies_needed` nodes have it. Learners count too.
+    # `copies_needed` is set only in a new cluster that has a single voter so far. An entry then commits only when that
+    # many nodes have it, counting learners, so that the entry does not depend on one disk.
     if raft.conf.copies_needed:
         highest_matches = sorted([log.stable, *matches.values()], reverse=True)[: raft.conf.copies_needed]
         index = min(index, highest_matches[-1]) if len(highest_matches) == raft.conf.copies_needed else 0

@@ -11,7 +11,7 @@ Followers report their `Space` in heartbeat replies, and the leader responds wit
 - Without such a majority, writes that need space must stop. The short followers then get entries again, because only
   deletes and compactions can free their disks. A follower that has no room for its backlog is still left out, unless a
   commit needs that follower and the backlog or a snapshot fits the `Capacity` that it reports.
-- If a majority would have room but for a voter that is briefly unreachable, those writes wait instead of failing.
+- If a majority with room depends on a voter that is briefly unreachable, writes that need space wait and do not fail.
 - A follower that is left out misses the deletes that would free its disk. So once the data has shrunk enough, the
   leader sends the follower a snapshot or its backlog, if that fits the follower's capacity.
 - A short leader transfers its leadership to a voter with room.
@@ -97,7 +97,9 @@ class Verdict(enum.IntEnum):
     leadership.
     """
     WAITING = 4
-    """A majority has enough free space, but cannot commit at the moment. Writes that need space wait."""
+    """A majority has enough free space but cannot commit now, for example because one of its voters is unreachable.
+    Writes that need space wait.
+    """
 
 
 class _Backlog:
@@ -133,7 +135,8 @@ class _CatchUp:
     backlog: _Backlog | None = None
     # The entries up to this index were found to fit on the follower's disk.
     fits_to: Index = 0
-    # The size of the leader's data when the follower was last sent its missing entries in order to free its disk.
+    # The size of the leader's data when the follower was last sent its missing entries so that the deletes among them
+    # would free its disk.
     relieved_bytes: float = math.inf
     # The last tick at which a snapshot for this follower was under way.
     snapshot_at: float = -math.inf
@@ -175,8 +178,8 @@ class Room:
         self._stopped_at: Index | None = None
         # The progress of bringing each follower with a full disk up to date.
         self._catch_ups: dict[NodeId, _CatchUp] = {}
-        # The followers that get their missing entries in order to free their disks. Their `Verdict` stays LEFT_OUT, so
-        # they remain out of service.
+        # The followers with full disks that get their missing entries, because the deletes among those entries should
+        # free enough space. Their `Verdict` stays LEFT_OUT, so they remain out of service.
         self._relieved: frozenset[NodeId] = frozenset()
         # The tick at which writes were stopped for lack of space, and a measurement of the entries appended since then.
         self._wait: tuple[int, _Backlog] | None = None
@@ -389,8 +392,9 @@ class Room:
         return bool(fits)
 
     def _relieve(self, peer: NodeId) -> bool:
-        """Send a follower a snapshot or its missing entries if that would free space on its full disk.
+        """Send a snapshot or the missing entries to a follower with a full disk, if the data has shrunk enough to fit.
 
+        The follower frees space by installing the smaller snapshot, or by applying the deletes among the entries.
         Return whether the follower should get entries for this purpose.
         """
         raft = self._raft
@@ -407,8 +411,8 @@ class Room:
         # The pause between snapshots doubles with each snapshot, in case the snapshots do not free the follower's disk.
         if self._offer_snapshot(peer, SNAPSHOT_PAUSE_FACTOR << catch_up.snapshots):
             return False
-        # Unlike a snapshot, entries stay on the follower's full disk even if applying them does not free enough space.
-        # So send entries again only if the data has shrunk since the last attempt.
+        # Unlike a snapshot, entries stay on the follower's full disk even if the deletes among them do not free enough
+        # space. So send entries again only if the data has shrunk since the last attempt.
         is_due = self._peers[peer] == Space.SHORT and self.snapshot_bytes < catch_up.relieved_bytes
         if is_due and progress.match < raft.log.last and self._backlog_fits(peer, raft.log.last):
             catch_up.relieved_bytes = self.snapshot_bytes

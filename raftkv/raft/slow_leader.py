@@ -5,8 +5,9 @@ followers committed their writes long ago. A disk write of the leader is *late* 
 earlier, on clearly faster disks. Once nearly all writes have been late for a few seconds, the leader transfers its
 leadership to one of those voters.
 
-The slowness may be caused by the leader's role, for example by a load that moves to whichever node leads. The
-leadership then returns to a node whose disk was fast while it was a follower, and that node keeps the leadership.
+The slowness may be caused by the leader's role, for example by a load that moves to whichever node leads. Each new
+leader then becomes slow and transfers the leadership in turn. Once the leadership returns to a former leader whose disk
+was fast while it was a follower, that node waits much longer before it transfers the leadership again.
 """
 
 from __future__ import annotations

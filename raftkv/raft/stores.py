@@ -25,7 +25,7 @@ unanimous, and each voter uses its recorded store or a copy of that store. Such 
 election*. Since every voter takes part, the leader has every entry that still exists on any voter's disk. The leader
 records the new stores in an entry that all voters must acknowledge. Until then, `Raft.cloned_election` is True on the
 leader, which takes no proposals. The copies may be older than the originals, so the entry also carries
-`Raft.cloned_election_context`, with which the state machine skips the numbers that the originals may have used.
+`Raft.cloned_election_context`, which makes the state machine skip revisions and ids that the originals may have used.
 
 `docs/internals/membership.md` has the full argument, including how a cluster is formed.
 """
@@ -68,7 +68,7 @@ def is_on_record(raft: Raft, node: NodeId, store: Store) -> bool:
 
 
 def is_recorded_or_copy(raft: Raft, node: NodeId, store: Store) -> bool:
-    """Return whether `store` is the recorded store of `node`, or a copy of it."""
+    """Return whether `store` is the registered data directory of `node`, or a copy of that directory."""
     record = raft.store_records.get(node)
     return record is not None and _descends_from(store, record.store)
 
@@ -79,7 +79,7 @@ def _descends_from(store: Store, origin: StoreId) -> bool:
 
 
 def conf_changed(raft: Raft) -> None:
-    """Recompute which members' stores are on record, after the conf state has changed."""
+    """Recompute which members use their registered data directories, after the conf state has changed."""
     raft.store_records = {record.node: record for record in raft.conf.stores}
     raft.on_record = is_on_record(raft, raft.node_id, raft.store)
     if raft.on_record:
@@ -95,7 +95,7 @@ def conf_changed(raft: Raft) -> None:
 
 
 def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
-    """Return the progress of a reply's `sender`. Reset the progress if the sender's store has changed.
+    """Return the progress of a reply's `sender`. Reset the progress if the sender's data directory has changed.
 
     Return None if this node is not the leader, or if `sender` is not a member.
     """
@@ -114,7 +114,7 @@ def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
 
 
 def reset_progress(raft: Raft, peer: NodeId, store: Store) -> Progress:
-    """Reset and return the progress of `peer`, which has switched to another store or has lost entries."""
+    """Reset and return the progress of `peer`, which has switched to another data directory or has lost entries."""
     remember_progress(raft, raft.progress[peer])
     config = raft.config
     inflights = Inflights(config.inflight_appends_max, config.inflight_bytes_max)
@@ -206,11 +206,11 @@ def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[
 
 
 def uncommitted_conf(raft: Raft) -> ConfState | None:
-    """Find an uncommitted conf change that records a new store for a voter. Return its conf state, or None.
+    """Return the conf state after an uncommitted change that registers a new data directory for a voter, or None.
 
     A restart can lower this node's commit index. A change that looks uncommitted here may therefore be committed and
     already in use on other nodes. A candidate must then also win a majority under the new conf state. Otherwise, it
-    could win with the vote of a store that has been replaced.
+    could win with the vote of a data directory that has been replaced.
     """
     log = raft.log
     records = raft.store_records
@@ -230,7 +230,7 @@ def uncommitted_conf(raft: Raft) -> ConfState | None:
 
 
 def records_for_change(raft: Raft, change: ConfChange) -> tuple[StoreRecord, ...]:
-    """Return the store records to attach to `change`: one for each voter and each promoted learner."""
+    """Return the records of data directories to attach to `change`: one per voter and per promoted learner."""
     nodes = {*raft.conf.voters, *(node for kind, node in change.changes if kind is ConfChangeKind.ADD_VOTER)}
     return tuple([record for node in sorted(nodes) if (record := current_record(raft, node)) is not None])
 
@@ -285,7 +285,7 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
     without knowing the cluster's initial conf state.
     """
     if not store.id:
-        # The peer runs an older version, which reports no store.
+        # The peer runs an older version, which does not identify its data directory.
         return
     # A peer can replay the log from index 1 only if its initial conf state equals the cluster's. If a peer starts with
     # an empty data directory, its initial conf state lists `founders` (the members that must agree to form a new

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 CATCH_UP_TICKS = 5
 """Followers that the leader has skipped get their missing entries at least once in this many ticks. This equals the
-default heartbeat interval. With a longer interval, they also catch up between heartbeats.
+default heartbeat interval. If heartbeats are less frequent, the followers also get their entries between heartbeats.
 """
 
 

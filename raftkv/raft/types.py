@@ -1,4 +1,4 @@
-"""Raft's data types: entries, hard state, conf state, stores, and the interface to the durable log.
+"""Raft's data types: entries, hard state, conf state, data directory ids, and the interface to the durable log.
 
 The *conf state* is the cluster's membership, as in etcd. A new cluster is *being formed* until its first conf change.
 Its *founders* are a fixed majority of the initial members. Until it is formed, every election and every commit needs
@@ -124,16 +124,18 @@ class Store(NamedTuple):
 
 
 UNKNOWN_STORE = Store()
-"""The placeholder for a node that reports no store because it runs an older version."""
+"""The placeholder for the data directory of a node that runs an older version and so does not identify it."""
 
 
 class StoreRecord(NamedTuple):
-    """The store that a voter uses, as recorded in the conf state."""
+    """The data directory that a voter uses, as recorded in the conf state."""
 
     node: NodeId
     store: StoreId
     last: Index
-    """The store's last log index when the record was made. If the log is shorter now, the store has lost entries."""
+    """A log index that the data directory had reached when the record was made. If its log is shorter now, the
+    directory has lost entries.
+    """
 
 
 class Promise(NamedTuple):
@@ -156,7 +158,7 @@ class Promise(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ConfState:
-    """The members: voters with their stores, and learners.
+    """The members: voters with their data directories, and learners.
 
     Invariants:
 
@@ -246,7 +248,7 @@ _CHANGE_COUNT = struct.Struct(">H")
 _CHANGE = struct.Struct(">BQ")  # kind, node
 # This format encodes the fields of a `StoreRecord`.
 _STORE = struct.Struct(">QQQ")
-# This bit of the change count means that store records follow.
+# This bit of the change count means that a list of `StoreRecord` values follows.
 _WITH_STORES = 1 << 15
 CHANGES_MAX = 64
 """How many nodes one `ConfChange` may name; decoding fails if there are more."""
@@ -261,14 +263,15 @@ class ConfChange:
     - several: the cluster enters a joint conf state, which the leader leaves automatically. As an exception, the very
       first change of a new cluster takes effect directly (see `raftkv.raft.automatic_changes`).
     - one: the change takes effect directly.
-    - none: if there are `stores`, they replace the store records. Otherwise the cluster leaves the joint conf state.
+    - none: if there are `stores`, they replace the records of the voters' data directories. Otherwise the cluster
+      leaves the joint conf state.
     """
 
     changes: tuple[tuple[ConfChangeKind, NodeId], ...] = ()
     context: bytes = b""
     """Opaque data from the proposer, which Raft does not interpret."""
     stores: tuple[StoreRecord, ...] = ()
-    """The stores to record for the voters."""
+    """The data directories to register for the voters."""
 
     def encode(self) -> bytes:
         """Serialize this change as the data of a CONF_CHANGE entry."""
