@@ -42,8 +42,9 @@ def named_lease(prefix: bytes, key: bytes, lease: int) -> int:
     `prefix` is `<name>/`, and `lease` is the lease that is attached to `key`. The result can differ from `lease`,
     because a put may have detached the key's lease while the lease's owner still holds the lock.
 
-    The key of a holder or waiter ends in its lease's ID. So do the keys of locks with nested names, which count as part
-    of the queue, as in etcd. Some keys of recipes also end in a lease ID, but do not count.
+    The key of a holder or waiter ends in its lease's ID. The keys of a lock with a nested name, such as `<name>/inner`,
+    end in the same way and count as part of the queue, as in etcd. Some keys of recipes also end in a lease ID, but do
+    not count.
     """
     path = key[len(prefix) - 1 :]
     last_segment = path.rpartition(b"/")[2]

@@ -173,8 +173,8 @@ def _with_our_names(data_dir: Path) -> Iterator[Path]:
         if folder.name in STORE.fixed and os.access(folder, os.R_OK):
             yield from (path for path in sorted(folder.iterdir()) if _TAKEN_BY_LEVELDB.has_file(path.name))
         elif names not in (COPY, STAGING):
-            # The temporary folders for copies and restores are exempt. raftkv may create them before any file in
-            # `_SIGNS`, and no user would choose their names.
+            # Files in the temporary folders for copies and restores are never taken for the user's. raftkv may create
+            # those folders before any file in `_SIGNS`, and no user would choose their names.
             yield from own_files(folder, names)
 
 

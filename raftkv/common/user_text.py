@@ -79,7 +79,7 @@ def read_toml(path: Path) -> dict[str, Any]:
         ValueError: the file cannot be decoded or is not valid TOML. The message gives the position, and points out the
             first typographic quote or space, if any.
     """
-    # This import is lazy, because it would make every command 2% slower.
+    # This import is lazy, because importing tomllib at startup would make every command 2% slower.
     import tomllib
 
     text = read_text(path)
