@@ -164,7 +164,7 @@ class ActivityService:
         report = ActivityReport(
             # The times in `at`, `leader_since` and `written_at` all come from `activity.clock`.
             at=activity.clock(),
-            # The incarnation identifies this start of the node.
+            # The incarnation is a random ID that changes whenever the node restarts.
             incarnation=activity.incarnation,
             role=raft.role.value,
             leader=raft.leader,

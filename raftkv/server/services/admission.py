@@ -76,7 +76,7 @@ class RateLimiter:
 
 
 class Admission:
-    """The limits of one node."""
+    """One node's limits on client load: on in-flight requests, on rates, and on the work per event-loop iteration."""
 
     def __init__(self, config: NodeConfig, environment: Environment) -> None:
         clock = environment.clock

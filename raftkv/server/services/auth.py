@@ -150,7 +150,7 @@ class AuthService:
         return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
 
     def _report_failure(self, request: pb.AuthenticateRequest, context: Context, reason: str) -> None:
-        # An unknown user name is not reported, because it may be a password that was typed in the wrong place.
+        # Keep an unknown user name out of the node's log, because it may be a password typed in the wrong place.
         user = request.name if request.name in self._node.machine.auth.users else ""
         self._access.refusals.add("Authenticate", reason, user=user, address=context.peer_address)
 
@@ -248,9 +248,9 @@ class AuthService:
             return StoredUser(name=request.name)
         password = request.password
         if isinstance(request, pb.AuthUserChangePasswordRequest) and not password and not request.hashedPassword:
-            # As in etcd 3.5, no password is valid after a change to the empty password. Storing a random password that
-            # nobody knows has that effect on nodes of every version. Storing an empty hash would permanently restrict
-            # the user to logging in with a certificate.
+            # As in etcd 3.5, changing a password to the empty string makes every password login of that user fail.
+            # Storing a random password that nobody knows has that effect on nodes of every version. Storing an empty
+            # hash would permanently restrict the user to logging in with a certificate.
             password = self._node.environment.random.randbytes(32).hex()
         # Instead of a password, the client may send its bcrypt hash as `hashedPassword`.
         password_hash = await self._passwords.hash(password, request.hashedPassword)

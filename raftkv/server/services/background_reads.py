@@ -60,8 +60,7 @@ LOOP_BYTES_MAX = 2 << 20
 UNRESERVED_BYTES_MAX = 16 << 20
 FREE_RANGES = 4
 TXN_COST_MAX = 2_000_000
-"""The approximate number of keys that all ranges of a transaction may hold together, if it has more than `FREE_RANGES`
-ranges.
+"""If a transaction has more than `FREE_RANGES` ranges, they may hold at most about this many keys in total.
 
 Without this limit, a request of a few kilobytes could keep every replica from applying anything else for hours.
 """
@@ -71,7 +70,7 @@ _WAITING = "waiting to build a response"
 FIRST_CHUNK_KEYS = 10
 """The number of keys in the first chunk of a streamed range, as in etcd 3.7. A small chunk arrives quickly."""
 CHUNK_BYTES = 512 * 1024
-"""The target size of later chunks."""
+"""The target size of each chunk of a streamed range, after the first chunk."""
 HASH_STEP_RECORDS = 1000
 
 
@@ -90,8 +89,8 @@ class BackgroundReads:
         self._executor = node.environment.executor(THREADS, "raftkv-reads")
         self._closing = False
         self._hashes: list[_RunningHash] = []
-        # Limits how many responses are being built without a reservation, because their memory is not counted in
-        # `outgoing` yet.
+        # This semaphore limits how many responses are being built before memory has been reserved for them, because
+        # `outgoing` does not count their bytes yet.
         self._builders = asyncio.Semaphore(THREADS)
 
     def close(self) -> None:

@@ -22,12 +22,13 @@ from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 
 RETRY_S = 0.05
-"""The pause between two attempts."""
+"""The pause between two attempts at a membership change."""
 CATCH_UP_S = 0.5
-"""After forwarding a change, a follower waits at most this long until the change is applied locally. The client's next
-MemberList on this follower then shows the change."""
+"""After forwarding a membership change to the leader, a follower waits at most this long until the change is applied
+locally. The client's next MemberList on this follower then shows the change.
+"""
 _RETRYABLE_ERRORS = (raft_errors.NotLeader, raft_errors.ConfChangePending, raft_errors.TransferInProgress)
-"""The errors that cause a retry when this node is the leader."""
+"""The errors after which a membership change is retried when this node is the leader."""
 _RETRYABLE_ERROR_NAMES = ("NOT_LEADER", "LEADER_CHANGED", "CONF_CHANGE_PENDING", "NO_LEADER")
 """The names of the errors that cause a retry when this node has forwarded a membership change to the leader."""
 

@@ -108,8 +108,8 @@ class ElectionService:
             raise LeaderNotGiven
         leader = request.leader
         response = ProclaimResponse()
-        # `leader.rev` is the key's create_revision, or 0 if the client has omitted it. In that case the call must
-        # fail. A create_revision of 0 would match a missing key, so `_NO_SUCH_REVISION` takes its place.
+        # `leader.rev` is the key's create_revision. If the client has omitted it, it is 0, and the call must fail. A
+        # create_revision of 0 would match a missing key, so `_NO_SUCH_REVISION` takes its place.
         try:
             response.header.revision = await self._queue.proclaim(
                 caller, leader.key, leader.rev or _NO_SUCH_REVISION, leader.lease, request.value, deadline_of(context)

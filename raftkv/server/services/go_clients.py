@@ -43,7 +43,8 @@ _REPEATED_ANYWAY: Final = frozenset(("Range", "MemberList", "Alarm"))
 Their errors keep the message that states the real reason, which commands such as `etcdctl endpoint health` show.
 """
 _KNOW_THEIR_OUTCOME: Final = frozenset(("Put", "DeleteRange", "Txn", "Lock", "Campaign"))
-"""The writes for which `executed="no"` in an error holds for the whole call, even after the handler has started.
+"""The write methods for which an error with `executed="no"` proves that the whole call had no effect, even if the
+handler had started.
 
 Other writes may have several steps, and their error describes only the last step.
 """

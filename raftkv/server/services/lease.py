@@ -76,7 +76,8 @@ class LeaseService:
         self._limits = request_limits(node.config)
         self._ttl_ms_min = max(TTL_MS_MIN, MIN_TTL_IN_ELECTION_TIMEOUTS * node.config.election_ms)
         self.pool = ReplicatedPool("leases_max", LEASES_MAX, lambda: node.machine.leases, node.clock)
-        # The names of the locks that lease grants have asked to join since the last call of `encode_lock_result`.
+        # A lease grant may also request a lock. This set holds the names of the locks that were requested in that way
+        # since the last call of `encode_lock_result`.
         self._requested_locks: set[bytes] = set()
 
     def service(self) -> Service:
@@ -254,7 +255,7 @@ class LeaseService:
         ).SerializeToString(deterministic=True)
 
     def build_lock_command(self, raw: bytes) -> bytes | None:
-        """Return the serialized transaction that queues a new lease for the lock `lock_name` of its grant request.
+        """Return the serialized transaction that requests the lock named in a lease grant, using the new lease.
 
         `raw` must be a valid grant request. Return None if it names no lock, has no positive lease ID, or if the lock's
         name or value is too long. The client then sends its own transaction, to which the usual limits apply.
@@ -305,7 +306,7 @@ class LeaseService:
         return LeaseGrantResponse(joined=joined.SerializeToString()).SerializeToString()
 
     def build_revoke_command(self, raw: bytes) -> bytes:
-        """Check a revocation and return the command to propose.
+        """Validate a request to revoke a lease, and return the command to propose.
 
         Raises:
             InvalidRequest: the request is too large.

@@ -111,7 +111,7 @@ class _KeyCalls:
     A call sets this field to 0 before it reports the key as held.
     """
     create_tasks: set[asyncio.Task[TxnResponse]] = field(default_factory=set)
-    """Tasks that are creating or adopting the key."""
+    """The tasks that are creating the key, or rewriting it because it already exists."""
 
     def on_created(self, response: TxnResponse, lease: int) -> None:
         """Update `written_revision` from the response to a `_create_txn` transaction."""
@@ -121,12 +121,13 @@ class _KeyCalls:
             return
         own_kv = response.responses[0].response_range.kvs[0]
         oldest_kv = response.responses[-1].response_range.kvs[0]
-        # The key already existed. If it is attached to this lease, the call has adopted it. Setting `written_revision`
-        # would allow a later withdrawal, so set it only if no call can have reported the key as held.
+        # The key already existed. If it is attached to this lease, the transaction has rewritten it. Setting
+        # `written_revision` lets a failed call delete the key later, so set it only if no call can have told a client
+        # that the key holds the lock.
         #
         # Either of these conditions proves that there was no such report:
-        # - The key is not the oldest, so it has never been held.
-        # - Before the adoption, the key's mod_revision still equalled `written_revision`. A report by this node would
+        # - The key is not the oldest, so it has never held the lock.
+        # - Before the rewrite, the key's mod_revision still equalled `written_revision`. A report by this node would
         #   have reset `written_revision`, and a report by another node would have changed the mod_revision.
         if own_kv.lease == lease and (oldest_kv.key != own_kv.key or own_kv.mod_revision == self.written_revision):
             self.written_revision = revision
@@ -174,7 +175,7 @@ class LockQueue:
     ) -> HeldKey:
         """Create a key for `lease` in the queue of `name`, and wait until it is the oldest key.
 
-        A failed or cancelled call withdraws its key, unless another call waits for the same key.
+        A failed or cancelled call deletes its key, unless another call waits for the same key.
         When the node stops, the key stays, so that a retry at another node keeps its place in the queue.
 
         Args:
@@ -222,7 +223,10 @@ class LockQueue:
         key_calls: _KeyCalls,
         deadline: float | None,
     ) -> HeldKey:
-        """Given the `response` to `_create_txn`, wait until the key is the oldest, and claim it if necessary."""
+        """Given the `response` to `_create_txn`, wait until the key is the oldest in its queue.
+
+        If a failed call on another node could still delete the key, rewrite the key to prevent that.
+        """
         revision = response.header.revision
         if response.succeeded:
             own_kv = KeyValue(key=key, create_revision=revision, lease=lease)
@@ -251,7 +255,8 @@ class LockQueue:
         """
         key = contender_key(name, lease)
         held_key = await self._wait_until_oldest(caller, name, key, create_revision, lease, deadline, refuses_data=True)
-        # A rewritten key needs a claim, because an `acquire` call may have adopted the key and could still withdraw it.
+        # If the key was written after its creation, the writer may be an `acquire` call, which could still delete the
+        # key after failing. `_claim` prevents that.
         return held_key if held_key.mod_revision == create_revision else await self._claim(caller, held_key, deadline)
 
     async def proclaim(
@@ -303,8 +308,8 @@ class LockQueue:
         # Check the permission after the read barrier, so that the check uses the same state as the read.
         caller.check_txn(request)
         response = await self._read_local(request)
-        # Check the permission again. Otherwise an Observe stream would miss a revocation that is applied while the read
-        # runs in a thread.
+        # Check the permission again, because it may have been revoked while the read ran in a thread. An Observe stream
+        # would otherwise not notice that.
         caller.check_txn(request)
         kvs = response.responses[0].response_range.kvs
         return (kvs[0] if kvs else None), response.header.revision
@@ -349,11 +354,11 @@ class LockQueue:
         self._is_stopping = True
 
     def close(self) -> None:
-        """Cancel the pending withdrawals. Their keys will be deleted when their leases expire."""
+        """Stop trying to delete the keys of failed calls. These keys will be deleted when their leases expire."""
         for task in self._withdrawal_tasks:
             task.cancel()
 
-    # Creating a key, and withdrawing it after a failure.
+    # Creating a call's key, and deleting it if the call fails.
 
     async def _grant_lease(self, caller: Caller, deadline: float | None) -> int:
         while True:
@@ -368,7 +373,7 @@ class LockQueue:
 
     @contextlib.asynccontextmanager
     async def _track_call(self, key: bytes) -> AsyncIterator[_KeyCalls]:
-        """Track a running call for `key`. If it fails and no other call is using the key, withdraw the key."""
+        """Track a running call for `key`. If the call fails and no other call is using the key, delete the key."""
         key_calls = self._calls_by_key.setdefault(key, _KeyCalls())
         key_calls.call_count += 1
         try:
@@ -389,8 +394,8 @@ class LockQueue:
     async def _create_key(
         self, caller: Caller, key_calls: _KeyCalls, request: TxnRequest, lease: int, deadline: float | None
     ) -> TxnResponse:
-        # Shield the write from cancellation. The command may already be in the log, and withdrawing the key requires
-        # the revision from its result.
+        # Shield the write from cancellation. The command may already be in the log, and deleting the key of a cancelled
+        # call requires the revision from the command's result.
         async def create() -> TxnResponse:
             response = await self._propose(caller, request, deadline)
             key_calls.on_created(response, lease)
@@ -432,12 +437,15 @@ class LockQueue:
             except RequestError:
                 await asyncio.sleep(RETRY_S)
             else:
-                # The withdrawal is complete, unless a new call has written the key meanwhile.
+                # The key needs no further attempt at deletion, unless a new call has written it meanwhile.
                 if key_calls.written_revision == written_revision:
                     key_calls.written_revision = 0
 
     async def _claim(self, caller: Caller, held_key: HeldKey, deadline: float | None) -> HeldKey:
-        """Rewrite the key, so that earlier calls can no longer withdraw it."""
+        """Rewrite the key, so that an earlier call that has failed can no longer delete it.
+
+        A failed call deletes its key only if the key's mod_revision is unchanged.
+        """
         request = _claim_txn(held_key.key, held_key.create_revision, held_key.lease)
         if request.ByteSize() > self._limits.request_bytes_max:
             response = await self._claim_long_key(caller, held_key, deadline)
@@ -516,11 +524,12 @@ class LockQueue:
                 if refuses_data and not is_contender(name + b"/", predecessor_kvs[0].key, predecessor_kvs[0].lease):
                     raise InvalidField("name", "an older key below this name is not that of a contender")
                 revision = response.header.revision
-                # Wait until either key is deleted. If the listener missed changes (HistoryGone), read again at once.
+                # Wait until the caller's key or the next older key is deleted. If the listener missed changes
+                # (HistoryGone), read again at once.
                 with contextlib.suppress(HistoryGone), self.listen(check_permissions) as listener:
-                    # A put can detach the predecessor (the next older key) from its lease, and then nothing would
-                    # delete that key. `refuses_data` forbids waiting behind such a key, so with that flag, a put to the
-                    # predecessor also ends the wait.
+                    # With `refuses_data`, the call must not wait behind a key that has no lease, because nothing would
+                    # delete that key. A put can detach the predecessor (the next older key) from its lease. So with
+                    # that flag, a put to the predecessor also ends the wait.
                     for watched_key, no_put in ((predecessor_kvs[0].key, not refuses_data), (key, True)):
                         listener.add(watched_key, watched_key + b"\0", revision + 1, no_put=no_put)
                     await listener.next()
@@ -570,10 +579,10 @@ def queue_key_range(name: bytes) -> tuple[bytes, bytes]:
 
 
 def _create_txn(name: bytes, lease: int, value: bytes | None) -> TxnRequest:
-    """Build a transaction that creates the key, or adopts it if it exists.
+    """Build a transaction that creates the key for `lease`, or rewrites it if it exists with that lease.
 
     The transaction's last response contains the oldest key in the queue. If the key already existed, the first response
-    contains the key as it was before the adoption.
+    contains the key as it was before the transaction.
 
     Args:
         value: the key's new value; None keeps the value of an existing key.

@@ -52,8 +52,9 @@ ETCD_VERSION = "3.6.0"
 """The etcd version that raftkv imitates. Clients parse the version to decide which features to use."""
 
 NO_LEADER_REASONS = {NO_LEADER, STARTING}
-"""The reasons for not serving that Status omits from its errors, because "etcdserver: no leader"
-already covers them.
+"""The reasons in `node.not_serving_reasons` that Status omits from its errors.
+
+The error "etcdserver: no leader" already covers them.
 """
 
 BLOB_BYTES = 32 * 1024

@@ -351,7 +351,8 @@ class MethodRegistry:
                     try:
                         await self._authorize(method, context)
                     except Refused:
-                        # Wait for the first request. A grpcio client that is still sending would lose the status.
+                        # Wait for the first request before failing the call. A grpcio client that is still sending
+                        # would not see the error status.
                         await stream.read()
                         raise
                     await bidi(stream)

@@ -37,8 +37,8 @@ class StorageQuota:
         # `inflight` has the number and total size of this node's in-flight requests.
         self._inflight = inflight
         self._limit_bytes = node.config.quota_backend_bytes
-        # While the keys and the in-flight requests stay below this size, the quota has space even for the largest
-        # possible sessions and leases. `may_lack_space` then need not add up their actual size.
+        # While the keys and the in-flight requests stay below this size, the storage quota cannot be exceeded, however
+        # much space sessions and leases take. `may_lack_space` then need not add up their actual size.
         self._surely_fits_bytes = self._limit_bytes - stored_results_max(self._limit_bytes) - BOOKKEEPING_BYTES_MAX
         # The number of writes in `wait_for_space`.
         self._waiting_writes = 0

@@ -51,7 +51,7 @@ def _all_members_support_restrictions(node: NodeApi) -> bool:
 async def _prepare_first_restriction(
     node: NodeApi, kind: CommandKind, payload: bytes, deadline: float | None
 ) -> Result | None:
-    """Decide whether to propose a command in a cluster that has never had restrictions.
+    """Decide whether to propose a command in a cluster that has never had restrictions (users, roles or quotas).
 
     Return None if the command should be proposed. Otherwise return the result to send to the client.
 

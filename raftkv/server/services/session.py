@@ -41,7 +41,7 @@ from raftkv.state.txn import is_read_only, is_serializable, needs_space
 from raftkv.state.validate import check_session_call, check_session_open
 
 SESSIONS_MAX = 50_000
-"""The number of sessions in the cluster beyond which only callers that hold few sessions may open more.
+"""The cluster's limit on sessions. Beyond this number, a caller may open a session only if it holds few.
 
 The state machine's own limit is twice as high, because several nodes may admit requests at the same time.
 """
@@ -194,7 +194,7 @@ class SessionService:
         self._mutate(request, message, CommandKind.LEASE_GRANT, command, encode, uses_space=True, lock=lock)
 
     def _grant_and_lock(self, request: StreamRequest, kind: CommandKind, grant: bytes, lock: bytes) -> None:
-        """Submit a lease grant, followed by the transaction `lock`, which queues the new lease for a lock.
+        """Submit a lease grant, followed by the transaction `lock`, which requests a lock using the new lease.
 
         Respond as soon as the grant has been applied. The two commands nearly always share a log entry. If they do not,
         the response lacks the transaction's result, and the client must find out the outcome itself.
@@ -314,8 +314,9 @@ class SessionService:
             encode_result: encodes the result as the response.
             uses_space: whether the command needs space under the storage quota.
             unchecked: the transaction, if it has yet to pass `KVService.check_work`.
-            lock: for a lease grant, the transaction that joins a lock with the new lease; see `_grant_and_lock`. It is
-                not submitted if the storage quota may lack space, or if it would exceed the limit on in-flight bytes.
+            lock: for a lease grant, the transaction that requests a lock using the new lease; see `_grant_and_lock`. It
+                is not submitted if the storage quota may lack space, or if it would exceed the limit on in-flight
+                bytes.
         """
         kind, payload = _session_command(message, kind, payload)
         auth = self._node.machine.auth

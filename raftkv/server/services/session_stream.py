@@ -76,7 +76,9 @@ the node serves the remaining reads."""
 RANGE_READS_MAX = 16
 """The maximum number of concurrent reads per stream, not counting those of a single key."""
 REQUESTS_PER_BUDGET_CHECK = 256
-"""The maximum number of requests that are admitted or started without checking the budget again."""
+"""The maximum number of requests that are admitted or started between two checks of the node's limit on work per
+event-loop iteration.
+"""
 
 MUTATIONS = frozenset(
     (
@@ -227,7 +229,7 @@ class SessionStreamHandler:
         self._pending_count = 0
         # The total size of the in-flight requests and the unsent responses.
         self._pending_bytes = 0
-        # Admitted requests that wait for the read or write budget.
+        # Admitted requests that have not started yet, because of the limit on reads or writes per event-loop iteration.
         self._deferred: OrderedDict[StreamRequest, pb.SessionRequest] = OrderedDict()
         self._deferred_task: asyncio.Task[None] | None = None  # runs `_start_deferred`
         # This event is set when `_pending_count` or `_pending_bytes` decreases.
@@ -289,8 +291,8 @@ class SessionStreamHandler:
     def _admit_immediately(self, raw: bytes) -> bool:
         """Admit the requests of a message synchronously, and return whether the message was handled.
 
-        No request is admitted if the batch exceeds the stream's capacity or `REQUESTS_PER_BUDGET_CHECK`, or if the
-        intake budget is spent. `run_to_end` then falls back to `_admit_with_pauses`.
+        No request is admitted if the batch exceeds the stream's capacity or `REQUESTS_PER_BUDGET_CHECK`, or if the node
+        may admit no more requests in this event-loop iteration. `run_to_end` then falls back to `_admit_with_pauses`.
 
         If the message is invalid, store the error in `_message_error` and return False.
         """
@@ -320,7 +322,10 @@ class SessionStreamHandler:
         return True
 
     async def _admit_with_pauses(self, batch: pb.SessionRequests) -> None:
-        """Admit the requests of a message, waiting for the intake budget and the stream's capacity as needed."""
+        """Admit the requests of a message.
+
+        Pause whenever the stream is at its capacity, or the node may admit no more in this event-loop iteration.
+        """
         for position, message in enumerate(batch.requests):
             if position % REQUESTS_PER_BUDGET_CHECK == 0:
                 count = min(len(batch.requests) - position, REQUESTS_PER_BUDGET_CHECK)
@@ -336,14 +341,14 @@ class SessionStreamHandler:
                 await asyncio.sleep(0)
 
     def _take_budget(self, first: pb.SessionRequest, count: int) -> bool:
-        """Return whether `count` requests may start now, and if so, charge them to the read or write budget.
+        """Return whether `count` requests may start now, and if so, count them as work of this event-loop iteration.
 
         `first` is the first of these requests. They may not start while older requests are still deferred.
         """
         return not self._deferred and self._budget_of(first).try_charge(count + MESSAGE_COST)
 
     async def _start_deferred(self) -> None:
-        """Start the deferred requests in order, as the budgets allow."""
+        """Start the deferred requests in order, within the limits on reads and writes per event-loop iteration."""
         while self._deferred:
             first_message = next(iter(self._deferred.values()))
             budget = self._budget_of(first_message)
@@ -351,7 +356,8 @@ class SessionStreamHandler:
             await budget.wait(charged_count + MESSAGE_COST)
             # Requests that arrived during the wait join the batch, so that their responses share a message.
             count = min(len(self._deferred), REQUESTS_PER_BUDGET_CHECK)
-            # Charge the budget for the requests that arrived during the wait, without waiting again.
+            # Also count the requests that arrived during the wait as work of this event-loop iteration, but do not wait
+            # again.
             budget.overdraw(max(0, count - charged_count))
             now = self._loop.time()
             for _ in range(count):
@@ -366,7 +372,10 @@ class SessionStreamHandler:
         return self._admission.write_budget if first.method in MUTATIONS else self._admission.read_budget
 
     def _admit(self, message: pb.SessionRequest, has_budget: bool) -> None:
-        """Admit or reject a request. An admitted request starts now if it has budget, and is deferred otherwise."""
+        """Admit or reject a request. An admitted request starts now if `has_budget` is true, and is deferred otherwise.
+
+        `has_budget` means that the request fits within the limit on work in this event-loop iteration.
+        """
         payload = message.payload
         size = len(payload)
         request = StreamRequest(self, message, size)

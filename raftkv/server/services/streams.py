@@ -27,8 +27,9 @@ from raftkv.server.node_api import NodeApi
 CHECKS_WITHOUT_LEADER_MAX = 3
 """Streams that require a leader fail after this many consecutive checks have found no leader."""
 CHECK_INTERVAL_S_MIN = 1.0
-"""etcd checks once per election timeout, which is 1 s by default. raftkv's election timeout is shorter, but clients
-expect etcd's timing."""
+"""The minimum interval between two checks for a leader. etcd checks once per election timeout, which is 1 s by default.
+raftkv's election timeout is shorter, but clients expect etcd's timing.
+"""
 STALL_S_MAX = 30.0
 """How long the Go client's Watch and Observe streams stay open on a follower that makes no progress (is *stuck*).
 
@@ -240,7 +241,7 @@ class Streams:
             interrupt.set(OutOfService(self._node.verdict.stuck))
 
     def _schedule_check(self) -> None:
-        # One timer for all streams, because thousands of them may require a leader.
+        # A single timer checks for a leader on behalf of all streams, because thousands of them may require one.
         if not self._check_scheduled:
             self._check_scheduled = True
             self._loop.call_later(self._check_interval_s(), self._check_leader)

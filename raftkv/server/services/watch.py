@@ -294,8 +294,8 @@ class _Watches:
         elif kind == "cancel_request":
             self._cancel(request.cancel_request.watch_id)
         elif kind == "progress_request" and all(map(self._hub.is_up_to_date, self._by_id.values())):
-            # Newer events must not be added to responses that are queued before the progress report. A client that
-            # resumed at the report's revision would get those events twice.
+            # Keep newer events out of the responses that are already queued ahead of this progress report. Otherwise a
+            # client that resumed at the report's revision would get those events twice.
             self._buffer.close_open_responses()
             self._buffer.respond(self._revision(), watch_id=INVALID_ID)
 

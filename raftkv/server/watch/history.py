@@ -42,7 +42,7 @@ The watched keys are looked up one by one only if that saves scanning at least t
 """
 
 CHUNK_BYTES_MAX = 64 * 1024
-"""A chunk is full once its changes to watched keys exceed this size."""
+"""A chunk of history (a run of revisions read together) is full once its changes to watched keys exceed this size."""
 
 LOOP_COST_MAX = 1_000
 THREAD_COST_MAX = 20_000
@@ -56,7 +56,7 @@ The events of the first watch do not count. A watch whose events do not fit wait
 """
 
 CHUNK_WATCHES_MAX = 1_024
-"""The maximum number of watches that share one chunk."""
+"""The maximum number of watches that are served by one read of the history."""
 
 READ_COST_BYTES = 8 * 1024
 """Reading a chunk counts as delivering this many bytes, so a read is rate-limited even if it finds no changes."""
@@ -94,7 +94,7 @@ BUSY_AFTER_WRITE_S = 0.25
 
 
 class HistoryPacer:
-    """Rate-limits the delivery of history, by deciding when a slice is full and when the next one may start."""
+    """Rate-limits the delivery of past changes to watches, by deciding when to pause and for how long."""
 
     def __init__(self, time: Callable[[], float]) -> None:
         self._time = time
@@ -149,7 +149,7 @@ class HistoryPacer:
             self._slice_bytes = 0
 
     def pause_s(self) -> float:
-        """Return the number of seconds to wait before the next slice."""
+        """Return the number of seconds to wait before delivering more history."""
         now = self._time()
         return max(0.0, self._paused_until - now) if now < self._busy_until else 0.0
 

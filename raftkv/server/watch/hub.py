@@ -157,8 +157,8 @@ class Watcher:
         # The value of the hub's chunk counter (`WatchHub._turn`) when the watch was added, or when it last got a chunk
         # of history.
         self.last_turn = 0
-        # False if the last chunk of history that this watch got was full and had changes in the watch's range, and True
-        # otherwise. None until the watch has got a chunk.
+        # True if the last chunk of history that this watch got was not full, or had no changes in the watch's range.
+        # None until the watch has got a chunk.
         self.is_quiet: bool | None = None
 
     def wants(self, event: Event) -> bool:
@@ -226,9 +226,9 @@ class WatchHub:
         self._sorting: Steps[None] | None = None
         # The first and the last revision of the changes for which `_sorting` is finding the affected watches.
         self._unsorted_revision = self._sorted_revision = 0
-        # Database views that preserve revisions which were compacted while the hub was still finding the watches that
-        # earlier revisions affect. Each entry holds a reader on a view, and the last revision to examine with that
-        # reader.
+        # Revisions may be applied and then compacted while the hub is still busy finding the watches that earlier
+        # revisions affect. These database views keep such revisions readable. Each entry holds a reader on a view, and
+        # the last revision to examine with that reader.
         self._compacted_meanwhile: deque[tuple[Reader, int]] = deque()
         # The sinks that are blocked because the node lacks memory for responses, with the number of bytes that each
         # sink needs.
