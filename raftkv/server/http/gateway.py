@@ -35,7 +35,7 @@ SMALL_MESSAGE_BYTES: Final = 16 << 10
 """Messages above this size are converted to or from JSON in a thread. A message with many keys can take seconds to
 convert, which would block the event loop."""
 BULK_RESPONSE_BYTES: Final = 256 << 10
-"""Responses above this size are converted in a separate thread, so that they do not delay smaller responses."""
+"""Responses above this size are converted to JSON in a thread reserved for them, so that smaller ones need not wait."""
 RESPONSE_COST: Final = 8
 """Converting a response to JSON takes about this many times its size in memory."""
 JSON_VALUES_MAX: Final = 20_000
@@ -145,8 +145,8 @@ class Gateway:
                     body += part
             message, _ = await self._parse(json_codec.text_of(bytes(body)).strip() or "{}", route)
             if route.request is AlarmRequest:
-                # The alarm LOST_WRITES needs to be hidden only from etcd's gRPC tools, so include it over HTTP; see
-                # `alarm_matches`.
+                # Include the alarm LOST_WRITES in the response. It needs to be hidden only from etcd's gRPC tools,
+                # which do not know this alarm; see `alarm_matches`.
                 message += AlarmRequest(all_types=True).SerializeToString()
             return message
         finally:
@@ -304,7 +304,8 @@ class _HttpCallTransport:
 
     def deliver_request(self, message: bytes) -> None:
         """Deliver a serialized request to the call. Raise CallStatus if it is too large."""
-        # Add gRPC's length prefix. The call adds `window_bytes` to `unacked_bytes`, which `wait_until_consumed` checks.
+        # Add gRPC's length prefix. `window_bytes` is how many bytes the call counts as unread until the handler reads
+        # the request; `wait_until_consumed` checks that count.
         self.call.on_data(len(message).to_bytes(PREFIX_BYTES) + message, window_bytes=PREFIX_BYTES + len(message))
 
     async def wait_until_consumed(self) -> None:

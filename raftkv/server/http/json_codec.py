@@ -81,7 +81,8 @@ def render(raw: bytes, message_class: type[Message]) -> bytes:
     # `steps` lists the processing steps of a traced request.
     for name in ("leader", "steps"):
         fields.get("header", {}).pop(name, None)
-    # Drop `history` too, which etcd lacks. It identifies the cluster's lineage in a member list or a new watch.
+    # Drop the field `history` too, which etcd lacks. In the response to a member listing or to the creation of a watch,
+    # it identifies the bootstrap, restore or recovery from which the cluster's revisions count.
     fields.pop("history", None)
     return msgspec.json.encode(fields)
 

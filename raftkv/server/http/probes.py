@@ -3,8 +3,9 @@
 By default, /health and /readyz fail whenever the gRPC health service reports NOT_SERVING. The node then has
 `not_serving_reasons`, such as a missing leader. If the node is serving, both endpoints test a linearizable read.
 
-A node that is out of service fails /health and /readyz with any options, but passes /livez: a restart would not help,
-and a crash loop would hide the advice in the node's log.
+A node that is *out of service* rejects all data requests, for example because it is not a member. It fails /health and
+/readyz, even /health?serializable=true, but passes /livez: a restart would not help, and a crash loop would hide the
+log line that tells the operator what to do.
 """
 
 from __future__ import annotations
@@ -71,8 +72,8 @@ class Probes:
         connection.respond(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, body, JSON)
 
     async def _unhealthy_reason(self, excluded_alarms: list[str], is_serializable: bool) -> str:
-        # A node that is out of service fails the check. A corrupt replica (`DIFFERS`) is left to the alarms below,
-        # where it shows as etcd's alarm CORRUPT, which the request can exclude.
+        # A node that is out of service fails the check, unless the reason is that its replica is corrupt (`DIFFERS`).
+        # The loop below reports that case as etcd's alarm CORRUPT, so that the request can exclude it.
         if self._node.out_of_service not in ("", DIFFERS):
             return f"RANGE ERROR:{self._node.out_of_service}"
         for alarm in self._alarms():

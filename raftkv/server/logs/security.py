@@ -63,8 +63,8 @@ class Refusals:
     """Counts and logs the failed logins and denied calls of one node."""
 
     def __init__(self) -> None:
-        # A missing or invalid token (`login_needed`) is not a warning, because the tokens of correct clients expire
-        # too.
+        # A missing or invalid token (`login_needed`) is logged only at info level, because the tokens of correct
+        # clients expire too.
         levels = {"login_failed": logging.WARNING, "call_denied": logging.WARNING, "login_needed": logging.INFO}
         self.counts = dict.fromkeys(levels, 0)
         self._logs = {event: _RefusalLog(event, level) for event, level in levels.items()}

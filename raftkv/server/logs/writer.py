@@ -42,7 +42,9 @@ from raftkv.server.observe.tracing import add_trace_id
 from raftkv.server.settings.config import NodeConfig
 
 LINE_BYTES_MAX = 16_000
-"""Docker splits lines at 16 KiB, and some other log collectors drop lines of that length."""
+"""The maximum length of a log line. Docker splits lines at 16 KiB, and some other log collectors drop lines of that
+length.
+"""
 TRUNCATION_LENGTHS = (1_000, 100)
 """If a line is too long, each field is truncated to 1,000 characters and, if that is not enough, to 100."""
 QUEUE_LINES_MAX = 10_000

@@ -34,7 +34,7 @@ from raftkv.raft.types import NodeId
 from raftkv.server.tasks import Clock
 
 EVENTS_MAX = 256
-"""This many events cover a few dozen failovers."""
+"""A node keeps this many of its latest consensus events, which is enough for a few dozen failovers."""
 
 
 class Subscription:

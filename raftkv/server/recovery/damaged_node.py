@@ -85,7 +85,8 @@ async def confirm(
     Return the facts to record in the marker file with which the data is set aside.
 
     Args:
-        known_peers: the peer addresses that the node used last. Its settings may name none of them.
+        known_peers: the peer addresses that the node used last. They are asked in addition to the addresses in the
+            node's configuration, which may list none of the current peers.
     Raises:
         DataKept: no majority has confirmed in time.
     """

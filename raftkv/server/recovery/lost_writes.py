@@ -4,8 +4,8 @@ A *preserved directory* holds data that the node has set aside, and that may con
 counts as reported only after the alarm is committed, so a crash leads to a second report at worst. The state machine
 ignores the second report.
 
-etcdctl's `alarm list` does not get this alarm, because recent versions of etcdctl consider an endpoint unhealthy while
-that list has any entry.
+The node hides this alarm from etcdctl's `alarm list`, because recent versions of etcdctl consider an endpoint unhealthy
+while that list has any entry.
 """
 
 from __future__ import annotations

@@ -282,8 +282,8 @@ def recover(
 
     Args:
         directories: the data directories of stopped nodes of one cluster. The one with the most up-to-date log is used.
-            None of them is modified, unless `config.replace` moves its files aside. Until a node has run in such a
-            directory, another recovery from it reads the files that were moved aside.
+            None of them is modified, except that `config.replace` can recover one in place, by moving its files aside.
+            Until a node has run in that directory, any further recovery from it reads the moved files.
         config: describes the node that will use the new directory.
         on_step: called with a description of each long step as it begins.
     Raises:

@@ -62,9 +62,9 @@ class OldClusterSummary:
     path: Path
     """The directory that was used."""
     name: str
-    """The name of its node; empty if the log could not be read."""
+    """The name of the node whose directory was used, or "" if its log could not be read."""
     cluster_id: int
-    """0 if the log could not be read."""
+    """The id of the old cluster, or 0 if the log could not be read."""
     revision: int
     keys: int
     """How many keys exist."""

@@ -78,7 +78,10 @@ class NodeHealth:
         }
 
     def update(self) -> None:
-        """Recompute the node's health status. If it has changed, publish it and end the calls that it rules out."""
+        """Recompute the node's health status.
+
+        If the status has changed, publish it, and end the calls that the node may no longer serve.
+        """
         self._slow_log.record_write(self._log_writer.pop_slowest_write_s())
         verdict = judge(self._gather_facts())
         previous = self._serving_status.verdict

@@ -23,7 +23,7 @@ IDLE_AFTER_TICKS: Final = 50
 SETTLE_TICKS: Final = 3
 """A change of the log keeps a node awake for at least this many ticks.
 
-Applying entries that somebody may be waiting for counts as work, and so keeps the node awake for `IDLE_AFTER_TICKS`.
+The longer period `IDLE_AFTER_TICKS` holds if the node applies entries that somebody may be waiting for.
 """
 SLEEP_TICKS_MAX: Final = 10
 """The maximum length of an idle node's sleep, in ticks. This limit keeps periodic work, such as lease expiry, on time
@@ -81,9 +81,9 @@ class Idleness:
             return min(ticks_max, config.heartbeat_ticks - raft.heartbeat_elapsed)
         # `learned_timeout` is the election timeout, adapted to the observed gaps between heartbeats. It is 0 at first.
         timeout_ticks = raft.learned_timeout.ticks or config.election_ticks
-        # A large message from the leader can delay heartbeats, but must not cause an election. To detect such a
-        # message, the follower compares the data received at two consecutive ticks. For the first of these two ticks,
-        # the follower must wake up one tick before the election timeout.
+        # Wake up no later than one tick before the election timeout. A large message from the leader can delay
+        # heartbeats, but must not cause an election. The follower needs two ticks to detect such a message, because it
+        # checks whether more data has arrived between them.
         wake_after_ticks = min(config.heartbeat_ticks + HEARTBEAT_SLACK_TICKS, timeout_ticks - 1)
         return min(ticks_max, wake_after_ticks - raft.election_elapsed)
 

@@ -82,7 +82,9 @@ BACKGROUND_SHARE = 0.2
 """The fraction of each tick for removing compacted revisions. This share keeps up with the highest write rate without
 noticeably delaying clients."""
 TURN_S_MAX = 0.02
-"""The maximum duration of a turn, so that a node with many entries to apply still responds to clients and peers."""
+"""The time limit for one run of the driver, so that a node with many entries to apply still responds to clients and
+peers.
+"""
 APPLY_STEP_S = 0.01
 """The application of a batch of entries is paused after this long, and continues in a later run of the driver."""
 
@@ -253,7 +255,7 @@ class Runtime:
             self._tasks.spawn(asyncio.to_thread(self._storage.remove_unused_state, unused), "snapshot-unused")
         self._turn_scheduler.schedule()
 
-    # Turns.
+    # Running the driver, which executes the replica's pending actions.
 
     def scheduled_turn(self) -> None:
         """Run the driver, as scheduled by `TurnScheduler`."""
@@ -295,7 +297,7 @@ class Runtime:
         # Run the driver immediately, because acknowledgements are waiting for this write.
         self.turn()
 
-    # Called by the driver during a turn (the `DriverHost` protocol).
+    # Called by the driver while it executes the replica's actions (the `DriverHost` protocol).
 
     def begin_write(self, persist: Persist) -> bool:
         """Pass `persist`, a write to the Raft log, to the log thread and return True.
@@ -366,8 +368,9 @@ class Runtime:
         self._pause_apply_at = 0.0
         self._turn_scheduler.schedule()
         if not self._tasks.stopping:
-            # Make `FilePins` start holding LevelDB's files open now, so that deleting them does not block the event
-            # loop. Even a short command may write a lot of data.
+            # A batch of entries that needs a pause may write a lot of data, even if its commands are short. So make
+            # `FilePins` start holding LevelDB's files open now, which keeps their deletion from blocking the event
+            # loop.
             self._file_pins.on_written(START_BYTES)
         return True
 
@@ -413,7 +416,7 @@ class Runtime:
         self._snapshot_sender.start(peer, index)
 
     def must_pause(self) -> bool:
-        """Return whether this turn has reached its deadline. If so, schedule another turn."""
+        """Return whether this run of the driver has reached its deadline. If so, schedule another run."""
         if self._loop.time() <= self._turn_deadline:
             return False
         self._turn_scheduler.schedule()

@@ -29,9 +29,9 @@ from raftkv.state.keys import (
 from raftkv.state.machine import StateMachine
 
 CHANGES_MAX = 50
-"""A token bucket of this size limits the log. Each logged change costs one token."""
+"""The size of the token bucket that limits the samples' list of recent key changes. A listed change costs one token."""
 CHANGES_PER_SAMPLE = 5
-"""The number of tokens that each call of `sample` adds to the bucket."""
+"""The number of tokens that each call of `sample` adds to the bucket that limits the list of recent key changes."""
 
 
 class KeySampler(Sampler):
@@ -57,7 +57,8 @@ class KeySampler(Sampler):
         self._window_size = 2 * request.limit + 1
         # The encoder skips the key versions that the client already has.
         self._version_encoder = VersionEncoder(machine)
-        self._next_sample = Sample()  # collects the logged changes
+        # The next sample, which collects the recent key changes until `sample` returns it.
+        self._next_sample = Sample()
         # The total length of the keys in `_next_sample`.
         self._logged_bytes = 0
         self._change_tokens = CHANGES_MAX

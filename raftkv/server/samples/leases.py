@@ -73,7 +73,8 @@ class LeaseSampler(Sampler):
         self._readable_keys = readable_keys
         # The encoder adds only new or changed leases to a sample.
         self._lease_encoder = LeaseEncoder(machine, expiry_times, clock)
-        self._lease_ids: list[int] = []  # on the page
+        # The ids of the leases on the page of the lease list that the client has requested.
+        self._lease_ids: list[int] = []
         # The unfinished scans of the keys attached to leases, by lease id, oldest first.
         self._scans: dict[int, _KeyScan] = {}
         # The key previews from the last finished scan, by lease id.

@@ -65,7 +65,7 @@ class Sampler(abc.ABC):
 
     @abc.abstractmethod
     def sample(self) -> Sample | None:
-        """Return the page, or None if it has not changed since the previous call."""
+        """Return the current content of the dashboard's page, or None if it has not changed since the previous call."""
 
 
 def scan_step(machine: StateMachine, start: bytes, end: bytes, count_max: int) -> tuple[dict[bytes, bytes], bytes]:
@@ -139,7 +139,8 @@ class VersionEncoder:
         for change_id in (*change_ids[self._first_row :], *change_ids[: self._first_row]):
             if change_id not in self._sent_ids:
                 if read_bytes >= READ_BYTES_MAX:
-                    # The next sample resumes here, so large values that change often cannot starve the other rows.
+                    # The next sample resumes at this version. If it started from the beginning, large values that
+                    # change often could use up `READ_BYTES_MAX` every time, and the later versions would never be sent.
                     self._first_row = change_ids.index(change_id)
                     break
                 record = self._cached_records.get(change_id) or reader.record(change_id)

@@ -27,11 +27,11 @@ INTERVAL_S = 0.1
 # The largest number of items per page that a client may request.
 LIMIT_MAX = 100
 STREAMS_MAX = 32
-"""Each stream inspects every applied batch, so an unlimited number of streams could slow down writes."""
+"""The maximum number of sample streams. Each inspects every applied batch, so too many could slow down writes."""
 # A client that is rejected because `STREAMS_MAX` streams are open is asked to retry after this delay.
 RETRY_AFTER_S = 1.0
 STALL_TIMEOUT_S = 5.0
-"""If sending a sample blocks for this long, the stream releases its sampler and its slot."""
+"""If sending a sample blocks for this long, the stream drops its sampler and stops counting towards `STREAMS_MAX`."""
 
 
 class SampleService:

@@ -155,8 +155,9 @@ class Backups:
             machine = self._storage.machine
             failure: Exception | None = None
             try:
-                # Whether a worker process or a thread writes the backup, it keeps tables on disk that LevelDB has since
-                # replaced. So the node must be able to interrupt the backup.
+                # While a backup is written, whether by a worker process or a thread, the tables that LevelDB replaces
+                # cannot be freed. So the node must be able to interrupt the backup, for example if disk space runs
+                # short.
                 async with storage.budget.long_reads.interruptible("this attempt at a backup"):
                     if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
                         await self._produce_in_worker(theirs, portable, compact)

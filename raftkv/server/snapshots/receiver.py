@@ -81,8 +81,9 @@ class SnapshotReceiver:
             return
         # The first chunk describes the snapshot, and has no data.
         header = raft_pb2.SnapshotChunk.FromString(message)
-        # `lists_blocks` says that the sender can send single blocks. Only raftkv's first release omits this flag. That
-        # release would also misinterpret keepalives, the acknowledgements that only say that this node is still busy.
+        # Send keepalives, which say that this node is still busy, unless the sender runs raftkv's first release and
+        # would misinterpret them. Only that release omits the flag `lists_blocks`, with which a sender offers to send
+        # only selected blocks of the snapshot.
         async with sending_keepalives(call) if header.lists_blocks else contextlib.nullcontext():
             if self._cancellable_transfer is not None:
                 # The sender of the earlier transfer has disconnected, or is no longer the leader.
@@ -97,7 +98,8 @@ class SnapshotReceiver:
                     # file system can free the parts of the file that have already been read.
                     needed_bytes = 2 * total_bytes - min(total_bytes, received_bytes(self._storage.directory))
                     # Delete the ballast file, which only reserves disk space, if that lets this follower receive the
-                    # snapshot. The space may take a moment to show as free, so it is subtracted from the reservation.
+                    # snapshot. The freed space may take a moment to show as free, so then reserve only the space that
+                    # was free before.
                     missing_bytes = needed_bytes - budget.room(may_borrow=True)
                     if ballast.release_for(self._storage.directory, missing_bytes):
                         needed_bytes -= missing_bytes

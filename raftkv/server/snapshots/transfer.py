@@ -58,8 +58,9 @@ NO_ROOM_PAUSE_S: Final = 1.0
 transfer at once.
 """
 LEGACY_BUILD_BYTES_PER_S: Final = 1 << 20
-"""The assumed speed at which a legacy receiver builds its state. Such a receiver is silent while building, so the
-sender extends its timeout by the estimated build time."""
+"""The assumed speed at which a receiver that runs raftkv's first release builds its state. Such a receiver is silent
+while building, so the sender extends its timeout by the estimated build time.
+"""
 
 
 class OutgoingTransfer:
@@ -121,7 +122,7 @@ class OutgoingTransfer:
             await asyncio.sleep(len(chunk.data) / BYTES_PER_S_MAX)
 
     async def _send_from(self, offset: int) -> None:
-        """Send the file to a legacy receiver, starting at `offset`."""
+        """Send the file from `offset` to its end, for a receiver that runs raftkv's first release."""
         size = self._file.size
         while offset < size:
             chunk = await to_thread_uncancellable(self._file.read, offset, CHUNK_BYTES)
@@ -212,7 +213,7 @@ async def receive(
 
 
 async def _receive_all(call: Call, header: raft_pb2.SnapshotChunk, data_dir: Path) -> IncomingSnapshot:
-    """Receive the whole file from a legacy sender."""
+    """Receive the whole file, because the sender runs raftkv's first release and cannot send selected blocks."""
     meta = codec.meta_from_wire(header.meta)
     snapshot = await to_thread_uncancellable(
         IncomingSnapshot.open, data_dir, header.snapshot_id, meta, header.total_bytes
