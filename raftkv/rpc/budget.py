@@ -55,7 +55,7 @@ class Budget:
     def _refill(self) -> None:
         self._is_refill_scheduled = False
         debt, self._balance = max(0, -self._balance), self._per_iteration
-        # If the debt uses up the new balance, this schedules another refill.
+        # Pay the debt from the new balance. If that uses up the balance, `try_charge` schedules another refill.
         self.try_charge(debt)
         while self._waiters and self._balance > 0:
             cost, waiter = self._waiters.popleft()

@@ -60,9 +60,10 @@ class HeldBytes:
     """Counts and limits the memory that a server's calls hold for either their requests or their responses."""
 
     def __init__(self, bytes_max: int, spare_bytes: int = 0) -> None:
-        """Create an empty count with the limit `bytes_max`, which `make_room` and `reserve` observe.
+        """Create a memory counter that starts at zero.
 
-        `hold` lets the total exceed that limit by `spare_bytes` before it evicts a holder.
+        `make_room` and `reserve` use `bytes_max` as the limit. `hold` evicts the holders of memory only while the total
+        exceeds `bytes_max + spare_bytes`.
         """
         self.bytes = 0
         self.bytes_max = bytes_max

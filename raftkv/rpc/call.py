@@ -97,7 +97,7 @@ class CallTransport(Protocol):
     """Counts the memory that the calls of a server hold. None if this connection's memory is not counted."""
     room: ConnectionRoom
     response_cost: int
-    """The number of bytes of memory that it takes to send one byte of a response."""
+    """The bytes of memory that the server needs for each byte of a response that it sends."""
 
     @property
     def received_data_bytes(self) -> int: ...
@@ -201,8 +201,8 @@ class Call:
         """The receive window. It produces the WINDOW_UPDATE frames for the bytes that have bypassed h2."""
 
         self._connection = connection
-        # The outgoing data that has not been copied into `unsent` yet. A message of the type `Pieces` and all later
-        # messages wait here.
+        # The outgoing data that has not been copied into `unsent` yet. A large message that is kept in parts (`Pieces`)
+        # waits here, and so do the messages behind it.
         self._backlog: deque[bytes | memoryview] | None = None
         self._backlog_bytes = 0
         self._inbox: deque[bytes] = deque()
@@ -255,8 +255,8 @@ class Call:
 
     def drop_buffers(self) -> None:
         """Discard the unsent and the partly received data of a call that has ended, and stop counting its memory."""
-        # Replace the buffers, because `bytearray.clear` would leave a remnant at the start of the memory block. The
-        # rest of the block would then be slightly too small for the next response of the same size.
+        # Replace the buffers, because `bytearray.clear` would keep the first few bytes of a buffer's memory allocated.
+        # The freed memory would then be slightly too small for the next response of the same size.
         self.unsent = bytearray()
         self._receive_buffer = bytearray()
         self._backlog = None
@@ -308,7 +308,7 @@ class Call:
 
     @property
     def response_cost(self) -> int:
-        """The number of bytes of memory that it takes to send one byte of a response. For gRPC, this is 1."""
+        """The bytes of memory that the server needs for each byte of a response that it sends. For gRPC, this is 1."""
         return self._connection.response_cost
 
     def send_last(self, message: bytes) -> None:

@@ -260,7 +260,7 @@ class Connection(asyncio.Protocol):
         except ProtocolError as error:
             self._is_flush_pending = False
             # An HTTP/2 client's first bytes are the connection preface, which starts with "PRI". Any other start means
-            # that the client uses another protocol. In the texts for `reason`, "it" means the peer.
+            # that the client uses another protocol. The `reason` messages below refer to the peer as "it".
             if self.socket_read_count == 1 and self._on_call is not None and not data.startswith(b"PRI"):
                 is_tls = data.startswith(TLS_HANDSHAKE_BYTE)
                 reason = "it speaks TLS, but this port does not" if is_tls else "it does not speak HTTP/2"
@@ -317,7 +317,10 @@ class Connection(asyncio.Protocol):
 
     @property
     def wanted_bytes(self) -> int:
-        """The bytes that a client has received, excluding complete DATA frames for calls that it had already ended."""
+        """The number of bytes that this client has received, not counting data for calls that it had already ended.
+
+        Such data is subtracted only once its DATA frame is complete.
+        """
         return self.traffic.received - self._reader.orphaned_bytes
 
     @property
@@ -387,8 +390,9 @@ class Connection(asyncio.Protocol):
     def try_ping(self) -> asyncio.Future[bool] | None:
         """Send a ping and return a future for its acknowledgement, or return None if no ping should be sent now.
 
-        No ping is sent if the connection is closed, or if no DATA has arrived since the last such ping was
-        acknowledged. A gRPC server tolerates only two pings that come too early, until it sends data again.
+        No ping is sent if the connection is closed, or if no DATA has arrived since this method's last ping was
+        acknowledged. A gRPC server limits the rate of pings, and tolerates only two violations until it sends data
+        again.
         """
         if self._data_bytes == self._data_bytes_at_pong or self._close_status is not None:
             return None

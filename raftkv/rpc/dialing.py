@@ -93,7 +93,8 @@ async def dial(
 ) -> Connection:
     """Connect to another node. Unlike in `connect`, `timeout_s` covers all steps together.
 
-    This saves a round trip by not waiting for the SETTINGS frame. Between nodes, pings soon detect a frozen process.
+    This function saves a round trip by not waiting for the peer's SETTINGS frame. That frame would prove that the peer
+    is not frozen, but between nodes, pings soon detect a frozen process anyway.
     """
     async with _Attempt(timeout_s, is_per_step=False) as next_step:
         return await _open(address, timeout_s, limits, ClientTls(tls) if tls else None, None, next_step=next_step)

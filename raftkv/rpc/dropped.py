@@ -28,7 +28,8 @@ class DroppedConnectionLog:
         self._period_started_at = -PERIOD_S
         # The (host, reason) pairs that were logged in the current period.
         self._logged: set[tuple[str, str]] = set()
-        self._suppressed_count = 0  # since the last line
+        # The number of log lines that were suppressed since a line was last written.
+        self._suppressed_count = 0
 
     def add(self, address: str, reason: str) -> None:
         """Log a dropped connection, unless the rate limit suppresses the line.

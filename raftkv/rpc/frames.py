@@ -113,7 +113,8 @@ class FrameReader:
         self._in_headers = False
         # The number of bytes of the unfinished header block that have arrived so far.
         self._header_block_bytes = 0
-        # The number of tokens that were missing from the token bucket for SETTINGS frames after the latest such frame.
+        # A token bucket limits the rate of SETTINGS frames. This is how many tokens the bucket was short of being full
+        # just after the latest SETTINGS frame.
         self._settings_work = 0.0
         self._settings_at = 0.0
         # Parsing resumes when `_partial_frame` reaches this length.

@@ -34,9 +34,9 @@ frequent (see `REJECTION_PENALTY`).
 CHECKED_CALL_UNITS: Final = 2
 """The extra budget units that a call costs if it has passed the overload check.
 
-The check rejects nothing until the node has reached its limit on requests in flight. With a high cost, the node would
-reach that limit slowly, and a burst of calls would wait long for its rejections. A low cost is safe, because the
-handlers of these calls have their own per-iteration budget.
+The check rejects nothing until the node has reached its limit on requests in flight. With a high cost, the calls of a
+burst would start slowly, so the excess calls would wait a long time only to be rejected. A low cost is safe, because
+the handlers of checked calls have their own per-iteration budget.
 """
 UNCHECKED_CALL_UNITS: Final = 5
 """The extra budget units that a call costs if its method has no overload check, such as Status or Watch."""
@@ -61,7 +61,7 @@ class CallBudgets:
     def __init__(self) -> None:
         self.shared = Budget(UNITS_PER_ITERATION)
         self.reserve = Budget(RESERVE_PER_ITERATION)
-        """Only for connections without held calls, so that a quiet client does not queue behind busy clients."""
+        """An extra budget for connections without held calls, so that a quiet client does not wait behind busy ones."""
         # The monotonic time at which the token bucket for rejections will be full again.
         self._bucket_full_at = 0.0
 
@@ -128,9 +128,9 @@ class HeldCalls:
 
     async def _start_held_calls(self) -> None:
         while call_count := min(len(self.frames), CALLS_PER_BATCH):
-            # Each call costs extra budget units, which the server charges only when the call starts. Reserve an
-            # estimate of those units while waiting. Without this deposit, the budget would wake too many connections at
-            # once.
+            # The server charges a call's extra budget units only when the call starts. So charge an estimate of those
+            # units as a deposit, and refund it after the wait. Without the deposit, the budget would wake too many
+            # connections at once.
             deposit = call_count * UNCHECKED_CALL_UNITS
             await self._budgets.shared.wait(call_count + deposit)
             self._budgets.shared.refund(deposit)

@@ -119,7 +119,7 @@ class Context:
 
     @property
     def response_cost(self) -> int:
-        """The number of bytes of memory that it takes to send one byte of a response. For gRPC, this is 1."""
+        """The bytes of memory that the server needs for each byte of a response that it sends. For gRPC, this is 1."""
         return self._call.response_cost
 
     def set_queued_bytes(self, size: int) -> None:

@@ -39,9 +39,9 @@ class PeerCertificate(NamedTuple):
 
 
 class _Evidence(Generic[T]):
-    """Remembers one value per client from its latest TLS handshake, and reports the value for `RECENT_S` seconds.
+    """Remembers, for `RECENT_S` seconds, a certificate problem that each client's latest TLS handshake has shown.
 
-    The value is a certificate that expires soon, or the host that has offered an expired certificate.
+    The stored value is either a certificate that expires soon, or the host that has offered an expired certificate.
     """
 
     def __init__(self) -> None:

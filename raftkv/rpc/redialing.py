@@ -1,8 +1,8 @@
 """`Redialer`: repeats the attempts to connect to one server, with backoff, until one succeeds.
 
-An attempt that times out counts as failed, but one such attempt at a time keeps running alongside the later attempts. A
-server with a long queue of handshakes can thus complete them. Otherwise it would only work on handshakes that their
-clients have already abandoned.
+An attempt that times out counts as failed, but it may keep running alongside the later attempts. Only one attempt at a
+time may do so. This lets a client connect to a server that has a long queue of handshakes. Such a server would
+otherwise only work on handshakes that their clients have already abandoned.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from typing import Final
 RESERVE_FRACTION: Final = 4
 """Beyond its limit, a pool has a reserve for callers that hold little. The reserve is the limit divided by this."""
 SMALL_FRACTION: Final = 100
-"""A caller may use a pool's reserve only if it then holds at most the pool's limit divided by this number."""
+"""A caller may take from a pool's reserve only if its own total stays within the pool's limit divided by this."""
 
 
 class Shares:
