@@ -143,9 +143,11 @@ class _Watch:
             _die()
 
     def _watch(self, pid: int) -> None:
-        # The wake-up pipe also reports signals that went to another handler, which may have reinstalled `_handle`
-        # since. So this thread acts on a SIGTERM only if `_handle` was installed at the polls before and after the
-        # signal, and still has not run at the following poll.
+        # This thread acts on a SIGTERM if the main thread cannot run our handler `_handle`. But the wake-up pipe also
+        # reports a SIGTERM that went to another handler, and that handler may have reinstalled `_handle` afterwards. So
+        # this thread acts only if both conditions hold:
+        # - `_handle` was installed at the poll before the signal and at the poll after it.
+        # - One poll later, `_handle` still has not run.
         had_handler = True
         was_handled = False
         unhandled = 0
@@ -181,8 +183,8 @@ def _handle(*_: object) -> None:
         # The application has installed its own handler, which has called this one as the previous handler. The
         # application's handler decides what happens.
         return
-    # Die at once at a second SIGTERM. Also die if no work is running, because other code may reinstall this handler
-    # after the work has ended.
+    # Die at once at a second SIGTERM. Also die if this handler was uninstalled when the work ended, but other code has
+    # restored it since.
     if _watch.was_handled or not _watch.is_armed:
         _die()
     _watch.was_handled = True
