@@ -50,8 +50,9 @@ class Disk:
             return real_usage._replace(used=real_usage.total, free=0) if self._is_full else real_usage
 
         def set_space(room: Room, space: Space, capacity: Capacity = UNREPORTED) -> None:
-            # The full-disk fault is meant to raise the NOSPACE alarm. So report ample space to Raft, or the leader
-            # would stop sending entries to this node and the cluster would continue without an alarm.
+            # The full-disk fault is meant to raise the NOSPACE alarm, so hide the full disk from the Raft layer.
+            # Otherwise the leader would stop sending entries to this node, and the cluster would continue without an
+            # alarm.
             set_own(room, Space.AMPLE if self._is_full else space, capacity)
 
         Room.set_own = set_space  # type: ignore[method-assign, assignment]
