@@ -81,9 +81,10 @@ class Locks:
                 # it.
                 await lock.release()
 
-        # The latest lock attempt of each caller. When a run is interrupted, these attempts may continue for
-        # `LOCK_GRACE_S`. If an attempt were cancelled while its lease is being granted, the grant could be applied
-        # after the revocation, and the lease would have no key by which the cleanup could find it.
+        # The latest lock attempt of each caller. An interrupted run gives these attempts `LOCK_GRACE_S` to finish,
+        # because cancelling an attempt could leak its lease. A cancelled attempt revokes its lease, but a grant that is
+        # still in flight could be applied after that revocation. The cleanup would not find that lease, because no key
+        # is attached to it.
         attempts: dict[int, asyncio.Task[None]] = {}
 
         async def attempt(caller: int) -> None:
