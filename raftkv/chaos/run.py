@@ -294,7 +294,7 @@ class Run:
         problems = []
         try:
             async with time_limits.timeout(RECOVERY_S):
-                # Before each wait, set the problem to report if the time runs out during that wait.
+                # Each wait below first sets `timeout_message`, which is reported if the time runs out during that wait.
                 timeout_message = "a client call has not returned"
                 await asyncio.gather(*worker_tasks)
                 newest_revision = max(operation.revision for operation in self._history)

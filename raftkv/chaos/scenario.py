@@ -163,7 +163,7 @@ def _parse_step(table: Mapping[str, Any]) -> ScenarioStep:
     amount = None
     unit = None
     if kind in INJECTED_FAULTS:
-        # The unit is None if the fault takes no amount.
+        # Parse both bounds of the amount's range. `unit` is None if this kind of fault takes no amount.
         (low, unit), (high, high_unit) = (
             parse_amount(kind, bound) for bound in _parse_range("amount", table.get("amount"))
         )
