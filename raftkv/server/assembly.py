@@ -83,8 +83,9 @@ may need a TLS handshake with a node that has just been restarted.
 SHUTDOWN_DELAY_MAX_S = 4.0
 OUTDATED = "the cluster no longer has this member id"
 OUTDATED_CHECK_S = 0.5
-"""The interval at which a node that waits with an empty log for its cluster to form asks the other initial members
-whether it is still a member.
+"""The pause between checks of whether this node is still a member of its cluster.
+
+A node asks the other initial members about this while it waits, with an empty log, for the cluster to form.
 """
 PUBLISH_RETRY_S = 1.0
 """The pause after the cluster has refused to store this node's addresses."""
@@ -111,7 +112,7 @@ class Node:
         """Called once the cluster's state has this node's name and addresses."""
         self.on_must_restart: Callable[[str], None] = lambda reason: None
         """Called with a reason when the node must restart: either the cluster no longer has its member id (`OUTDATED`),
-        or its data is marked to be set aside.
+        or its data has been marked for replacement.
         """
         self.storage = storage
         self._log = structlog.get_logger().bind(node=config.name)
@@ -156,7 +157,7 @@ class Node:
         self.incoming = incoming = IncomingStreams()
         tracer = CommandTracer(raft, peers.send, storage.name_of, clock)
 
-        # Requests.
+        # Build the parts that track and execute requests, including reads and leases.
         self.requests = requests = PendingRequests(
             replica, lambda: raft.leader, config.request_timeout_s, measures, clock
         )
@@ -449,8 +450,8 @@ class Node:
         # Stop waiting if there is no other voter or no leader, because the clients then have no node to switch to.
         while clock() < ends_at and len(self.raft.conf.voters) > 1 and self.api.leaderless_s < 1:
             if self.raft.role is Role.LEADER and self.raft.term > term:
-                # This node has become the leader in a later term. So other nodes are stopping too, and they would pass
-                # the leadership back after another transfer.
+                # This node has been elected again since it began to stop, which suggests that the other nodes are
+                # stopping too. After another transfer, they would pass the leadership back.
                 return
             # If this node still leads, retry the transfer. The successor may have been too busy to take over.
             await self._hand_over_leadership()

@@ -363,7 +363,7 @@ def _status_for_known_error(error: Exception, method: str) -> ErrorStatus | None
         return ErrorStatus(code, INVALID_REQUEST_NAMES[error.code], error.text, details=tuple(details))
     if isinstance(error, Unreadable):
         # The code is UNAVAILABLE because another node may have an intact copy of the data. The outcome is unknown
-        # because a write may have been applied, and have failed only while its response was built.
+        # because a write may already have been applied when building its response ran into the damage.
         text = "raftkv: the requested data is damaged on this node; run `raftkv doctor`"
         return ErrorStatus(_UNAVAILABLE, "OUT_OF_SERVICE", text, executed="unknown")
     if isinstance(error, DecodeError):

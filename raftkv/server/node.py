@@ -69,7 +69,7 @@ node so that it joins the existing cluster.
 
 
 class _StaysDamaged(SafeToLog):
-    """The node cannot start because its data is damaged, and even with --rejoin it may not give up that data."""
+    """The node cannot start because its data is damaged, and that data must be kept in place despite --rejoin."""
 
 
 def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] = ()) -> int:

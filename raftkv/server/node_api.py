@@ -96,7 +96,10 @@ class MembersApi(Protocol):
         ...
 
     def invite(self, member: int) -> None:
-        """If `member` runs in another lineage of the cluster, invite it to set its data aside and join this lineage."""
+        """Invite `member` to set its data aside and join this cluster, if that data belongs to another lineage.
+
+        Data of another lineage descends from a different bootstrap, restore or recovery than this node's data.
+        """
         ...
 
     def peer_progress(self) -> Mapping[int, ProgressStatus]:

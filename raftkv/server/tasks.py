@@ -1,7 +1,8 @@
 """Runs a node's work in turns, background tasks and threads.
 
-A *turn* is one pass of the node's driver, which executes all pending effects. It is not an iteration of the event loop:
-an iteration runs a turn only if one is due. `raftkv.server.runtime.runtime` describes the steps of a turn.
+A *turn* is one run of the node's driver, which executes all of Raft's pending actions, such as writing entries and
+sending messages. A turn is not an iteration of the event loop: an iteration runs a turn only if one is due.
+`raftkv.server.runtime.runtime` describes the steps of a turn.
 """
 
 from __future__ import annotations
@@ -31,11 +32,15 @@ class TurnScheduler:
     """Schedules a node's turns. A turn is one pass in which `Runtime` executes the node's pending I/O effects."""
 
     def __init__(self, run: Callable[[], None]) -> None:
-        """Create a scheduler that calls `run` for each scheduled turn. `run` must first clear `is_scheduled`."""
+        """Create a scheduler whose `schedule` method has the event loop call `run`.
+
+        `run` must clear `is_scheduled` before it does any work.
+        """
         self._run = run
         self._loop = asyncio.get_running_loop()
         self.is_scheduled = False
-        # A turn serves many requests, so it must not inherit the tracing context of the request that scheduled it.
+        # One call of `run` serves many requests, so it must not inherit the tracing context of the request that
+        # scheduled it.
         self.context = contextvars.copy_context()
 
     def schedule(self) -> None:
@@ -61,8 +66,8 @@ class Tasks:
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a background task. The node's owner must already have entered `async with tasks.group`."""
         if self._is_cancelled:
-            # The node may still spawn tasks until it is closed, but the task group may have ended already. So create
-            # the task outside the group, and cancel it at once.
+            # After `cancel`, the node may still call `spawn` until it is closed, but the task group may have ended
+            # already. So create the task outside the group, and cancel it at once.
             task = asyncio.create_task(coroutine, name=name)
             task.cancel()
             return task

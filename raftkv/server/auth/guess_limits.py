@@ -33,11 +33,15 @@ ADDRESS_GUESSES = 30
 ADDRESS_RESERVE = 10
 """How many of the `ADDRESS_GUESSES` are reserved for users without a recent wrong password."""
 GUESSES_PER_S = 0.1
-"""The refill rate of buckets 2 and 3. Bucket 1 refills at a third of this rate."""
+"""The refill rate of the token buckets that limit wrong passwords. The per-connection buckets refill at a third of this
+rate.
+"""
 RECENT_FAILURE_S = 600.0
 """How long a wrong password counts as recent."""
 REMEMBERED_LOGINS_MAX = 10_000
-"""How many successful logins are remembered, so that their connections may overdraw bucket 2."""
+"""How many successful logins are remembered. The connection of a remembered login may exceed the limit on wrong
+passwords for its IP address and user by one guess.
+"""
 
 
 class LoginAttempt(NamedTuple):
@@ -98,7 +102,7 @@ class GuessLimits:
         self._by_address_and_user.take(attempt.host_and_user, tokens)
 
     def record_failure(self, attempt: LoginAttempt) -> None:
-        """Charge bucket 3 for a password that bcrypt has found to be wrong."""
+        """Charge the IP address's token bucket for a password that bcrypt has found to be wrong."""
         self._by_address.take(attempt.host)
         if not self._recent_failures.wait_s(attempt.host_and_user):
             self._recent_failures.take(attempt.host_and_user)

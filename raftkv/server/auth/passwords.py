@@ -26,8 +26,8 @@ PENDING_CHECKS_MAX = 1_000
 """How many checks may wait for the worker thread."""
 CACHED_RESULTS_MAX = 10_000
 REPEATED_FAILURE_BATCH_S = 0.25
-"""A login that repeats a known wrong password sleeps until the clock reaches a multiple of this interval, so that such
-logins share one linearizable read.
+"""A login that repeats a known wrong password sleeps until the clock reaches a multiple of this interval. Such logins
+thus wake together, and share the linearizable read that looks up their users.
 """
 _BCRYPT_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 

@@ -49,8 +49,8 @@ SERVICES_UP_UNTIL_SHUTDOWN = (
     "raftkv.v1.Activity",
 )
 WATCHERS_MAX = 10_000
-"""The maximum number of concurrent `Watch` calls. A further reserve is kept for IP addresses that have few calls, so
-that one address cannot lock out the others.
+"""The limit on concurrent `Watch` calls. IP addresses that have few calls may use a reserve beyond this limit, so that
+one address cannot lock out the others.
 """
 SERVICE_NAME_MAX = 256
 

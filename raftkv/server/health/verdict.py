@@ -102,8 +102,8 @@ def judge(facts: Facts) -> Verdict:
         CANNOT_COMMIT: facts.cannot_commit and progress != NO_QUORUM,
     }
     found = {out_of_service or facts.standing.reason, progress, *(reason for reason in holds if holds[reason])}
-    # Only a follower can count as stuck and reject calls for that reason. So even if the whole cluster is slow, the
-    # leader still accepts calls.
+    # A node that is `stuck` rejects some calls because its own reads do not complete. Only a follower can count as
+    # stuck, so the leader still accepts calls even if the whole cluster is slow.
     stuck = facts.read_failure if facts.follows_leader and not out_of_service else ""
     return Verdict(frozenset(found - {""}), out_of_service, offers, stuck)
 

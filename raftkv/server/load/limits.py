@@ -62,7 +62,8 @@ class RetrySchedule:
             is_full = backlog_s > spread_s_max
             self._group_delay_s = self._uniform(spread_s_max / 2, spread_s_max) if is_full else backlog_s
         self._rejection_count += 1
-        # The backlog may exceed `spread_s_max` by a second, so the schedule stays full if rejections pause briefly.
+        # The backlog of scheduled retries may exceed `spread_s_max` by a second, so that a brief pause in the
+        # rejections does not bring the backlog below that maximum.
         self._last_retry_at = now + min(backlog_s, spread_s_max + 1) + self._interval_s
         return RETRY_AFTER_S + self._group_delay_s
 

@@ -1,4 +1,7 @@
-"""Executes the decisions of `AdmissionCheck` on the node's disk and peer streams, and logs the admission status."""
+"""Executes the decisions of `AdmissionCheck` on the node's disk and peer streams, and logs the admission status.
+
+`AdmissionCheck` decides which peers this node accepts, and whether the node itself may serve.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +80,10 @@ class NodeAdmissionHost:
         )
 
     def update(self) -> Standing:
-        """Recompute and return the node's admission status, and log the status if it has changed."""
+        """Recompute and return the node's admission status, and log the status if it has changed.
+
+        The status says what is wrong with the node's membership or data, if anything, and what the remedy is.
+        """
         self.admission_check.update()
         if self._storage.awaits_readmission and self._raft.store_records and self._raft.on_record:
             self._storage.note_readmission()

@@ -192,8 +192,8 @@ class MemberChanges:
         progress = node.members.peer_progress().get(member_id)
         if progress is None or not progress.active or progress.match < node.status().commit * IN_SYNC_FRACTION:
             raise LearnerNotReady
-        # A learner whose replica has diverged is about to replace its data directory, so a promotion would register a
-        # directory that is about to be given up.
+        # A promotion registers the member's current data directory. So do not promote a learner whose replica has
+        # diverged, because that learner is about to replace its directory.
         if member_id in node.machine.diverged_members:
             raise LearnerNotReady
         await self._propose(ConfChangeKind.ADD_VOTER, member_id, deadline)
@@ -207,8 +207,8 @@ class MemberChanges:
         await self._ensure_leading(deadline)
         node = self._node
         member = self._require_member(member_id)
-        # Find the other members that are catching up to become voters (`joining`), because no voter is replaced while
-        # such a member exists. A member that is down or was never started does not catch up, so it is ignored.
+        # No voter is replaced while another member is catching up to become a voter (`joining`), so find such members.
+        # Ignore those that are down or were never started, because they are not catching up.
         other_joining_ids = [
             other_id
             for other_id, progress in node.members.peer_progress().items()

@@ -77,7 +77,10 @@ class Members:
         return self._raft.status().progress
 
     def invite(self, member: NodeId) -> None:
-        """If `member` runs in another lineage of the cluster, invite it to set its data aside and join this lineage."""
+        """Invite `member` to set its data aside and join this cluster, if that data belongs to another lineage.
+
+        Data of another lineage descends from a different bootstrap, restore or recovery than this node's data.
+        """
         self._admission_check.invite(member)
 
     async def change_conf(self, change: ConfChange, deadline: float | None) -> None:

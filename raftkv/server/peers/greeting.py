@@ -1,23 +1,23 @@
 """Converts a `Greeting` and a `GreetingRefusal` to gRPC metadata and back.
 
-A *greeting* describes the calling node to a peer. Numbers are hexadecimal, and separated by dots. Older versions of
-raftkv send only the first groups of the headers below, and ignore unknown headers.
+A *greeting* describes the calling node to a peer. Numbers are hexadecimal, and separated by dots. The headers below
+form three groups. Older versions of raftkv send only the first one or two groups, and ignore unknown headers.
 
     raftkv-cluster, raftkv-from, raftkv-to    ids of the cluster, of the caller, and of the called node
     raftkv-incarnation                        a number that changes with each start of the caller
 
-    raftkv-store      the id of the caller's store, followed by the store's previous ids
+    raftkv-store      the id of the caller's data directory, followed by the directory's previous ids
     raftkv-log        the caller's term and the last index of its durable log; "blank" if it knows no members yet
-    raftkv-yours      the called node's store id, and the index that its log must reach; optional
+    raftkv-yours      the called node's registered directory id, and the index that its log must reach; optional
     raftkv-version    version of the caller's program
     raftkv-level      which log entries the caller understands; see `raftkv.replica.levels`
     raftkv-address    where the caller listens for peers
 
-    raftkv-history    the fields of the caller's `History`
-    raftkv-entries    the marks of the caller's last committed entry and of its last entry
+    raftkv-history    the fields of the caller's `History`, which identifies the lineage of its data
+    raftkv-entries    the index, term and checksum of the caller's last committed entry and of its last entry
     raftkv-standing   the remaining fields of `Greeting`
     raftkv-terms      the fields of each `TermStart`; optional
-    raftkv-verdict    in a refusal: the `Verdict`
+    raftkv-verdict    in a refusal: the `Verdict`, a reason that the refused node has to act on
 """
 
 from __future__ import annotations

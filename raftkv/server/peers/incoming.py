@@ -61,7 +61,7 @@ class IncomingStreams:
         self._streams = {other.node: stream for other, stream in self._streams_by_caller.items()}
 
     def cancel(self, caller: PeerCaller) -> None:
-        """Cancel the stream from `caller`. The peer then reconnects, and the refusal of its new stream tells it why."""
+        """Cancel the stream from `caller`. The peer learns the reason when it reconnects and is refused."""
         if caller in self._streams_by_caller:
             self._streams_by_caller[caller].cancel()
 

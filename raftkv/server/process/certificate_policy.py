@@ -1,4 +1,4 @@
-"""Checks a certificate that OpenSSL has already verified against the allowed names and a revocation list."""
+"""Checks a certificate against the allowed names and a revocation list, after OpenSSL has verified it."""
 
 from __future__ import annotations
 

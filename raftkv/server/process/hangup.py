@@ -78,7 +78,7 @@ def _has_terminal() -> bool:
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
     except OSError as error:
-        # If the process is out of file descriptors, assume that the terminal is still there, so that the node does not
-        # stop.
+        # If the process is out of file descriptors, assume that the terminal is still there. Otherwise a SIGHUP could
+        # be mistaken for the closing of the terminal, and stop the node.
         return error.errno in (errno.EMFILE, errno.ENFILE)
     return True

@@ -67,7 +67,7 @@ def connections_max() -> int:
 
 
 def pinned_files_max() -> int:
-    """Return how many descriptors may be used for pinning."""
+    """Return how many descriptors may hold LevelDB's files open, so that deleting those files does not block."""
     return PINNED_FILES if _soft_limit() >= AMPLE_LIMIT_MIN else 0
 
 

@@ -89,7 +89,11 @@ class PortCertificates:
 
     @property
     def expiries(self) -> dict[str, datetime]:
-        """The earliest expiry date of the needed certificates in each file, keyed by the file's setting."""
+        """The expiry date of each certificate file, keyed by the file's setting.
+
+        For the chain, this is the earliest date among the certificates that were unexpired when the file was loaded.
+        For the trusted CAs, it is the latest date, because one valid CA is enough.
+        """
         return {setting: min(each.end for each in needed) for setting, needed in self._needed.items()}
 
     def near_end(self, now: float) -> dict[str, datetime]:
