@@ -54,8 +54,8 @@ _CALL_BYTES = _CALL.size
 IDENTITY_BYTES = 16
 _AS_USER = struct.Struct(f"{IDENTITY_BYTES}sB")
 BUMP_MIN = 1_000_000_000
-"""The least amount that a restore from a backup adds to the revision, the log index and the term. It covers a month of
-lost changes at 385 per second.
+"""The least amount that a restore from a backup adds to the revision, the log index and the term. It is enough to skip
+the numbers that the old cluster would use in a month after the backup, at 385 changes per second.
 """
 JUMP_SIZE = 100_000_000
 """The amount that a REVISION_JUMP command adds to the revision. It is far below `BUMP_MIN`, so that a restore also
@@ -230,7 +230,7 @@ def encode_session_call(session: int, seq: int, first_incomplete: int, kind: int
 
 
 def decode_session_call(data: bytes) -> tuple[int, int, int, int, bytes]:
-    """Decode session, seq, first incomplete, kind and payload.
+    """Decode the payload of a SESSION_CALL into (session, seq, first_incomplete, kind, payload of the command).
 
     Raises:
         MalformedCall: the data ends before the payload. Whether the payload is complete is not checked here.

@@ -9,9 +9,9 @@ entry or bring back a deleted one. The layout (`raftkv.state.keys`) is redundant
 - Each large answer that a session lists exists.
 - There are at least as many live keys as the state has counted.
 
-Compacted entries are ignored, because each replica sweeps them at its own pace. The check reads the entries once, in
-key order, so it also works on a backup. Both sides of a rule are summed up as hashes. Only the ids of the versions that
-have survived the compaction are kept in memory, at 12 bytes each.
+Compacted entries are ignored, because each replica deletes them at its own pace. The check reads the entries once, in
+key order, so it also works on a backup. To match two kinds of entries, it compares the sums of their hashes. Only the
+ids of the versions that have survived the compaction are kept in memory, at 12 bytes each.
 """
 
 from __future__ import annotations

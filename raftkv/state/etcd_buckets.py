@@ -162,7 +162,8 @@ def _changes(read: ReadBucket, found: Converted) -> Iterator[tuple[bytes, KeyVal
         if (
             (separator + mark not in (b"_", b"_t"))
             or not 0 < revision <= _REVISION_MAX
-            # A put and a deletion with the same revision and position would have to share one record.
+            # Reject a put and a deletion with the same revision and position, because raftkv can store only one change
+            # for each such pair of numbers.
             or (kv.key and (revision, position) == last_change)
             or (is_put and not (0 < kv.create_revision <= kv.mod_revision == revision and kv.version > 0))
         ):

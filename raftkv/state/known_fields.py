@@ -19,7 +19,7 @@ class KnownFields:
     def cover(self, message: Message) -> bool:
         """Return whether `message` sets only the known fields, so that all other fields of its schema are empty.
 
-        A singular field whose type is a message never counts as empty.
+        If one of the other fields is a non-repeated message, the result is False even if that field is not set.
         """
         # A loop is used because `all` takes three times as long.
         for name in self._others:  # noqa: SIM110

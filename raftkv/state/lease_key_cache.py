@@ -4,8 +4,9 @@ When a lease expires or is revoked, its keys must be found and deleted. Without 
 The scan must step over the tombstone of every deleted key that LevelDB has not compacted yet. Each release of a
 distributed lock deletes a key, so tombstones pile up, and the scan could dominate the cost of removing a lease.
 
-Checking whether a user may write all keys of a lease would step over those tombstones with every lock. So for a lease
-whose keys are not cached, the cache remembers the key ranges that were found to contain all its keys.
+A put with a lease, such as the one that acquires a lock, requires that the user may write all keys of that lease. This
+check would step over the same tombstones each time. So for a lease whose keys are not cached, the cache remembers the
+key ranges that were found to contain all its keys.
 
 The cache is never stale. It even reflects changes that are applied but not yet written to LevelDB.
 """

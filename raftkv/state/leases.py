@@ -64,8 +64,8 @@ class LeaseChange(enum.Enum):
 
     GRANTED = enum.auto()
     GRANTED_NEVER_RENEWED = enum.auto()
-    """The lease was granted with `never_renewed` set. Only this event carries that flag. It is not stored, so the state
-    is the same as in raftkv versions that ignore the flag.
+    """The lease was granted with `never_renewed` set. That flag is reported only through this event and is not stored,
+    so the state is the same as in raftkv versions that ignore the flag.
     """
     REVOKED = enum.auto()
     EXPIRED = enum.auto()
@@ -246,7 +246,7 @@ class Leases:
 
 
 def _next_keys(keys: Iterator[bytes]) -> tuple[list[bytes], bytes | None]:
-    """Take as many of a lease's `keys` as can be deleted before the overlay has to spill to the database.
+    """Take a lease's next `keys`, until their deletions would fill the write buffer (`SPILL_CHANGES`).
 
     Returns:
         The taken keys, and the key at which to continue. The latter is None if `keys` is exhausted.

@@ -87,8 +87,9 @@ def _apply_later_records(store: KeyValueStore, header: StateHeader, writes: _Wri
         current = writes.get(live_key, stored)
         if current is not None and current[:CHANGE_ID_BYTES] >= change_id:
             continue
-        # A record at or before the compact revision shows that an older version of the key is outdated. But it must not
-        # revive the key, because the compaction may have removed the record of a later deletion.
+        # A record at or before the compact revision shows that the key's stored version is outdated, so remove the key.
+        # Do not restore the key from this record, because the compaction may have removed the record of a later
+        # deletion.
         writes[live_key] = key_meta if change_id >= first_uncompacted_id else None
         if writes[live_key] == stored:
             del writes[live_key]

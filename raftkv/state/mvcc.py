@@ -56,8 +56,8 @@ _UNCHANGED = b""
 # A placeholder for the metadata of a key that has been deleted. It compares as newer than any change id.
 _DELETED = b"\xff"
 _HISTORY_LEAD = 3
-"""`Reader._race` reads a past revision in two ways at once, through the history entries and through the later records.
-The first way may spend this many times as much as the second.
+"""`Reader._race` reads a past revision in two ways at once: through the history entries, and through the records of
+later changes. The first way may do this many times as much work as the second.
 """
 _meta_of = itemgetter(1)
 _ASSUMED_REVISIONS = 1000
@@ -327,8 +327,9 @@ class Reader:
     def _history(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield each key of [start, stop) that has history entries, with its metadata at the change id `cutoff`.
 
-        The metadata is None if the key did not exist then, and `_UNCHANGED` if it has not changed since. If unchanged
-        keys were left out, a read of one page of results would search the rest of the range for the next changed key.
+        The metadata is None if the key did not exist then, and `_UNCHANGED` if it has not changed since. Unchanged keys
+        are yielded so that a read with a limit can stop early, instead of searching the rest of the range for the next
+        changed key.
         """
         # `end` is the position of `stop` among the history entries.
         end = history_bound(stop)
@@ -493,7 +494,8 @@ class Reader:
                     yield revision, events
                     limit -= 1
                 elif keys and mod_revision > from_revision:
-                    # Report the skipped revisions as progress, in case reading `mod_revision` raises `TooMuchWork`.
+                    # Yield the last skipped revision without events, so that the caller makes progress even if reading
+                    # `mod_revision` raises `TooMuchWork`.
                     yield mod_revision - 1, []
                     limit -= 1
                 if limit <= 0:

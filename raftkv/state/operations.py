@@ -17,8 +17,8 @@ class Operations:
     deletes: int = 0
     """The number of deletes of a key or a range, even if they find nothing, plus the keys deleted with their lease."""
     txns: int = 0
-    """The number of times that more than one operation was executed together. The compares of a transaction that writes
-    are counted separately from its other operations.
+    """The number of times that more than one operation was executed together. In a transaction that writes, the
+    compares count as one such group of operations, and the reads and writes as another.
     """
 
     def add(self, ranges: int, puts: int, deletes: int) -> None:

@@ -268,7 +268,8 @@ class Overlay:
         deleted = 0
         while True:
             found: list[tuple[list[Pair], int]] = []
-            # Collect enough keys in each round that their deletion can make `spill_if_full` write them to the database.
+            # Delete the keys in rounds, each large enough for `spill_if_full` to write the buffered deletions to the
+            # database afterwards.
             cost_left = SPILL_CHANGES + 2 * STEP_COST
             for step in self.reader(compact_revision=-1).scan(start, stop, self._now()):
                 found.append(step)

@@ -247,7 +247,7 @@ def _sizes_after(reader: Reader, writes: list[PutRequest | DeleteRangeRequest]) 
     """Yield each key that the writes would change, with its new size (key plus value), or 0 if they delete it.
 
     The keys come in the order of their first write. This order decides which error is reported if several quotas are
-    exceeded. An item with an empty key is not a change: its number is the cost of the work since the last item.
+    exceeded. In between, pairs of (b"", cost) report the cost of the work since the previous pair.
     """
     put_sizes: dict[bytes, int] = {}
     for write in writes:

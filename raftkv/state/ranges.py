@@ -36,8 +36,8 @@ replicas could disagree on which results are small enough for a session to store
 VALUES_AT_ONCE = 2048
 """The values of this many keys are read together; see `Output.add`."""
 LISTED_KEYS_PER_COST = 16
-"""This many in-memory keys count as one unit of cost (see `raftkv.state.steps`) if they are only passed on in lists,
-and not processed one by one.
+"""The number of in-memory keys that count as one unit of cost (see `raftkv.state.steps`) when whole lists of keys are
+passed on, and the keys are not processed one by one.
 """
 _LIMIT_MAX = 1 << 62
 _VALUE_START_BYTES = 64

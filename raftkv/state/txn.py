@@ -250,8 +250,8 @@ def rehearse(reader: Reader, request: TxnRequest) -> Steps[None]:
         if isinstance(each, RangeRequest):
             reads_values = each.sort_target == RangeRequest.VALUE
             if each.revision > 0:
-                # Measure a read of the past, which also visits deleted keys. The requested revision will be in the past
-                # by the time that the transaction is applied.
+                # Measure a read of a past revision, which also visits deleted keys. Even if the requested revision is
+                # current now, it may be in the past when the transaction is applied.
                 cutoff = CHANGE_ID.pack(min(each.revision, reader.revision), 0)
         source = reader if cutoff == reader.now else past_reader
         for pairs, cost in source.scan(*key_interval(each.key, each.range_end), cutoff):

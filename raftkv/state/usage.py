@@ -1,4 +1,4 @@
-"""Measures how much of the storage quota keys use, in the bytes that `raftkv.state.size` counts.
+"""Measures the share of the storage quota that is taken by keys, in the bytes that `raftkv.state.size` counts.
 
 A scan has to read a record for each key, so it is done in parts. Each part may read a different view of the database,
 so that no view stays open between the parts.
@@ -96,8 +96,8 @@ class Folder:
     keys: int = 0
     size: int = 0
     hidden: Counter[bytes] = field(default_factory=Counter)
-    """The bytes in hidden folders (whose names begin with a dot), by the end of their prefix, such as b".saga/states/".
-    Recipes keep their records in such folders.
+    """The bytes in each kind of hidden folder, which is a folder whose name begins with a dot. A kind is named by the
+    prefix from that dot on, such as b".saga/states/". Recipes keep their records in such folders.
     """
 
 
@@ -111,8 +111,8 @@ class LargestFolders:
         self.count = self.size = 0
         # The folders that contain the most recently added key, from the outermost to the innermost.
         self._open = [Folder(b"")]
-        # The closed folders that were large relative to the bytes counted until then, so not all of them are large in
-        # the end. Subfolders come before their parents.
+        # The fully counted folders that were large relative to the bytes counted until then. Not all of them are still
+        # large at the end of the scan. Subfolders come before their parents.
         self._large: list[Folder] = []
 
     def add(self, key: bytes, size: int, is_current: bool = True) -> None:

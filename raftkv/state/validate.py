@@ -40,7 +40,7 @@ class RequestLimits:
     default equals the limit for a whole request.
     """
     request_bytes_max: int = 1536 * 1024
-    """The whole marshalled request; etcd's `--max-request-bytes`."""
+    """The maximum size of a whole marshalled request; etcd's `--max-request-bytes`."""
     txn_ops_max: int = 128
     """How many compares a transaction may have, and how many operations in each branch; etcd's `--max-txn-ops`.
 

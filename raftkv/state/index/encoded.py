@@ -56,7 +56,7 @@ class EncodedKeys:
             self.size_bytes -= len(encoded) + _OVERHEAD_BYTES
 
     def renew(self) -> None:
-        """Clear the cache if it has refused several times its own size, so that it can take new keys again."""
+        """Clear the cache to admit new keys, once the keys rejected for lack of space total several times its size."""
         if self._refused_bytes > _REFUSALS_BEFORE_RENEWAL * self._bytes_max:
             self.by_meta = {}
             self.size_bytes = 0

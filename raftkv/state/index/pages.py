@@ -46,7 +46,7 @@ class Page:
         self._by_creation: tuple[array[int], list[bytes]] | None = None
 
     def copy(self, owner: object) -> Page:
-        """Return a page with the same content that `owner` may change."""
+        """Return a copy of this page. `owner` may change the copy."""
         page = Page(self.first, self.keys[:], self.metas[:], owner)
         if (order := self._by_creation) is not None:
             page._by_creation = order[0][:], order[1][:]
@@ -143,7 +143,7 @@ class Summary:
         return PAGE_OVERHEAD_BYTES + len(self.first) + FINGERPRINT_BYTES * len(self.fingerprints or "")
 
     def copy(self, owner: object) -> Summary:
-        """Return a summary with the same content that `owner` may change."""
+        """Return a copy of this summary. `owner` may change the copy."""
         summary = Summary(self.first, self.count, self.fingerprints, owner)
         summary.misses = self.misses
         return summary
