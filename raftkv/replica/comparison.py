@@ -16,8 +16,8 @@ A repair sets a member's data aside, so a healthy replica must never be taken fo
 Versions before 0.6.0 do not scrub. A majority that depends on members of those versions is therefore enough only to
 repair another member that does not scrub.
 
-A member whose rolling hash is outvoted with less certainty is a *suspect*. It stops serving, but keeps its data, and is
-cleared if that majority turns out to be damaged.
+If a member's rolling hash is outvoted by a majority that is not enough for a repair, the member is a *suspect*. It
+stops serving, but keeps its data, and is cleared if that majority turns out to be damaged.
 """
 
 from __future__ import annotations

@@ -21,23 +21,24 @@ Late and repeated messages never cause a healthy member to be taken for corrupt:
   does not reuse earlier numbers.
 - A node replies only if it remembers the requested hash. It remembers the last few thousand, until it restarts or
   installs a snapshot.
-- A member accepts a verdict only for the state that has replied in that round, or whose hash contradicts the verdict.
+- A member accepts a verdict only if it has replied in that round and its state has not been replaced since, or if its
+  own hash contradicts the verdict.
 
 A wrong or suspect member stops serving at once. So does one that has failed its own check, if a sound voter can serve
 instead. A leader that stops serving transfers its leadership to a sound voter. A voter is repaired in four steps:
 
 1. The leader raises a CORRUPT alarm for the node, unless another voter has one. So voters are repaired one at a time,
    even across leader changes.
-2. The node moves its data aside, restarts with an empty store, and receives a snapshot. The membership records each
-   voter's store, so Raft now ignores the node's votes and acknowledgements.
-3. Once the node's hash is correct, the leader demotes it to learner. Only a promotion records a new store.
+2. The node moves its data aside, restarts with an empty data directory, and receives a snapshot. The membership
+   registers each voter's data directory, so Raft now ignores the node's votes and acknowledgements.
+3. Once the node's hash is correct, the leader demotes it to learner. Only a promotion registers a new data directory.
 4. Once the node has caught up, the leader promotes it and clears the alarm.
 
 A learner takes the first two steps without waiting for its turn, and stays a learner. Its alarm is cleared once its
 hash is correct, and that of a removed member in the next round.
 
-A cluster created by an older raftkv version initially records no stores. Its leader raises no alarms, because a member
-with the older version would apply the alarm to the whole cluster. A wrong member then keeps its data.
+A cluster created by an older raftkv version initially registers no data directories. Its leader raises no alarms,
+because a member with the older version would apply the alarm to the whole cluster. A wrong member then keeps its data.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ from raftkv.state.hashing import HASH_FORMAT, RecentHashes
 from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
 
 ROUND_PAUSE_S = 20.0
-"""The pause between two rounds."""
+"""The pause between two rounds of the corruption check."""
 SHORT_PAUSE_S = 1.0
 """Replaces `ROUND_PAUSE_S` after an election, after a member connects, and during a scrub pass or a repair."""
 REPLY_MAX_S = 5.0
@@ -209,11 +210,14 @@ class CorruptionCheckHost(Protocol):
         ...
 
     def voters_on_record(self) -> Collection[NodeId]:
-        """Return the voters that still use their recorded store."""
+        """Return the voters that still use the data directory that the cluster has registered for them."""
         ...
 
     def has_store_records(self) -> bool:
-        """Return whether the membership records stores. If so, all members support per-replica alarms."""
+        """Return whether the membership registers each voter's data directory.
+
+        If so, all members support alarms that affect only one replica.
+        """
         ...
 
     def active_members(self) -> Collection[NodeId]:
@@ -235,7 +239,7 @@ class CorruptionCheckHost(Protocol):
         ...
 
     def readmit(self, member: NodeId) -> None:
-        """Demote a voter to a learner because its store has changed. Promote the member after it catches up."""
+        """Demote a voter to a learner because its data directory has changed. Promote it after it catches up."""
         ...
 
     def on_no_majority(self, finding: Finding) -> None:

@@ -57,7 +57,10 @@ class RaftView:
         ]
 
     def has_store_records(self) -> bool:
-        """Return whether the membership records stores. Older versions created clusters without these records."""
+        """Return whether the membership registers each voter's data directory.
+
+        Older versions created clusters without these registrations.
+        """
         return bool(self._raft.store_records)
 
     def active_members(self) -> Collection[NodeId]:

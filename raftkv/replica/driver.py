@@ -66,7 +66,7 @@ class DriverHost(Protocol):
         ...
 
     def apply(self, applies: Sequence[Apply]) -> Applying:
-        """Apply committed entries. To pause, schedule another call to `Driver.run`, and yield.
+        """Apply committed entries. This is a generator: to pause, schedule another call to `Driver.run`, and yield.
 
         Returns:
             The command results, indexed as [entry][group][command]. Within an entry, the commands are grouped by the

@@ -20,9 +20,9 @@ An *incarnation* is one run of a node's process. An incarnation never reuses a s
 each incarnation's numbers only in increasing order. So if the stream to the leader breaks, commands can be resent
 under the same numbers without being executed twice.
 
-A log entry takes all commands that are waiting, and the leader never waits for more, because that would slow down a few
-callers far more than it would help many. Nor are the waiting commands spread over several small entries, because each
-entry has a fixed cost.
+A log entry takes all commands that are waiting. If no entry is in flight, the leader does not wait for more commands,
+because that would cost much when there are few callers, and gain little when there are many. Nor are the waiting
+commands spread over several small entries, because each entry has a fixed cost.
 
 See docs/internals/raft.md. Section 6.3 of Ongaro's Raft dissertation explains how a retry can execute a command twice.
 """

@@ -41,11 +41,11 @@ class PendingReads:
                 read would complete on a slow link.
         """
         self._retry_ticks = self._first_retry_ticks = retry_ticks
-        # The reads that will join the next round.
+        # The reads that will share the next request for a read index.
         self.waiting: list[PendingRead] = []
-        # Maps a round's id (its *context*) to its reads. At most one round is in flight.
+        # Maps the id (`context`) of a request for a read index to its reads. At most one request is in flight.
         self.in_round: dict[int, list[PendingRead]] = {}
-        # The tick at which the in-flight round began.
+        # The tick at which the in-flight request for a read index was made.
         self._round_tick = 0
         # The (read index, reads) pair of each confirmed round, oldest first.
         self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()
@@ -85,7 +85,7 @@ class PendingReads:
             read_index(context)
 
     def cancel_round(self) -> None:
-        """Cancel the in-flight round. Its reads join the next round, and a late answer is ignored."""
+        """Cancel the in-flight read index request. Its reads wait for the next one, and a late response is ignored."""
         for reads in self.in_round.values():
             reads += self.waiting
             self.waiting = reads

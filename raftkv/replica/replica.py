@@ -53,11 +53,11 @@ their own.
 """
 
 ENTRIES_IN_FLIGHT_MAX = 16
-"""The number of uncommitted entries at which the leader stops proposing, so that all commands stay queued.
+"""The number of uncommitted entries at which the leader stops proposing, so that further commands stay queued.
 
-Likewise, a follower holds small batches back once it has forwarded this many without applying an entry. If nothing is
-committed, the callers time out, and only a command that is still queued can then be dropped and reported as not
-executed.
+Likewise, a follower holds small batches back once it has forwarded this many without applying an entry. Keeping
+commands queued helps when nothing is committed and the callers time out: a queued command can be dropped and reported
+as not executed, whereas a command that was sent may still take effect.
 """
 
 ENTRY_BYTES_MAX = 1 << 20

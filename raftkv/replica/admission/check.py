@@ -34,7 +34,7 @@ NOT_A_MEMBER_SUFFIX: Final = "is no member"
 RIVAL_REDIALS = 10
 """A refused peer keeps dialing. If it is silent for this many redial intervals, it is assumed to have stopped."""
 LEADERLESS_ELECTIONS = 5
-"""The number of election timeouts without a leader after which a node advises remedies that need no leader."""
+"""After this many election timeouts without a leader, a node suggests remedies such as `raftkv recover`."""
 CLONED_ELECTION_WAIT_TICKS = 1000
 """How long a cluster that starts from copied data directories waits for its learners to state their feature level."""
 
@@ -202,8 +202,8 @@ class AdmissionCheck:
         self._rejoins = rejoins
         self._cloned_election_wait_ticks = cloned_election_wait_ticks
         self._evidence = Evidence(raft, host.term_starts)
-        # The first entry of each term of this leader holds its incarnation and no commands. That makes the entry
-        # unique, so that two leaders of the same term can be told apart.
+        # The first entry of each term of this leader holds no commands, only this process's random `incarnation`
+        # number. That makes the entry unique, so that two leaders of the same term can be told apart.
         raft.term_start_data = encode_batch([Group(origin=0, incarnation=incarnation, commands=())])
         raft.cloned_election_context = self._cloned_election_context
         # The first entry of each recent term, as reported by the sender of the snapshot that is being received.
@@ -326,8 +326,8 @@ class AdmissionCheck:
         self.callers.pop(caller, None)
         for other in self.callers:
             if other.node == caller.node:
-                # Use the greeting of a stream that is still open, because the closed stream may have been an old one
-                # that arrived late.
+                # Use the greeting of a stream that is still open. The closed stream may have been an old one whose
+                # outdated greeting arrived last.
                 self._greetings[caller.node] = other.greeting
         self._set_commit_floor()
 
@@ -372,8 +372,8 @@ class AdmissionCheck:
             if not self._may(Act.VOTE):
                 return False
             if other is not None and not other.id and (own.id or own.origin != other.origin == 0):
-                # The candidate has no lineage id, whereas this node has one or began with a restored or recovered
-                # state. The candidate cannot win, so ignore its request. Otherwise each of the two nodes would adopt
+                # The candidate cannot win, because it has no lineage id, whereas this node has one or began with a
+                # restored or recovered state. Ignore the request instead of rejecting it, so that neither node adopts
                 # the other's term.
                 return False
             if not own.id and greeting.is_formed:
@@ -396,9 +396,10 @@ class AdmissionCheck:
         return record is not None and record.store in (store.id, *store.origins)
 
     def _is_recorded_by(self, greeting: Greeting) -> bool:
-        """Return whether the sender of `greeting` has this node's data directory, or its original, registered.
+        """Return whether the sender of `greeting` has registered this node's data directory.
 
-        Directory ids are random, so that proves that both nodes have the same lineage.
+        An earlier id of the directory, such as its id before it was copied, counts too. Directory ids are random, so a
+        match proves that both nodes have the same lineage.
         """
         return bool(greeting.yours.store) and self._is_own(greeting.yours.store)
 
@@ -580,8 +581,9 @@ class AdmissionCheck:
             return not self._follows_formed_cluster
         own = self.history
         other = greeting.history or LEGACY
-        # Lineage A is older than lineage B if one of A's registered voters went on to begin B. A node that joined after
-        # its cluster was formed (`is_latecomer`) proves nothing, because it may have returned from the later lineage.
+        # Lineage A is older than lineage B if one of A's registered voters went on to begin B. That does not follow if
+        # the voter joined B only after B was formed (`is_latecomer`), because A may then be the later lineage, from
+        # which the voter has returned.
         claims_rival = rival in self._raft.store_records
         is_claimed = self._claims_this_node(greeting)
         if claims_rival != is_claimed and not (other if claims_rival else own).is_latecomer:
@@ -602,7 +604,7 @@ class AdmissionCheck:
 
     def _bind(self, history: History) -> None:
         self._save(replace(history, is_latecomer=self._is_latecomer, is_superseded=False))
-        # The peers that have refused this node as a non-member may belong to another lineage.
+        # Forget which peers have refused this node as a non-member, because they may belong to another lineage.
         self._removed_by.clear()
         self._host.greet_again()
         self.update()

@@ -36,7 +36,7 @@ class Greeting:
     blank: bool = False
     """Whether the sender knows no members yet."""
     yours: Promise = _NO_PROMISE
-    """The data directory that the sender has registered for the receiver, and the term and index it once reached."""
+    """The receiver's data directory as registered at the sender, and the term and index that the directory reached."""
 
     history: History | None = None
     applied: Index = 0

@@ -109,14 +109,14 @@ CHECKPOINT_INTERVAL_MAX_TTL_FRACTION = 1 / 16
 NEVER_RENEWED_INTERVAL_TTL_FRACTION = 0.01
 """The longest interval between the checkpoints of a never-renewed lease, as a fraction of its TTL.
 
-The shortest interval takes precedence if it is longer. A restart of all nodes delays the lease's expiry by at most one
-interval.
+The minimum interval for all leases (see `CHECKPOINT_INTERVAL_MIN_S`) takes precedence if it is longer. A restart of all
+nodes delays the lease's expiry by at most one interval.
 """
 LEEWAY_FRACTION = 0.25
 """The fraction of its interval by which a checkpoint may be written early, to share a log entry with others.
 
 A larger fraction means fewer entries, but more checkpoints. Even for the shortest interval, this leeway must cover the
-pause after a full batch, which is one second.
+pause of one second that the rate limit imposes after a full batch of checkpoints.
 """
 HURRIED_INTERVAL_MIN_S = 0.2
 """The first and shortest interval between a lease's checkpoints, after a leader that lasted less than half the TTL.
@@ -319,7 +319,7 @@ class Lessor:
         # The time at which this node lost the leader of `_applied_term`; None while that leader is known.
         self._leader_lost_at: float | None = None
 
-    # In every role.
+    # Methods that leaders and followers both use.
 
     def note_applied(self, term: int, events: Iterable[LeaseEvent], leases: Mapping[int, LeaseRecord]) -> None:
         """Remember when checkpoints are applied, and how long terms last.

@@ -1,9 +1,9 @@
 """Finds out what the entries in a leader's log will do to leases, before they are applied.
 
 A leader normally renews a lease only after it has applied all committed entries. While a large command is being
-applied, that wait could let every lock's lease run out. So the leader reads the entries instead. Another node may have
-applied and acknowledged them already, or the state machine may reject them. A lease that the entries may create or end
-is therefore left undecided.
+applied, that wait could let every lock's lease run out. So the leader reads the entries instead. Reading does not show
+their outcome: another node may have applied and acknowledged them already, or the state machine may reject them. A
+lease that the entries may create or end is therefore *undecided*, and its renewal waits until they are applied.
 
 The state machine has paused somewhere within these entries. Nothing in this module depends on where it has paused.
 """

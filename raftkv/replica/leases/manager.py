@@ -323,8 +323,8 @@ class LeaseManager:
     def _spare_replaced_leases(self, due_work: DueProposals, term: int) -> None:
         """Drop the due expiries and checkpoints of lease ids that unapplied entries may end and then grant again.
 
-        Otherwise the old lease's timer would count for the new lease. Grants that are not in the log yet are harmless,
-        because the leader's commands precede them.
+        Otherwise an expiry or checkpoint that was meant for the old lease would hit the new lease. Grants that are not
+        in the log yet are harmless, because the leader puts its own commands into the log before them.
         """
         log = self.get_log()
         if log is None or not (due_work.expired_leases or due_work.checkpoints):
