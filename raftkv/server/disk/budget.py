@@ -3,8 +3,8 @@
 Such work reserves its bytes first, and is rejected if they would come out of the *reserve*, the free space below which
 the node rejects writes. If other writes use the space up afterwards, the work is interrupted and its files are deleted.
 A defragmentation may draw on the reserve, because it frees space. A snapshot may borrow half of the reserve, because
-the quorum may depend on its receiver, and nobody can delete keys without a quorum. On a full follower whose leader
-holds the writes back, a snapshot may borrow seven eighths.
+the quorum may depend on its receiver, and nobody can delete keys without a quorum. It may borrow seven eighths on a
+follower whose disk is full, if the leader knows that and holds writes back.
 
 While the files of interrupted work are being deleted, writes may use half of the reserve, for `RELEASE_S`. They stop
 sooner if LevelDB's next compaction of levels 0 and 1, which nothing can postpone, would no longer fit. A
@@ -123,7 +123,7 @@ class DiskBudget:
         return free_bytes - kept_bytes - sum(claim.size_bytes for claim in self._claims)
 
     def capacity(self, *, file_bytes: int, snapshot_bytes: int, due_bytes: int) -> Capacity:
-        """Return the sizes of the backlog of entries and of the snapshot that this disk can take although it is full.
+        """Return how much this disk can still receive although it is full, as missing log entries or as a snapshot.
 
         The result also has the size to which the data must shrink for the disk to have enough free space again.
 
@@ -133,8 +133,9 @@ class DiskBudget:
             due_bytes: the space that LevelDB may take for its next compaction.
         """
         room = self.room(makes_room=True)
-        # Accept a small backlog of entries even if LevelDB's next compaction would then not fit. Otherwise nobody could
-        # delete keys, so the risk of triggering that compaction is worth taking.
+        # Accept a small backlog of missing entries even if LevelDB's next compaction would then not fit. A commit may
+        # need this node, and without commits nobody could delete keys. So the risk of triggering that compaction is
+        # worth taking.
         backlog_bytes = max((room - due_bytes) // BACKLOG_COPIES, min(room // BACKLOG_COPIES, SMALL_BACKLOG_BYTES))
         # Aim for a quarter more than the reserve, so that the disk is not full again at once.
         missing_bytes = reserve_bytes(self.total_bytes) * 5 // 4 - self.free_bytes

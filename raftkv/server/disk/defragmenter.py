@@ -91,7 +91,10 @@ class Defragmenter:
                 await to_thread_uncancellable(state.compact_prefixes, prefixes)
 
     async def remove_replaced_tables(self) -> None:
-        """Delete the tables that were kept for now closed readers, if the disk has space for a memtable flush."""
+        """Delete the replaced tables that were kept for readers that are now closed.
+
+        This takes a memtable flush, so do nothing if the disk lacks the space for one.
+        """
         state = self._storage.state
         # If the data directory has disappeared, the next write will report that error.
         with contextlib.suppress(OSError):

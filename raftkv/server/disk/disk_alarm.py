@@ -3,8 +3,9 @@
 `raftkv.raft.room` decides whether the disks have enough space.
 
 An exceeded quota raises the same alarm, and that alarm must last until somebody disarms it. The replicated alarm does
-not record its cause. Only the command that raises it does. So each node that applies the command remembers the cause in
-an empty file, and ends an alarm for the disks if the node that raised it does not.
+not record its cause. Only the command that raises it does. So each node that applies the command creates an empty
+marker file if the cause is full disks. Any node with that marker can then end the alarm, if the node that raised it
+fails to.
 """
 
 from __future__ import annotations

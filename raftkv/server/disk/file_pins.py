@@ -29,7 +29,7 @@ _DATA_FILE = re.compile(r"(\d+)\.(log|ldb)")
 
 
 class FilePins:
-    """Pins the newest files of the given LevelDB databases while those databases receive writes."""
+    """Keeps the newest files of the given LevelDB databases open (*pinned*) while those databases receive writes."""
 
     def __init__(
         self, get_directories: Callable[[], Sequence[Path]], pins_max: int, spawn: Spawn, clock: Clock

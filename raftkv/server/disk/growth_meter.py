@@ -37,8 +37,8 @@ This lets a small state be measured at once.
 NOTABLE_CHANGE: Final = 1 / 32
 """The fraction of the data that must change to trigger a measurement before the next hourly one.
 
-Near the quota, writes of this fraction of the quota trigger it. While the forecast warns, deleting this fraction of the
-keys, or compacting away this fraction of the size, does too.
+When the data is near the quota, writing this fraction of the quota triggers a measurement. While the forecast warns, a
+measurement is also triggered if this fraction of the keys is deleted, or this fraction of the size is compacted away.
 """
 
 

@@ -39,7 +39,7 @@ REVISIONS_KEPT: Final = 1000
 """An early compaction keeps this many recent revisions, because running watches and transactions need them. These
 revisions are compacted only if a write would otherwise be rejected."""
 CHANGES_PER_SWEEP_STEP: Final = 100
-"""The number of key changes that one sweep step processes. A step blocks the event loop."""
+"""The number of key changes that one step of deleting compacted data examines. A step blocks the event loop."""
 SIZE_POLL_S: Final = 0.02
 """How often a waiting compaction checks whether the size of the state has been counted."""
 
@@ -161,7 +161,7 @@ class HistoryCompactor:
         return (first + last + 1) // 2 if first < last else 0
 
     async def _finish_sweep(self) -> None:
-        """Finish the sweep now instead of in the background, because a write is waiting for the space."""
+        """Finish deleting compacted data now instead of in the background, because a write is waiting for the space."""
         while self._storage.machine.sweeping:
             try:
                 self._storage.machine.sweep(CHANGES_PER_SWEEP_STEP)

@@ -24,9 +24,9 @@ from raftkv.common import time_limits
 from raftkv.server.errors import NoRoom
 
 MEMTABLES_MAX: Final = 8
-"""The most memtables, of 8 MiB each, during which the open reads of one purpose may have begun.
+"""The most memtables, of 8 MiB each, that the open reads of one purpose may keep in memory.
 
-Each read keeps its memtable in memory. Beyond this limit, the oldest reads are preempted.
+Each read keeps the memtable that was current when it began. Beyond this limit, the oldest reads are preempted.
 """
 LONG_S: Final = 1.0
 """A read that is younger than this is not preempted when disk space runs short, because it will probably end soon."""

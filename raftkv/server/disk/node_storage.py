@@ -103,8 +103,8 @@ def interrupted_join(data_dir: Path) -> JoinInfo | None:
         fault = f"cannot read how to rejoin from the data that was set aside: {error}"
         raise StoreDamaged(data_dir, fault, DAMAGED_STORE_ADVICE) from error
     if owner is None:
-        # The log's watermark file is missing or unreadable. If `REJOINING_FILE` is missing too, an operator has emptied
-        # the directory except for the data that was set aside.
+        # The file that names the log's owner is missing or unreadable. If `REJOINING_FILE` is missing too, an operator
+        # has emptied the directory except for the data that was set aside.
         return join_info if (data_dir / REJOINING_FILE).exists() else None
     if join_info is None or owner != (join_info.cluster_id, join_info.node_id):
         return None
@@ -293,8 +293,8 @@ class NodeStorage:
     def note_readmission(self) -> None:
         """Record that the cluster has registered this data directory.
 
-        If the directory is ever replaced after that, the node does not ask to be readmitted unless an operator allows
-        it.
+        The node then no longer asks for readmission by itself. If its disk is replaced later, the node asks only if an
+        operator allows it.
         """
         self._awaiting_store = 0
         set_aside.forget_successor(self.directory, self.store.id)
@@ -518,8 +518,8 @@ def last_words(error: BaseException, text: str, config: NodeConfig) -> str:
     """
     if damage := damage_in(error):
         if is_locked(config.data_dir / "log"):
-            # This process was able to open the log, so the next start may get just as far. Leave it a note about the
-            # damage.
+            # This process was able to open the log, so the next start may open it too without noticing the damage.
+            # Leave a note that tells the next start about the damage.
             note_damage_for_next_start(config.data_dir, damage)
         start = "start the node again" if config.rejoin else "start the node with --rejoin"
         text += f"; or {start}, and it replaces its data by itself if a majority runs without it"
