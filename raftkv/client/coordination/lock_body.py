@@ -55,8 +55,8 @@ class LockBody(Interruption):
     def _repeat(self, reason: str, message: str) -> bool:
         if self.task.done():
             return False
-        # Log the error now. This cancellation may end the block before the report timer fires, and yet leave a task
-        # running that the body has started.
+        # Log now that the body is still running. The cancellation below may end the block before `_report_timer` fires,
+        # while a task that the body has started keeps running.
         self._report(reason)
         return self.request(message)
 

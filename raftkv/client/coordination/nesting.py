@@ -43,8 +43,9 @@ class _Block(NamedTuple):
 # Neither the context nor the thread is enough alone: a new thread may inherit the context, and a server's pooled thread
 # may enter a block for one request and then serve another.
 #
-# The user's function of a blocking task must inherit this variable, because the function may run in the thread that is
-# inside the block. So it is a plain `ContextVar`, and not an `own_variable`.
+# This is a plain `ContextVar`, because an `own_variable` is hidden from the user's function that a recipe such as the
+# blocking `LeaderTask` calls. That function must see this variable, as it may run in the thread that is inside the
+# block.
 _blocks: Final = ContextVar[tuple[_Block, ...]]("raftkv lock blocks", default=())
 
 

@@ -2,8 +2,8 @@
 
 A *detached* key ends in what looks like a lease id, but is not attached to that lease. If it was written only once, it
 is data, such as `backups/20300131020000`. Otherwise it may be the key of a holder that has overwritten it, so it counts
-as a contender until the leader confirms that the lease does not exist. A waiter that then skips a former holder's key
-also deletes the key, because that holder's guards would otherwise still be accepted.
+as a contender until the leader confirms that the lease does not exist. If a waiter then skips a former holder's key, it
+also deletes that key, because the former holder's guards would otherwise still be accepted.
 
 Only the first version of a key shows whether it was a holder's key. Once that version is compacted, a key whose lease
 id has the mark of the SDK's locks (`has_lock_mark`) is an *orphan*: it counts as a contender until somebody deletes it.
@@ -55,8 +55,8 @@ class _Detached(NamedTuple):
 def _known_data(_: Pool) -> set[tuple[_Detached, bool]]:
     """Create a client's cache of the detached keys that have turned out to be ordinary data, and not contenders.
 
-    Each key is paired with the `evict` argument of `_still_counts`, which tells whether that check has read the key's
-    first version.
+    Each key is paired with the `evict` argument that `_still_counts` was called with, because only a check with `evict`
+    has tried to read the key's first version.
     """
     return set()
 
@@ -78,10 +78,10 @@ def orphan_advice(context: ClientContext, kv: common_pb2.KeyValue | _Detached) -
 
 
 async def _still_counts(context: ClientContext, key: _Detached, budget: TimeoutBudget, *, evict: bool) -> bool:
-    """Ask the cluster whether a detached key still counts as a contender for its lock, and return the result.
+    """Ask the cluster whether a key that is not attached to the lease in its name still counts as a lock's contender.
 
-    With `evict`, also delete the key if its lease is gone and a former contender has left it behind. Unlike data, such
-    a key was created with the lease that it names.
+    With `evict`, also delete the key if that lease is gone and a former contender has left the key behind. Unlike
+    ordinary data, such a key was attached to the lease when it was created.
     """
     request = lease_pb2.LeaseTimeToLiveRequest(ID=key.lease)
     info = await context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, budget.remaining())
@@ -147,8 +147,8 @@ async def contenders_among(
             except RaftkvError:
                 return
             data.add(key)
-            # Do not cache the result if the lease id is marked as a lock's lease. A compaction of the key's first
-            # version would turn the key into an orphan, which counts as a contender again.
+            # The key does not count as a contender now. Do not cache that if its lease id is marked as a lock's lease,
+            # because such a key counts as a contender again once its first version is compacted.
             if not has_lock_mark(key.lease):
                 if len(known) >= REMEMBERED_MAX:
                     known.pop()

@@ -96,9 +96,9 @@ class RevocationDuty:
         self.is_in_block = False
         self.found_gone_at = math.inf
         self._state = DutyState.BORROWED if existing_id else DutyState.NONE
-        # The number of times that this client's grant requests may create the lease. With 0, the `Revoker` tries the
-        # revocation only once. The count starts at 0 if the caller has supplied the id, because that id may later be
-        # used for another lease.
+        # The number of this client's grant requests that may be executed, each of which could create the lease. With 0,
+        # the `Revoker` tries the revocation only once. The count starts at 0 if the caller has supplied the id, because
+        # that id may later be used for another lease.
         self._grants = 0 if existing_id else 1
         # The name of the lease in the error that is logged if it is never revoked; see `report_as`.
         self._name = ""

@@ -3,9 +3,9 @@
 Every lock, and everything else that is held under a lease, is released by revoking that lease. Each acquisition has a
 lease with a new random id, so a revocation cannot affect a later acquisition, however late it is executed.
 
-The client cannot stop trying after one TTL. A lease does not expire while its cluster is stalled, a new leader may
-extend it, and its grant may still be waiting in a frozen node. So the TTL is counted from the cluster's first response
-to a revocation.
+The client cannot assume that a lease has expired after one TTL. A lease does not expire while its cluster is stalled, a
+new leader may extend it, and its grant may still be waiting in a frozen node. So the client retries for up to one TTL
+after the cluster's first response to the revocation.
 """
 
 from __future__ import annotations

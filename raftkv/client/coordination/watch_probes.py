@@ -23,8 +23,8 @@ ANSWER_WATCH_ID: Final = -1
 # The much longer silence timeout for a watch that may be catching up. A node does not respond to probes while it
 # searches the history for past events, and reopening the stream would restart that search.
 LAGGING_SILENCE_TIMEOUT: Final = Backoff(SILENCE_TIMEOUT.first_s, 600.0)
-# The backoff of the silence timeout is reset if any response arrives this long after the stream was reopened. An
-# answered probe also resets it, but a busy stream is never probed.
+# The silence timeout returns to its initial value if a response arrives more than this many seconds after the stream
+# was reopened for silence. An answered probe also resets the timeout, but a busy stream is never probed.
 SETTLED_S: Final = 60.0
 
 

@@ -427,9 +427,9 @@ class WatchStream:
         call: _Stream = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata)
         self._connection = (call, endpoint)
         self._fragments.clear()
-        # Resume at `hidden_revision`, which is that of the last progress report hidden from the readers, and not one
-        # revision later. The later revision may not exist yet, and etcd does not respond to progress requests for a
-        # watch that starts in the future.
+        # `hidden_revision` is the revision of the last progress report that was hidden from the readers. Resume at that
+        # revision and not at the following one, which may not exist yet: etcd does not respond to progress requests for
+        # a watch that starts in the future.
         self._request.start_revision = max(self.next_revision, self._probes.hidden_revision)
         silence = SilenceTimer(self._pool, endpoint, call, self._probes.timeout_s(may_lag=False), self._probe)
         progress_task: asyncio.Task[None] | None = None
@@ -548,8 +548,9 @@ class WatchStream:
         """Handle a response of the node at `address`. Returns False if the node has cancelled the watch."""
         if response.canceled:
             if response.compact_revision:
-                # Fail the watch even if its keys look unchanged. A restore may have brought back a key's old value, and
-                # the reader would then keep a newer value that the cluster has lost.
+                # The node reports a compaction. Fail the watch even if its keys look unchanged: a restore may have
+                # brought back a key's old value, and the reader would then keep a newer value that the cluster has
+                # lost.
                 text = f"history before revision {response.compact_revision} is gone"
                 error = Compacted(text, code="COMPACTED")
                 error.compact_revision = response.compact_revision
