@@ -123,7 +123,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         self._pause_s = pause_s
         self._keys = JobKeys(name, "leader") if record else None
         self._retention = None if self._keys is None else Retention(client.async_client, self._keys, keep)
-        # The keys of the job records that may be deleted to free quota, if a campaign fails with QuotaExceeded.
+        # The key names of the job whose history may be deleted to free space, if a campaign fails with QuotaExceeded.
         self._expendable = self._keys
         self._leadership: _TaskLeadership | None = None
         self._times_led = 0
@@ -321,7 +321,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
         error: BaseException | None = None
         try:
             in_loop(recorder.start())
-            # `guard` raises if the leadership was lost while the recorder was starting.
+            # `guard` raises if the leadership was lost while the start of the run was being recorded.
             leadership.guard()
             results.append(self._call_work(leadership))
         except BaseException as raised:
@@ -485,8 +485,8 @@ class ScheduledTask(Named, Wrapper):
             while True:
                 run = in_loop(shift.next_run(leadership.lost))
                 if self._leader_task._is_stopping and leadership.is_really_held:
-                    # The run was claimed but has not begun. `shift.close` undoes the claim, so that the run is not
-                    # lost.
+                    # This process has claimed the scheduled run but has not begun it. `shift.close` undoes the claim,
+                    # so that the next leader can do the run.
                     return
                 in_loop(as_coroutine(partial(shift.begin_run, run, leadership.end)))
                 try:
