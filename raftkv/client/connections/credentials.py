@@ -66,7 +66,8 @@ def user_and_password_from_environment(
     # `read_env_variable` would strip quotes and spaces, which may be part of a password. So read the passwords
     # directly, and strip only the line ending that an env file may leave behind.
     passwords = [password, *(os.environ.get(f"{prefix}PASSWORD", "").rstrip("\r\n") for prefix in VARIABLE_PREFIXES)]
-    # The first non-empty entry of each list wins, so the name and the password may come from different sources.
+    # The first non-empty entry of `users` and the first of `passwords` are used, so the name and the password may come
+    # from different sources.
     for source_index, text in enumerate(users):
         if text:
             # `text` has the form `NAME[:PASSWORD]`. A password in it has the same priority as a separate password from

@@ -97,16 +97,16 @@ class Endpoint(Node):
         self.unary_calls_in_flight = 0
         # This detects when the response to a unary call takes unusually long.
         self.lateness: Final = Lateness(partial(self._report_late, on_late))
-        # The open streams and the unary calls that `cancel_streams` cancels. The value is True if the call relies on
-        # the watchdog's probes to notice a dead connection. `cancel_streams` sets it to False.
+        # The open streams and the unary calls that `cancel_streams` cancels. A call's value is True if the call relies
+        # on the watchdog's probes to notice a dead connection. `cancel_streams` sets every value to False.
         self.open_streams: dict[Cancellable, bool] = {}
         # The calls in `open_streams` that `open_call` has started, such as waits for locks.
         self.long_calls: dict[Cancellable, bool] = {}
         # The reads that stay on this connection even if the node seems unresponsive. They are cancelled and retried
         # when the connection is replaced. The value becomes False when a read is cancelled.
         self.pinned_reads: dict[Cancellable, bool] = {}
-        # The reads in `pinned_reads` that have already been moved here from another connection. They may also move
-        # again if this node responds but cannot serve requests.
+        # The reads in `pinned_reads` that have already been moved here from another connection. Unlike the other pinned
+        # reads, they may move to another node if this node responds but cannot serve requests.
         self.moved_reads: dict[Cancellable, None] = {}
         # The time at which the watchdog probes a connection with open streams. Each response postpones it.
         self.probe_at = 0.0
@@ -195,7 +195,9 @@ class Endpoint(Node):
         return call
 
     def response_of(self, call: grpc.aio.UnaryUnaryCall[RequestT, ResponseT]) -> Awaitable[ResponseT]:
-        """Return an awaitable for the response of a unary call, which is safe to await in a task of the application."""
+        """Return an awaitable for a unary call's response. If the awaiting task is cancelled, the cancellation keeps
+        its message, which anyio's timeouts need.
+        """
         return call if self.uses_builtin_rpc else _await_in_other_task(call)
 
     def open_call(

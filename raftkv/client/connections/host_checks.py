@@ -21,7 +21,8 @@ def check_asyncio() -> None:
     except asyncio.CancelledError:
         return
     except BaseException as error:
-        # Any exception other than a second copy of `CancelledError` comes from a signal handler, and must propagate.
+        # If asyncio was imported twice, the future raises a different class that is also named `CancelledError`. Any
+        # other exception comes from a signal handler, and must propagate.
         if type(error).__name__ != "CancelledError":
             raise
     raise ConfigError(

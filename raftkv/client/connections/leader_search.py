@@ -78,7 +78,7 @@ class LeaderSearch:
             await self._pool.budget.spend()
 
     async def _fetch_status(self, endpoint: Endpoint) -> bool:
-        """Ask the node for its status, and pass the result to the view. Return False if the request fails."""
+        """Ask the node for its status, and update the `ClusterView` with it. Return False if the request fails."""
         view = self._pool.view
         login = self._pool.login
         members = self._pool.members
@@ -92,8 +92,8 @@ class LeaderSearch:
         status = StatusResponse()
         started_at = endpoint.clock()
         try:
-            # The member list replaces a denied Status RPC. It also supplies the members' names, which the announcement
-            # of a new leader includes.
+            # If the Status RPC is denied, derive the status from the member list. The list also supplies the members'
+            # names, which the client needs when it reports a new leader to the user's hooks.
             if self._is_status_denied or not members.names:
                 # On etcd, the success of a linearizable MemberList request proves that there is a leader.
                 request = MemberListRequest(linearizable=self._is_status_denied and not view.is_raftkv)

@@ -42,7 +42,7 @@ from typing import Final
 class Phase(enum.Enum):
     """Whether the client's background tasks run, and whether the program has cancelled all tasks (a *shutdown*)."""
 
-    # Each value is a label, the state of the tasks, and the mode of operation.
+    # Each value has three parts: a label, the state of the background tasks, and whether a shutdown is under way.
     UNSTARTED = "unstarted", "stopped", "ordinary"
     """New background work waits for the tasks, which start with the first call or when a shutdown times out."""
     RUNNING = "running", "started", "ordinary"

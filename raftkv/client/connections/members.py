@@ -188,7 +188,8 @@ class MemberTracker:
         addresses = self._addresses_in(response)
         self._advertised = addresses if is_current and addresses else {**self._advertised, **addresses}
         if self._discover == "replacements" and self._has_lost_a_member(response):
-            # The node's list may only be stale, so confirm the removal with a linearizable read.
+            # A member may be missing merely because this node's list is stale, so confirm the member's removal with a
+            # linearizable read.
             response = await self._read(endpoint, linearizable=True)
             if response is not None and self._has_lost_a_member(response):
                 self._discover = "all"

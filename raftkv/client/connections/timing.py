@@ -21,7 +21,9 @@ ADAPTIVE_TIMEOUT_MIN_S: Final = 0.075
 # The upper limit of `AdaptiveTimeout`. It is also the longest time for which a connection with open streams may be
 # silent before it is probed.
 ADAPTIVE_TIMEOUT_MAX_S: Final = 2.0
-# After this time, the client forgets earlier failures of a connection, and no longer delays new dials because of them.
+# The time for which the client remembers trouble with a connection. Once a connection has lasted this long, earlier
+# redials no longer delay the next redial. It is also the interval between dials of a secondary connection (`bypass`)
+# that keeps failing, and the time for which new session streams may avoid an unresponsive node.
 SETTLED_S: Final = 10.0
 # The timeout of a background request that no caller waits for, such as a status request.
 QUESTION_TIMEOUT_S: Final = 10.0
@@ -117,8 +119,9 @@ class ProbeMargin:
     def learn(self, took_s: float, round_trip_s: float, now: float) -> None:
         """Adapt the margin to a probe that took `took_s`.
 
-        A single freeze of the node must not leave a large margin. After a freeze, `round_trip_s` is as long as the
-        freeze was, so the next probe discards the old margin.
+        A single freeze of the node must not leave a large margin. So the old margin is kept only if it exceeds twice
+        `round_trip_s`. After a freeze, `round_trip_s` is the duration of the probe that the freeze has delayed, so the
+        next probe discards the margin that the freeze has caused.
         """
         kept_s = before_s if (before_s := self.seconds(now)) > 2 * round_trip_s else 0.0
         self._seconds = min(max(2 * took_s, kept_s), ADAPTIVE_TIMEOUT_MAX_S)
@@ -130,8 +133,8 @@ class ProbeMargin:
         """Return whether an etcd node seems to have lost a login that has been waiting for `waited_s`.
 
         That is so if the node has responded quickly to all probes during a long wait, and therefore is not busy hashing
-        passwords. A node that is cut off, or has forwarded the login to a leader that has died, would report that only
-        after 7 s.
+        passwords. The node may be cut off, or may have forwarded the login to a leader that has died. The client checks
+        for this itself, because the node would report the failure only after 7 s.
         """
         return LOGIN_SILENCE_S < waited_s < now - self._slow_at
 

@@ -200,8 +200,8 @@ class ClusterView(Generic[NodeT]):
         # Prefer the node that was chosen last time, because streams that share one node need fewer probes.
         last = self._last_choices.get(purpose)
         choice = self._last_choices[purpose] = last if last is not None and last in best else self._random.choice(best)
-        # The chosen node is not ideal. If no other healthy node has responded since the last cluster event, probe those
-        # nodes now, so that the next call can use one of them.
+        # If the chosen node is not ideal, probe the other healthy nodes, so that the next call can use one of them. No
+        # probe is needed if one of them has responded since the last cluster event.
         if not choice.is_healthy() or (wants_leader is False and choice is self.leader()):
             self._any_proven([node for node in ranks if node is not choice and node.member_id and node.is_healthy()])
         if not avoid and not choice.suspect:
@@ -216,8 +216,8 @@ class ClusterView(Generic[NodeT]):
         """
         is_leader = node.member_id == self.leader_id != 0
         is_unproven = node.alive_generation != self.generation
-        # A node that reports NOT_SERVING may be in an election. The leader may then be frozen, unless it has responded
-        # since the last cluster event.
+        # If a node reports NOT_SERVING, it may have started an election because the leader is frozen. So distrust a
+        # leader that has not responded since the last cluster event.
         may_be_frozen = (
             is_unproven
             and is_leader
@@ -291,8 +291,8 @@ class ClusterView(Generic[NodeT]):
         node.health = health
         node.knows_leader = None
         if health is Health.NOT_SERVING:
-            # The leader may be frozen. It could not report that and would still look healthy, so require a new response
-            # from every node.
+            # This node may have stopped serving because the leader is frozen. A frozen leader reports nothing and would
+            # still look healthy, so require a new response from every node.
             self._new_generation()
         node.alive_generation = self.generation
         self._changed()
