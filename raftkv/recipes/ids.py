@@ -233,7 +233,7 @@ class Ids(Named):
             worker = RANDOM.choice(list(free_numbers))
             owner_key = owners_prefix + b"%04d" % worker
             reservation_key = self._prefix + b"reserved/%04d" % worker
-            # This ownership is long-lived, so it gets a lease of its own.
+            # The ownership of a worker number is long-lived, so it gets a lease of its own.
             claim = await try_to_own(self._client, owner_key, reservation_key, self._ttl_s, share_lease=False)
             # The result is an `Ownership` unless another process has claimed the number first.
             if isinstance(claim, Ownership):

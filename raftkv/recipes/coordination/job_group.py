@@ -4,7 +4,7 @@ The group's keys are below `<name>/.group/`:
 
     leader/<lease>      the election
     state/<job>         whatever the scheduler remembers about a job
-    control/<job>/      the requests of `Jobs`, and the reservations of former leaders
+    control/<job>/      requests to pause or run the job, and marks for runs that former leaders are finishing
 
 `job_records` describes the keys under `control/`, and each job's `record` key and run records.
 """
@@ -65,8 +65,8 @@ class _Term:
     """The state that this process keeps while it leads the group, from its election to the end of that leadership."""
 
     leadership: Leadership
-    # The guard for this leadership's writes. It is stored, because `leadership.guard()` raises when the leadership is
-    # in doubt, and only the cluster should reject a write.
+    # The guard for this leadership's writes. It is stored because `leadership.guard()` raises an error as soon as this
+    # process is unsure that it still leads. Only the cluster should decide whether to reject a write.
     guard: Guard
     # The revision that `states`, `requests` and `reservations` reflect. A watch keeps these three up to date.
     revision: int = 0
@@ -150,7 +150,8 @@ class JobGroup(Named):
         self._task = LeaderTask(client, self._prefix + b"leader", self._lead, value=owner, ttl=ttl, record=False)
         self._ttl = ttl
         self._is_campaigning = False
-        # If this is True, the leader reserves its running jobs when its leadership ends, as it does in `resign`.
+        # If this is True, the leader writes a key for each unfinished run when it leaves the election, so that the next
+        # leader knows of those runs. `resign` sets it.
         self._reserves = False
         # The lease to which the keys that reserve running jobs are attached.
         self._lease: Lease | None = None
@@ -401,8 +402,9 @@ class JobGroup(Named):
     async def _lead(self, leadership: Leadership) -> None:
         term = _Term(leadership, leadership.guard())
         try:
-            # Follow the group's keys again if the watch ends. That can happen as the process exits, while the scheduler
-            # still has to undo its claims on jobs that it has not started.
+            # Read and watch the group's keys again if the watch ends, because returning would give up the leadership.
+            # The watch can end as the process exits, while the scheduler still needs the leadership to undo its claims
+            # on jobs that it has not started.
             while True:
                 async with contextlib.aclosing(follow_in_place(self._client, self._prefix)) as changes:
                     seen = await anext(changes)
@@ -511,7 +513,8 @@ class JobGroup(Named):
     async def _save(self, term: _Term) -> None:
         """Finish the pending writes of a leadership that is ending.
 
-        At most `BATCH` of the outdated plans are written. The others are left to the next leader.
+        Of the jobs whose `record` keys wait to be updated, at most `BATCH` are written. The others are left to the next
+        leader.
         """
         for job in itertools.islice(term.outdated, BATCH):
             if job in (term.plans or ()):

@@ -236,8 +236,7 @@ class Recorder:
             for position, run in runs.items()
             if position >= oldest
         ]
-        # The write goes through `overwrite`, because a delayed duplicate of it would mark a finished run as running
-        # again.
+        # Use `overwrite`, which keeps a delayed duplicate of this write from marking a finished run as running again.
         commit = partial(commit_with_retries, self._client, guards=[self._guard])
         await overwrite(self._client, [Key(keys.record), Key(keys.runs, prefix=True)], ops, commit)
         self._written_record = record

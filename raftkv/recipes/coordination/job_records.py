@@ -209,7 +209,7 @@ class Record:
     kept: datetime | None = None
     """After a change of `schedule`, the scheduled times up to `skip_until` are skipped, except for `kept`.
 
-    Both are copies of the fields of `owing.Ledger` after the last change.
+    `skip_until` and `kept` are copied from the `owing.Ledger` that resulted from the last change.
     """
 
 
@@ -451,7 +451,7 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
                 if recorded < done and now - times_around(recorded).next > OVERDUE_AFTER:
                     faults.append(f"its runs since {recorded:%Y-%m-%d %H:%M:%S} UTC were not recorded")
         except (ConfigError, StopIteration, *DAMAGE) as error:
-            # For example, this machine may lack the job's time zone.
+            # The job's next time cannot be computed, for example because this machine lacks the job's time zone.
             faults.append(f"this machine cannot tell whether it is overdue: {error}")
     elif keys.kind == "scheduled" and not (faults or paused or (record and record.schedule)):
         faults.append("its schedule is not recorded, so it may be overdue")

@@ -23,8 +23,8 @@ KEEP_DEFAULT_S: Final = 7 * 86_400.0
 # of the task that ended first.
 ENDED_MAX: Final = 1000
 
-# For each root client, this maps the full key prefix of each ended task to the revision at which the task ended. The
-# oldest task comes first.
+# For each client (shared with its `with_options` clones), this maps the full key prefix of each ended task to the
+# revision at which the task ended. The oldest task comes first.
 _ended: Final = weakref.WeakKeyDictionary[AsyncClient, OrderedDict[bytes, int]]()
 
 
@@ -56,8 +56,8 @@ class Retention:
         try:
             await asyncio.wait([retiring])
         except asyncio.CancelledError:
-            # Let `_retire` finish first. The cancellation typically comes from the end of an `async with` block that
-            # has only waited for the work to finish.
+            # Let `_retire` finish before passing the cancellation on. Typically, the user has merely left the task's
+            # `async with` block as soon as the work finished, and does not mean to abort this cleanup.
             await asyncio.wait([retiring])
             raise
         if not retiring.cancelled() and (error := retiring.exception()) and not isinstance(error, Closed):

@@ -90,8 +90,8 @@ class LiveSettings(Named, Generic[T]):
         # The settings reflect all writes up to this revision.
         self._revision = 0
         self._is_ahead_of_watch = False
-        # The function through which the value is decoded, which runs the validators of the user's type. The blocking
-        # class replaces this function, to run the validators in a thread.
+        # The function that calls the decoder, and with it the validators of the user's type. The blocking class
+        # replaces this function, to run the validators in a thread.
         self._call_user_code: UserCodeCaller = call_in_loop
         # This mutex orders the updates. The blocking class validates in a thread, and a slow validation must not
         # replace the result of a later one.
@@ -162,7 +162,7 @@ class LiveSettings(Named, Generic[T]):
             while self._revision < revision:
                 if task.done():
                     raise Closed(f"{text}, because they were closed")
-                # The key does not exist, so apply the missing key to the settings without waiting for the watch. The
+                # If the key does not exist, update the settings for a missing key without waiting for the watch. The
                 # watch may deliver no event, or several events that are older than this read.
                 if not read.items:
                     async with self._advance_mutex:
@@ -231,8 +231,9 @@ class LiveSettings(Named, Generic[T]):
     async def _follow_from(self, read: RangeResult) -> bool:
         """Apply `read` and the later changes. Return True if a new read is needed, and False if the watch was closed.
 
-        This does not use `follow`, which is an asynchronous generator. Nobody cancels a task that `get` starts during a
-        shutdown, so `asyncio.run` would close that generator while it is running.
+        This avoids the asynchronous generator `follow`. If `get` starts the background task while `asyncio.run` is
+        shutting down, nothing cancels that task. `asyncio.run` would then close the generator while the task is still
+        running it.
         """
         if not await self._advance_unless_overtaken(next(iter(read), None), read.revision):
             return True

@@ -85,7 +85,7 @@ PUT_BACK_WAIT_S: Final = 5.0
 LINE_LOCK_TTL_S: Final = 10.0
 # The initial page size in the search for an unclaimed item.
 INITIAL_PAGE_SIZE: Final = 32
-# The timeout for releasing the line lock, and for releasing a claim after a cancellation.
+# The timeout for releasing the lock that orders the waiting consumers, and for releasing a claim after a cancellation.
 RELEASE_TIMEOUT_S: Final = 2.0
 # The size of the value of the spare key, which reserves space in a quota for a claim. This size is enough for a claim
 # whose `owner` has 200 bytes.
@@ -94,8 +94,8 @@ SPARE_BYTES: Final = 256
 QUOTA_POLL_S: Final = 0.25
 QUOTA_WARNING_AFTER_S: Final = 10.0
 DELAY_SLACK: Final = 0.02
-# `Claim.done` adds an update of the spare key to the caller's operations, unless there are more than this many. The
-# transaction might then exceed the limit on operations.
+# `Claim.done` also updates the key that reserves quota for a claim, unless the caller passes more than this many
+# operations. The transaction might then exceed the limit on operations.
 OPS_WITH_SPARE_MAX: Final = 100
 DELIVERIES_MAX: Final = 1_000_000
 
@@ -170,7 +170,7 @@ class Queue(Named):
         self._key_prefix = recipe_key_prefix(name, kind=self._key_kind)
         self._spare_key = self._key_prefix + b"spare"
         self._use_keys(b"all/", b"line")
-        # Strong references to the tasks that release the line lock.
+        # Strong references to the tasks that release the lock on which consumers wait in line.
         self._release_tasks: set[asyncio.Task[None]] = set()
 
     def _use_keys(self, part: bytes, line: bytes) -> None:
@@ -353,7 +353,7 @@ class Queue(Named):
             try:
                 attempt_result = await self._obtain_holding_line_lock(attempt, deadline, place, line_lock.lost)
             finally:
-                # Other consumers wait for the line lock, so a cancellation must not interrupt the release.
+                # Other consumers wait for `line_lock`, so a cancellation must not interrupt its release.
                 release_task = asyncio.create_task(_release_line_lock(line_lock), name="raftkv queue line")
                 self._release_tasks.add(release_task)
                 release_task.add_done_callback(self._release_tasks.discard)
@@ -369,11 +369,13 @@ class Queue(Named):
         *,
         is_full: bool = False,
     ) -> T | None:
-        """Do the work of `obtain` while we hold the line lock. Return None if that lock was lost.
+        """Do the work of `obtain`, either as the first consumer in line or without waiting in line.
+
+        Return None if the search for an item stops because `line_lost` is set.
 
         Args:
             acquisition: the `place` argument of `obtain`.
-            line_lost: set when the line lock is lost.
+            line_lost: set when we lose the lock that orders the waiting consumers.
             is_full: whether a quota has already rejected a key. If so, wait for space instead of raising QuotaExceeded.
         """
         warn_at = asyncio.get_running_loop().time() + QUOTA_WARNING_AFTER_S
@@ -652,7 +654,8 @@ class Claim(RecipeLock):
 
     async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
         claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
-        # Delete the spare key unless another item follows, so that an empty queue leaves no keys behind.
+        # The spare key reserves quota for the next claim. Delete it unless another item follows, so that an empty queue
+        # leaves no keys behind.
         spare: Op = Delete(self._queue._spare_key)
         if self._next_item_key:
             has_next = Key(self._next_item_key).version > 0

@@ -63,7 +63,7 @@ class ReadWriteLock(Named):
 
 
 class _ReadOrWriteLock(RecipeLock):
-    """The base of both locks.
+    """The base class of `ReadLock` and `WriteLock`.
 
     `RecipeLock.acquire` creates a new `RecipeAcquisition`, which holds our lease and our key, and passes it to
     `_wait_until_acquired`. Two of the acquisition's methods do most of the work:

@@ -171,8 +171,9 @@ class RecipeAcquisition(Acquisition):
             yield
         except BaseException:
             if not self.lost.is_set():
-                # A holder that deletes its own key normally gets a grace period before the loss is reported. End that
-                # period, because after an error the holder cannot know whether it has deleted the key.
+                # If a holder deletes its own key, the lock is normally not reported as lost before it has been held for
+                # a third of its TTL. Turn that delay off, because after an error the holder cannot know whether it has
+                # deleted the key.
                 self._first_third_ends_at = 0.0
                 # Watch the key again, because it may still exist.
                 self._start_key_watch()

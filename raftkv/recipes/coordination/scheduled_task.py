@@ -169,7 +169,8 @@ class Schedule:
             known_since=self.known_since,
             skip_after_change=self.skip_after_change,
         )
-        # Do not record a time twice. During a deployment, processes with two different schedules may lead alternately.
+        # Leave out the scheduled times that already have a run record. They can come up again during a deployment, when
+        # processes with two different schedules may lead alternately.
         recorded = {time for time, _ in entries}
         return ledger, [job_records.entry_for(each) for each in not_run if each.scheduled not in recorded]
 
@@ -460,8 +461,8 @@ class Shift:
         except (LockLost, Closed):
             raise
         except RaftkvError:
-            # Continue without the control keys. For example, the user's role may cover only the keys that earlier
-            # releases used.
+            # Continue even though the requests to pause or run the job cannot be read. For example, the user's role may
+            # cover only the keys that earlier releases used.
             return
         self._controls = {item.key: item for item in found.items}
 

@@ -35,7 +35,8 @@ def assign(lists: Mapping[str, frozenset[str]], owners: Mapping[str, str]) -> di
 
     Args:
         lists: the shards that each live worker knows.
-        owners: the present worker of each shard, oldest ownership first. A worker gives up its newest shards.
+        owners: the present worker of each shard, oldest ownership first. A worker that has too many shards gives up its
+            newest ones.
     """
     groups: dict[frozenset[str], _Group] = {}
     for worker, known in sorted(lists.items()):

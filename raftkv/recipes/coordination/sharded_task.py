@@ -330,7 +330,7 @@ class _Worker:
             return
 
         def report() -> None:
-            # Log the error only while the lock is held. A lost lock logs its own error if `work` does not end.
+            # Report that `work` has not ended only if the lock is still held. A lost lock reports this by itself.
             if claim.lock.held:
                 text = "%s: the work on shard %r has not ended %g s after it was asked to stop, and keeps the shard"
                 LOG.error(text, self._title, shard, self._task._ttl_s)

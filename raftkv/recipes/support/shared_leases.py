@@ -16,7 +16,7 @@ from raftkv.recipes.support.background import BackgroundTasks
 T = TypeVar("T")
 # An unused `WorkerLease` is kept for reuse for this long.
 REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0
-# The fraction of its retention time by which a key may outlive that time; see `RetentionLeases`.
+# By default, a key may expire late by up to this fraction of its retention time; see `RetentionLeases`.
 RETENTION_SLACK_FRACTION: Final = 0.1
 RETENTION_TIMES_MAX: Final = 256
 NO_LEASE: Final = SharedLease(0, 0.0)
@@ -89,15 +89,16 @@ class WorkerLease:
         self.lease.abandon()
 
 
-# For each root client, this maps a recipe's name and a TTL in seconds to the `WorkerLease` that their keys share.
+# For each client (shared with its `with_options` clones), this maps a recipe's name and a TTL in seconds to the
+# `WorkerLease` that the recipe's keys share.
 _worker_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[tuple[bytes, float], WorkerLease]]()
 
 
 def worker_lease(client: AsyncClient, ttl_s: float, key: bytes) -> WorkerLease:
     """Return the worker lease for `key`. Up to `KEYS_MAX` keys of recipes with the same name share one lease.
 
-    Renewing a lease needs the permission to write all its keys. If several recipe names shared a lease, revoking the
-    permission for one name would therefore end the work of all of them.
+    Renewing a lease needs the permission to write all its keys. If recipes with different names shared a lease, losing
+    the permission for one name would make the keys of all those recipes expire.
     """
     leases = _worker_leases.setdefault(client.root, {})
     scope = (client.namespace + key.partition(b"/.")[0], ttl_s)
@@ -107,7 +108,8 @@ def worker_lease(client: AsyncClient, ttl_s: float, key: bytes) -> WorkerLease:
     return leases[scope]
 
 
-# For each root client, this maps a retention time and a slack fraction to the leases that make such keys expire.
+# The cache of the leases that `RetentionLeases` supplies, by client and then by the arguments `keep` and `slack`. A
+# client shares its entry with its `with_options` clones.
 _retention_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[tuple[float, float], expiry.ExpiryLeases]]()
 
 

@@ -16,9 +16,10 @@ T = TypeVar("T")
 
 
 def check_client(client: object, expected_class: type[AsyncClient | Client]) -> None:
-    """Raise ConfigError if `client` is the other kind of client, or a value such as an address. Proxies and mocks pass.
+    """Raise ConfigError if `client` is a `Client` where an `AsyncClient` is expected, or the reverse.
 
-    Without this early check, a recipe with the wrong kind of client could write to the cluster and only then fail.
+    None and values such as an address are rejected too, but proxies and mocks pass. Without this early check, a recipe
+    with the wrong kind of client could write to the cluster and only then fail.
     """
     other_class = Client if expected_class is AsyncClient else AsyncClient
     if client is None or isinstance(client, (other_class, str, bytes, list, tuple)):

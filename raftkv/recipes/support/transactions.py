@@ -106,9 +106,10 @@ class Repeater:
     async def _commit_flat(
         self, branches: Branches, marker: bytes, marks: Sequence[Op], commit: Callable[[Branches], Awaitable[TxnResult]]
     ) -> TxnResult:
-        """Commit a transaction that is too large to nest, by adding the check of `marker` to its own conditions.
+        """Commit a transaction that is too large to nest, with the added condition that the key `marker` is unchanged.
 
-        If the transaction's own condition fails, putting `marker` costs another request.
+        `marks` holds the put of `marker`, if one is needed. If the transaction's own condition fails, that put costs
+        another request.
         """
         revision = self._client.revision
         while True:
