@@ -25,7 +25,7 @@ NODE_NAME: Final = "raftkv-node"
 
 @dataclass(frozen=True, slots=True)
 class CertificateFiles:
-    """The files that one side of a connection needs."""
+    """The TLS files that one side of a connection needs: the CA's certificate, and its own certificate and key."""
 
     ca: Path
     cert: Path

@@ -823,7 +823,7 @@ def check_directory(directory: Path, names: Sequence[str], *, tls: bool | None, 
         for_command: whether the cluster is started by `raftkv cluster up`, which writes additional files.
     """
     if not os.path.isdir(directory) or not os.access(directory, os.W_OK | os.X_OK):  # noqa: PTH112 - it never raises
-        # Later, `create_directory` creates the directory or reports why it cannot be used.
+        # The directory is missing or unusable. Later, `create_directory` creates it or reports the problem.
         return
     try:
         cluster_files.check_first_use(directory, names, for_command=for_command)

@@ -133,8 +133,9 @@ class AdoptedProcess(NodeProcess):
         try:
             await self._former.ask("restart", target=self.name)
         except LocalClusterError as error:
-            # The node may have started despite the error. After a restart, the former supervisor waits until it sees a
-            # leader, but it looks only at its own nodes. So the wait times out if the successor runs the leader.
+            # The node may have started despite the error. After restarting a node, the former supervisor waits for a
+            # leader, but asks only its own nodes. That wait times out if the leader has already moved to the new
+            # supervisor.
             restart_error = error
         pid = await self._former.pid_of(self.name)
         if pid is None:
