@@ -44,8 +44,8 @@ class State:
     is_moved: bool = False
     # The scheduled time of the last real run, for cases in which it cannot be derived from `last_run_at`.
     last_run: datetime | None = None
-    # True if a beat instance lacked this entry in its schedule, but had started before the entry was added, as in a
-    # rolling deployment. The entry then does not count as removed on purpose.
+    # True if the entry is missing from the schedule of a beat instance that started before the entry was added, as in a
+    # rolling deployment. That absence does not count as a deliberate removal.
     is_awaited: bool = False
     # After a change of the schedule, the scheduled times up to `skip_until` are skipped, except for the time `kept`
     # (see `owing.Ledger`). Both fields are cleared when the next run is claimed.
@@ -153,15 +153,15 @@ class State:
             # If the old schedule is unknown, its period is unknown too, so no run is skipped for coming too soon after
             # the last run.
             last_run=last_run if old else None,
-            # A restart with a changed schedule counts as a handover between instances. So the new schedule may take
-            # effect up to `owing.HANDOVER` before this instance started.
+            # A changed schedule may take effect up to `owing.HANDOVER` before this instance started, so that a run that
+            # fell due while beat was restarting is not lost.
             known_since=known_since if was_removed else known_since - owing.HANDOVER,
             skip_after_change=skip_after_change,
             was_removed=was_removed,
         )
         # Celery may compute other run times than the timetable `new` does, for example for a subclass of crontab. So
-        # `last_run_at` of a crontab is at least `began`, which keeps times from before the schedule's change from
-        # becoming due.
+        # for a crontab, raise `last_run_at` to at least `began`, the earliest time at which the new schedule may take
+        # effect. This keeps Celery from treating earlier times as due.
         state = replace(state, last_run_at=max(ledger.settled, began) if state.crontab else ledger.settled)
         if ledger.kept:
             state = replace(state, last_run_at=ledger.kept - _INSTANT, skip_until=ledger.settled, kept=ledger.kept)

@@ -293,7 +293,8 @@ class Scheduler(beat.Scheduler):
             then = now + timedelta(seconds=0 if is_due else self.max_interval if delay_s is None else delay_s)
         except Exception:
             LOG.exception("beat: Cannot calculate the next run of %s", name)
-            # Keep the previously forecast time, so that the entry is eventually shown as overdue.
+            # The next run time cannot be calculated. Keep the previous forecast of that time, so that the entry is
+            # eventually shown as overdue.
             since = known.time if known else now
             self._forecasts[name] = _Forecast(basis, since, now + timedelta(seconds=self.max_interval))
             return False

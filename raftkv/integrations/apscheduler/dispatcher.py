@@ -310,8 +310,8 @@ class Dispatcher:
                 self._give_back(refused_only=True)
                 self._group.wait(self._claim_all())
         self._has_left.set()
-        # An executor reports a run's outcome just after it has stopped counting the run as in progress. It may also
-        # never report the outcome. So once no job is running, wait only one more time for the missing outcomes.
+        # Wait for the outcomes of the started runs. An executor reports an outcome just after it stops counting the run
+        # as in progress, or may never report it. So once no job is running, wait at most `WAIT_MAX_S` longer.
         is_overdue = False
         while any(self._started.values()) and not is_overdue:
             is_overdue = not self._is_running_jobs()
@@ -321,8 +321,9 @@ class Dispatcher:
     def _end_unreported(self, *, is_resigning: bool) -> None:
         """Record runs as failed if this process has resigned and their executor has dropped them without an outcome.
 
-        A broken executor sends no event. Normally, later runs of the same job end such a run. But after a resignation,
-        the unfinished run keeps the job reserved, so there are no later runs.
+        A broken executor reports no outcomes. Normally, such a run is recorded as failed when later runs of the same
+        job are submitted. But after a resignation, the unfinished run keeps the job reserved, so there are no later
+        runs.
         """
         now = time.monotonic()
         with self._lock:

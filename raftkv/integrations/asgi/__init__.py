@@ -276,8 +276,8 @@ class IdempotencyMiddleware:
             return
         await exchange.wait_until_caller_has_gone()
         is_put_off = False
-        # Keep trying. If the handler was waiting for a thread, it is cancelled only by the second call of
-        # `cancel_handler` after that thread has ended.
+        # Call `cancel_handler` repeatedly. It postpones the cancellation while the handler waits for a thread, and once
+        # more after that thread has ended.
         while True:
             await asyncio.sleep(self._cancel_after_s / (2 if is_put_off else 1))
             try:

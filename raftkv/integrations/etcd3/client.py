@@ -94,8 +94,8 @@ class Etcd3Client(WatchCalls):
         # The locks that serialize the refreshes of each lease, by lease ID. Only the SDK's event loop thread uses them.
         self._refreshing = weakref.WeakValueDictionary[int, asyncio.Lock]()
         self._sdk_callbacks = Callbacks(self.sdk)
-        # Close the connections once `sdk` has been garbage collected and is idle, even if the program still holds
-        # `sdk.state`.
+        # Close the connections once `sdk` has been garbage collected and its remaining work has ended. Do so even if
+        # the program still holds `sdk.state`, the object that reports the connection state.
         weakref.finalize(self.sdk, self.sdk.loop_thread.close_when_idle).atexit = False
 
     @property
@@ -252,8 +252,9 @@ class Etcd3Client(WatchCalls):
         return (response for response in [etcdrpc.LeaseKeepAliveResponse(lease_id, ttl)])
 
     async def _refresh(self, lease_id: int) -> int:
-        # Refreshes of one lease run one at a time, because the SDK renews a lease for only one holder. `let_run_out`
-        # must follow `keep_alive` at once, because closing the client in between would revoke the lease.
+        # Refreshes of one lease run one at a time, because the SDK client tracks only one `Lease` object per lease ID.
+        # `keep_alive` renews the lease and takes it over, and `let_run_out` gives it up again. The second call must
+        # follow at once, because closing the client in between would revoke the lease.
         async with self._refreshing.setdefault(lease_id, asyncio.Lock()):
             try:
                 lease = await self.sdk.async_client.keep_alive(lease_id)

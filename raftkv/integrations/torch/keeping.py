@@ -36,8 +36,9 @@ def persist(call: Callable[[], T], deadline: float) -> T:
 class KeptLease:
     """Renews the lease with this ID in a thread, and grants it if it does not exist. Processes may share an ID.
 
-    The SDK's `Lease` is not suitable here. It stops renewing after an outage of one TTL, although a new leader extends
-    the lease. And closing its client would revoke the lease for all processes that share it.
+    The SDK's `Lease` is not suitable here. It stops renewing after an outage of one TTL, although the lease may still
+    exist, because a new Raft leader extends it. And closing its client would revoke the lease for all processes that
+    share it.
     """
 
     def __init__(self, client: Client, id: int, ttl_s: float) -> None:
