@@ -541,8 +541,8 @@ def settings_from_url(url: str) -> dict[str, Any]:
 def _or_default(field: str, value: _T, default: _T) -> _T:
     """Return the setting `value`. If it is a plain value such as a number or a dict, warn and return `default` instead.
 
-    The setting should be an instance of the class of `default`. Without this check, the mistake would go unnoticed
-    until an attempt fails.
+    The setting should be an instance of the class of `default`. Without this check, a value of the wrong type would go
+    unnoticed until an attempt of a call fails.
     """
     if not isinstance(value, int | float | str | dict | type | None):
         return value

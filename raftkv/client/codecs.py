@@ -69,7 +69,8 @@ class Json(Generic[T]):
         data = _encode(value, models.append)
         found: list[Loss] = []
         # Search the value for lost data only if it may have a secret, a float that was stored as null, or dict keys
-        # that are equal in JSON. A reader keeps only one of several equal keys, so such data shrinks when it is read.
+        # that are equal in JSON. Decoding keeps only one of several equal keys, so JSON with such keys gets shorter
+        # when it is decoded and encoded again.
         if models or b"null" in data or _shrinks_when_read(data):
             found += losses(value, self._type, _encode)
         if refused := next((loss for loss in found if loss.is_refused), None):

@@ -85,8 +85,8 @@ class RequestTooLarge(InvalidRequest):
     """The request, or the response it asks for, exceeds a size limit."""
 
     def __str__(self) -> str:
-        # Add the advice only here. `message` must keep the server's exact text, because programs written for etcd match
-        # on that text.
+        # Append the advice on how to fix the error here, and not to `message`. `message` must keep the server's exact
+        # text, because programs written for etcd match on that text.
         if self.message.startswith(("grpc: received message larger than max", "etcdserver: request is too large")):
             return f"{super().__str__()}; send a smaller request, or raise --max-request-bytes on the nodes"
         return super().__str__()

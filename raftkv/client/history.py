@@ -98,9 +98,9 @@ class HistoryCalls(KV, WatchCalls):
                     wanted = limit - len(events) if limit else None
                     changes = await past.search(start, position, wanted, has_later_change=bool(events))
                     events += changes
-                    # If the search has reached the limit, or the key existed before the oldest change found, continue
-                    # just before that change. A read there finds the previous version, even if the revision of its put
-                    # has been compacted.
+                    # Continue just before the oldest change found, if the search has returned all `wanted` changes or
+                    # if the key existed before that change. A read at that revision finds the key's previous version,
+                    # even if the revision that wrote this version has been compacted.
                     if changes and (len(changes) == wanted or changes[-1].item.version != 1):
                         start = changes[-1].revision
                     position = start - 1

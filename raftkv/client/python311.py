@@ -125,8 +125,8 @@ class Survivors:
         self._future: _ObservedFuture | None = None
         self._survivors: set[asyncio.Task[Any]] = set()
         self._spared: set[asyncio.Task[Any]] = set()
-        # The next two dicts map each task to its `Task.cancelling()` count, as of its last SDK call and as of the last
-        # `review`.
+        # The next two dicts map each task to its `Task.cancelling()` count. The first has the count at the task's last
+        # SDK call, and the second has the count at the last `review`.
         self._counts_at_call: Final[weakref.WeakKeyDictionary[asyncio.Task[Any], int]] = weakref.WeakKeyDictionary()
         self._counts_at_review: dict[asyncio.Task[Any], int] = {}
         self._reviewed_at = -math.inf
@@ -135,7 +135,7 @@ class Survivors:
 
     @property
     def are_alone(self) -> bool:
-        """Whether cancelled tasks are still running, and every task that the shutdown did not cancel has ended."""
+        """Whether, of the tracked tasks, some cancelled ones still run and all uncancelled ones have ended."""
         return self._alone_since is not None
 
     def note_caller(self) -> None:
@@ -148,10 +148,11 @@ class Survivors:
             self._counts_at_call[task] = task.cancelling()
 
     def new_future(self) -> asyncio.Future[None]:
-        """Return a future for a task to await. The cancellation of that task marks the start of a shutdown.
+        """Return a future for a task to await. Cancelling that task signals that the program is cancelling all tasks.
 
-        The future notices the cancellation at once. The task itself would notice it one iteration of the event loop
-        later, when another cancelled task may already have started a new task in its next `wait_for`.
+        The future notices the cancellation at once, and records which tasks exist. The task itself would notice it one
+        iteration of the event loop later, when another cancelled task may already have called `wait_for` again and so
+        created a new task.
         """
         if not DROPS_CANCELLATIONS:
             return asyncio.Future()
@@ -159,17 +160,18 @@ class Survivors:
         return self._future
 
     def begin(self) -> None:
-        """Start tracking all current tasks, if the future from `new_future` has missed the start of the shutdown.
+        """Start tracking all current tasks, unless the future from `new_future` has noticed that they were cancelled.
 
-        That future misses a shutdown if, for example, no task was awaiting it yet.
+        That future misses the cancellation of all tasks if, for example, no task was awaiting it yet.
         """
         if self._future is not None and not self._future.done():
             self._follow(asyncio.all_tasks(self._future.get_loop()))
 
     def review(self, now: float) -> None:
-        """Check which cancelled tasks are still running.
+        """Check which of the tracked tasks are still running although they were cancelled.
 
-        If they have just become overdue, log an error and call `on_overdue`.
+        Once they have outlasted the other tracked tasks by `SURVIVAL_MAX_S` seconds, log an error and call
+        `on_overdue`.
         """
         if self.are_overdue or now < self._reviewed_at + REVIEW_INTERVAL_S:
             return
@@ -192,7 +194,7 @@ class Survivors:
             self._on_overdue()
 
     def forget(self) -> None:
-        """Stop tracking the tasks, because the shutdown is over."""
+        """Stop tracking the tasks that existed when the program cancelled all tasks, because that shutdown is over."""
         self._follow(set())
 
     def _follow(self, tasks: set[asyncio.Task[Any]]) -> None:
@@ -212,8 +214,8 @@ class Survivors:
     def _has_main_just_ended(self) -> bool:
         """Return whether an uncancelled task has ended and all others were cancelled, since the last `review`.
 
-        That indicates a second shutdown, which follows the end of the program's main task. During the first shutdown,
-        an idle client has no task of its own that would notice the second one.
+        That indicates that the program's main task has ended, and that all tasks are being cancelled for a second time.
+        An idle client would otherwise miss this, because the first cancellation has left it without a task of its own.
         """
         counts = self._counts_at_review
         has_ended = any(task.done() and task in counts for task in self._spared)

@@ -302,7 +302,7 @@ def fault_from_session_error(error: session_pb2.SessionError) -> Fault:
     """
     # `error.more` holds the trailers that have no field of their own in `SessionError`.
     trailers = [(key, value) for key, value in error.more.items()]
-    # `error.reason` holds the error code, and not the text of `REASON_TRAILER`.
+    # Despite its name, `error.reason` holds the error code. So it becomes `ERROR_TRAILER`, and not `REASON_TRAILER`.
     if error.reason:
         trailers += [(ERROR_TRAILER, error.reason), (EXECUTED_TRAILER, error.executed)]
     if error.retry_after_ms:

@@ -283,8 +283,8 @@ def decide_rejection(
         # A retry needs a new sequence number, because with the old one it would just get the cached rejection.
         recovery = Recovery.GIVE_UP if is_out_of_time else Recovery.RETRY_WITH_NEW_SEQUENCE
     elif not is_mutation and fault.code == "OUT_OF_SERVICE" and attempts > 1 and is_node_healthy:
-        # A node that is entirely out of service soon reports that through its health service, which moves the stream.
-        # This node still looks healthy after a retry, so send only this read to another node.
+        # If a node can serve no requests at all, its health service soon reports that, and the client moves the whole
+        # stream to another node. This node still looks healthy after a retry, so send only this read to another node.
         recovery = Recovery.READ_ELSEWHERE
     else:
         recovery = Recovery.RETRY

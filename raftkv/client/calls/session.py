@@ -86,7 +86,7 @@ class ServerSession:
 
 
 class ClientSessions:
-    """The sessions of one client. A new session is opened when all existing sessions have a full window."""
+    """The sessions of one client. A new session is opened when no existing one can assign another sequence number."""
 
     def __init__(self) -> None:
         self._open_sessions: list[ServerSession] = []

@@ -40,8 +40,8 @@ class SessionRoute:
         pool = self._pool
         if self.endpoint is not None and (self.endpoint.suspect or self.home.ignores_probe) and self.home.is_ready():
             # The previous stream's node is still connected, but has failed to respond. The network may be dropping only
-            # large packets, which no health probe would reveal. So avoid that node for a while, unless this is an
-            # isolated failure of its shared connection.
+            # large packets, which no health probe would reveal. So avoid that node for a while if it has recently
+            # failed in this way before, or if the stream was on the node's secondary connection.
             now = self.home.clock()
             is_likely = self.endpoint is not self.home or now < self._ejected.get(self.home, -math.inf) + SETTLED_S
             self._ejected[self.home] = now + SETTLED_S * is_likely

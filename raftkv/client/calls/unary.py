@@ -107,9 +107,9 @@ async def invoke(
                     is_moved = endpoint.has_cancelled(call)
                     if cancellation_count() > cancellations or not (pool.closed or is_moved):
                         raise
-                    # The client has cancelled this read to retry it. Later attempts do not leave a node that is merely
-                    # silent, because this very read may be what keeps each node from responding. A login, however, may
-                    # change nodes often enough to get past any minority of failed nodes.
+                    # The client has cancelled this read to retry it. It does not move the read again just because the
+                    # next node is silent too, since this very read may be what keeps each node from responding. A
+                    # login, however, may change nodes often enough to get past any minority of failed nodes.
                     may_move = is_login and retries.count < len(view.nodes) // 2
                     delay_s = _retry_delay_s(pool, attempt, method, None, is_mutation, deadline, retries)
                 else:
@@ -168,8 +168,8 @@ def _retry_delay_s(
         perhaps_done = may_have_executed(NO_ANSWER, is_mutation=is_mutation)
         raise closed_in_flight_error(perhaps_done=perhaps_done, endpoint=address, attempts=retries.count + 1) from None
     fault = STREAM_ENDED if error is None else fault_from_rpc_error(error)
-    # If the attempt got no response but ended before it counted as late, keep the timer of `endpoint.lateness` running,
-    # so that the node is still probed.
+    # If the attempt got no response, but ended before `endpoint.lateness` had timed out, keep that timer running. The
+    # node is then still probed when the timer fires.
     if endpoint.lateness.is_late or not fault.kind.blames_endpoint:
         endpoint.lateness.answered(awaits_more=endpoint.unary_calls_in_flight > 1, in_vain=endpoint.suspect)
     remaining_s = None if deadline is None else deadline - asyncio.get_running_loop().time()
