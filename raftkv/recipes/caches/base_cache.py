@@ -72,7 +72,7 @@ CONCURRENT_WRITES_MAX: Final = 16
 RETRY_DELAY_S: Final = 1.0
 # When the client is closed, the buffered writes get this much time to reach the source.
 CLOSE_TIMEOUT_S: Final = 30.0
-# InvalidRequest normally means that a write can never succeed. These subclasses are exceptions: a retry may succeed.
+# InvalidRequest normally means that a write can never succeed. But after these subclasses of it, a retry may succeed.
 TRANSIENT_REJECTIONS: Final = (QuotaExceeded, Unauthenticated)
 
 

@@ -67,8 +67,8 @@ RETURN_UNUSED_AFTER_S: Final = 0.25
 BATCH_TTL_S: Final = 1.0
 # A process borrows at most this many times the tokens that its callers have asked for since it last updated the bucket.
 BATCH_GROWTH_MAX: Final = 16
-# The key of an idle bucket is kept at least this long. A lease is reused for a tenth of this time, so a busy bucket
-# needs a new lease once a minute.
+# The key of an idle bucket is kept at least this long. A process reuses one lease for its writes of the key during a
+# tenth of this time, so a busy process needs a new lease once a minute.
 KEEP_MIN_S: Final = 600
 # If a bucket takes this long or longer to fill, its key has no lease and never expires.
 KEEP_MAX_S: Final = 10**9
@@ -139,7 +139,7 @@ class TokenBucket:
 
     def _refill(self, until: float) -> None:
         # A process with a larger `burst` may have stored or borrowed more tokens than fit into this process's `burst`.
-        # Older versions of raftkv then store negative token counts, which count as 0 here.
+        # In that situation, older versions of raftkv store negative token counts. Treat those counts as 0.
         capacity = max(0, self.burst - sum(max(0, size) for size, _ in self.batches.values()))
         self.tokens = min(capacity, max(0, self.tokens) + max(0, until - self.time) * self.rate)
         self.time = max(self.time, until)
@@ -245,7 +245,7 @@ class RateLimit(Named):
         self._key = recipe_key_prefix(name, kind="rate-limit") + b"bucket"
         self._rate = check_count("rate", rate, TOKENS_MAX) / per  # tokens per second
         self._burst = rate if burst is None else check_count("burst", burst, TOKENS_MAX)
-        # Exchange more often if the bucket is small, so that it does not fill up and discard tokens between exchanges.
+        # Update a small bucket more often, so that it does not fill up and discard tokens between the updates.
         self._batch_interval_s = min(BATCH_INTERVAL_S, self._burst / self._rate / 4)
         self._allows_change = allow_change
         self._keep_s = 0.0
@@ -341,9 +341,9 @@ class RateLimit(Named):
         )
 
     def _decide_locally(self, cost: int) -> bool | None:
-        """Return whether to allow a call, or None if the decision needs an exchange. Thread-safe."""
+        """Return whether to allow a call, or None if the decision needs a request to the cluster. Thread-safe."""
         if type(cost) is not int or not 1 <= cost <= self._burst:
-            # This call raises ConfigError.
+            # `check_count` raises the ConfigError for an invalid cost.
             check_count("cost", cost, self._burst)
         with self._lock:
             self._demand += cost
@@ -375,7 +375,8 @@ class RateLimit(Named):
         """Keep updating the bucket while callers wait, this process has borrowed tokens, or the
         cluster is unreachable.
         """
-        # Identifies our batch in the bucket. It is generated here so that forked processes get distinct ids.
+        # This ID marks the tokens that this process borrows from the bucket. It is generated here so that forked
+        # processes get distinct IDs.
         holder_id = secrets.token_hex(6)
         try:
             while True:
@@ -397,7 +398,7 @@ class RateLimit(Named):
                 waiter.cancel()
 
     def _resolve_new_waiters(self) -> None:
-        """Resolve the callers that arrived during the last exchange, if they can be decided locally."""
+        """Allow or deny the calls that arrived during the last update of the bucket, if no further update is needed."""
         for cost, waiter in self._waiters:
             if not waiter.done():
                 decision = self._fail_open if self._is_unreachable else self._decide_locally(cost)
@@ -406,16 +407,17 @@ class RateLimit(Named):
         self._waiters = [(cost, waiter) for cost, waiter in self._waiters if not waiter.done()]
 
     async def _try_exchange(self, holder_id: str) -> bool:
-        """Run an exchange, retrying conflicts, and return whether this process now holds a batch.
+        """Update the bucket, retrying after conflicts, and return whether this process now holds borrowed tokens.
 
-        A failed exchange may lose tokens, but never creates any.
+        A failed update may lose tokens, but never creates any.
         """
         with self._lock:
             unused_tokens = self._batch_tokens
             demand = self._demand
             elapsed_s = clock.now() - self._last_response_at
             self._batch_tokens, self._demand, self._last_exchange_sent_at = 0, 0, -math.inf
-        # Extrapolate the recent demand to the next two batch intervals.
+        # From the recent demand, estimate how many tokens callers will want in the next `2 * _batch_interval_s`
+        # seconds.
         expected_demand = demand * min(BATCH_GROWTH_MAX, 2 * self._batch_interval_s / max(elapsed_s, 1e-6))
         requested_tokens = int(min(expected_demand, self._rate * self._batch_interval_s)) if self._waiters else 0
         retry_deadline = clock.now() + self._timeout_s
@@ -452,7 +454,7 @@ class RateLimit(Named):
                 return batch_size > 0
 
     async def _exchange(self, holder_id: str, unused_tokens: int, requested_tokens: int, lease: SharedLease) -> int:
-        """Perform one compare-and-swap on the bucket, and return the size of the new batch."""
+        """Perform one compare-and-swap on the bucket, and return how many tokens this process has borrowed with it."""
         stored = self._decode_bucket(clock.now())
         bucket = replace(stored, rate=self._rate, burst=self._burst, keep=self._keep_s)
         if (

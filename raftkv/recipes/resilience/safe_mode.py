@@ -134,9 +134,10 @@ class SafeMode:
         return self._listeners.add(listener)
 
     def fallback(self, instead: Callable[..., Any]) -> Callable[[FunctionT], FunctionT]:
-        """Return a decorator that monitors a function. If the function fails or is bypassed, `instead` runs.
+        """Return a decorator that monitors a function, and falls back on `instead`.
 
-        `instead` receives the same arguments as the function.
+        `instead` runs if safe mode skips the call, or if the function raises an error that matches `on`. It receives
+        the same arguments as the function.
         """
 
         def run(call: functools.partial[Any]) -> Any:

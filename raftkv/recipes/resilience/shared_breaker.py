@@ -71,8 +71,8 @@ class _BreakerLink:
         # This ID is the value of the key that marks the breaker as open, so that this object can recognize its own put.
         self._id = secrets.token_hex(8).encode()
         self._loop = asyncio.get_running_loop()
-        # The id of the thread that is currently applying another process's trip, or 0. `on_change` checks this id to
-        # avoid publishing that trip again.
+        # The id of the thread that is currently opening the breaker because another process has opened its own, or 0.
+        # `on_change` checks this id to avoid publishing that state change again.
         self._remote_trip_thread_id = 0
         # This event wakes `publish` when the breaker opens in this process.
         self._opened = asyncio.Event()
@@ -84,7 +84,11 @@ class _BreakerLink:
         self.published.set()
 
     def on_change(self, state: BreakerState) -> None:
-        """Schedule the publication of a local trip. Runs in whichever thread changed the breaker's state."""
+        """If the breaker has opened, schedule the put that tells the other processes.
+
+        Skip the put if the breaker opened only because another process's breaker did. This method runs in whichever
+        thread changed the breaker's state.
+        """
         if state is BreakerState.OPEN and threading.get_ident() != self._remote_trip_thread_id:
             self._loop.call_soon_threadsafe(self._publish_soon)
 

@@ -88,8 +88,8 @@ def _is_beyond_json(annotation: Any) -> bool:
         return False
     if origin is Annotated:
         return _is_beyond_json(arguments[0])
-    # For a union, return True only if `json` can encode none of its members other than None. Otherwise, the annotated
-    # function may only ever return a member that `json` encodes.
+    # For a union, return True only if `json` can encode none of its members other than None. If `json` can encode one
+    # member, the annotated function might never return any of the others.
     if origin in (typing.Union, types.UnionType):
         return all(_is_beyond_json(part) for part in arguments if part is not type(None))
     kind = origin or annotation

@@ -42,7 +42,8 @@ class Attempt:
 
     def __init__(self, id: str, guard: Guard, scope: bytes | None = None) -> None:
         self.id = id
-        # `scoped_id` combines this value with `id`. It is None if `id` is already unique.
+        # `scoped_id` combines this value with `id`, to tell apart functions that get the same request id. The value is
+        # None if `id` is already unique.
         self._scope = scope
         # The condition for the commit. It is true while this worker owns the saga or the request id of `once`.
         self._guard = guard

@@ -62,8 +62,8 @@ KEEP_DEFAULT_S: Final = 86_400.0
 LOG: Final = logging.getLogger("raftkv")
 # The `once` calls that enclose the running code, outermost first.
 _enclosing_requests: Final[ContextVar[tuple[Request, ...]]] = own_variable("raftkv once requests", default=())
-# The closure variables of the first function that `once` decorated under each default `name`, by `client.root` and then
-# by name. `_warn_if_name_is_shared` compares later functions with them.
+# For each default `name`, the closure variables of the first function that `once` decorated under that name.
+# `_warn_if_name_is_shared` compares later functions with them. The outer key is `client.root`.
 _closures: Final = weakref.WeakKeyDictionary[AsyncClient, dict[bytes, tuple[object, ...]]]()
 
 
@@ -284,7 +284,7 @@ class Request:
             _enclosing_requests.reset(token)
 
     def encode(self, answer: object) -> bytes:
-        """Return the record for the function's answer."""
+        """Return the bytes to store for the function's return value: a JSON header line and the encoded value."""
         # The random token lets this worker recognize its own record if the response to the write is lost.
         header = {"token": self._ownership.token, "fingerprint": self._fingerprint}
         body = b""
@@ -303,7 +303,7 @@ class Request:
         return json.dumps(header).encode() + b"\n" + body
 
     def decode(self, record: bytes) -> object:
-        """Return the answer in `record`."""
+        """Return the function's return value, decoded from the stored `record`."""
         line, _, body = record.partition(b"\n")
         header = json.loads(line)
         if self._fingerprint and header["fingerprint"] not in ("", self._fingerprint):

@@ -88,10 +88,11 @@ class Execution:
                 "steps", f"saga {state.id!r} has steps that this worker lacks: {', '.join(unknown_steps)}"
             )
         if state.status == "pending":
-            # The saga is new, or an operator has just resolved it. `position` is an index into `state.steps`.
+            # The saga is new, or it was stuck and an operator has just decided how it continues. `position` is an index
+            # into `state.steps`.
             state = saga_state.move_to_step(state, state.position)
         elif state.takeovers + 1 >= TAKEOVERS_MAX:
-            # `takeovers` counts only the takeovers at the current step.
+            # `takeovers` counts the workers that have died or stopped at the current step, not at earlier steps.
             state = saga_state.mark_stuck(state, f"{TAKEOVERS_MAX} workers have died or stopped at this step")
         else:
             state = replace(saga_state.with_history_entry(state, "resumed"), takeovers=state.takeovers + 1)
@@ -145,8 +146,8 @@ class Execution:
                 try:
                     result = await self._call_step(function, attempt)
                 except Exception as error:  # noqa: BLE001
-                    # Any error of the step is recorded in the saga's history.
-                    # An error after the caller's deadline does not count as a failed attempt.
+                    # Return any error of the step, so that it is recorded in the saga's history. But if the caller's
+                    # deadline has passed, raise TimeIsUp instead, so that the error does not count as a failed attempt.
                     raise_if_expired()
                     return error
                 try:
