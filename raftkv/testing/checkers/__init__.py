@@ -5,8 +5,8 @@ search. A recording (the class `History`) must meet these conditions:
 
 - Keys are initially absent, and the recording contains every write to them.
 - All timestamps come from one clock.
-- Each put has a unique value. If several calls with unknown outcomes could explain a change, the checkers assume the
-  harmless case.
+- Each put has a unique value. If several calls with unknown outcomes could explain a change, the checkers choose the
+  explanation that is most favourable to the cluster.
 - A transaction or range is recorded as one operation per key. Atomicity is not checked.
 
 You can record the calls of `Client` and `AsyncClient`, from any number of threads and tasks. To check several
