@@ -225,7 +225,7 @@ async def _new_cluster(nodes: int, command: Sequence[str]) -> AsyncIterator[Clus
     from raftkv.local.supervisor import NODE_COMMAND, AsyncLocalCluster
 
     async with AsyncLocalCluster(nodes, command=command or NODE_COMMAND) as cluster:
-        # This process is the supervisor, so it executes the driver's requests directly.
+        # This process supervises the nodes itself, so it injects and heals faults directly, without a control socket.
         driver = supervisor_driver(
             lambda operation, **arguments: execute_operation(cluster, {"op": operation, **arguments})
         )

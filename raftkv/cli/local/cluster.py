@@ -687,7 +687,7 @@ def _stop_and_remove(directory: Path) -> None:
     if layout is None:
         raise ClusterNotRunning(directory)
     with contextlib.suppress(ClusterNotRunning):
-        # Send `remove_own` instead of `remove`, on which a supervisor of 0.8.0 or earlier would delete the user's files
+        # Send `remove_own`, because `remove` would make a supervisor of raftkv 0.8.0 or earlier delete the user's files
         # too. Such a supervisor ignores `remove_own`, and the cluster is then removed below.
         ask_cluster(directory, "down", remove_own=True)
     if layouts.read_state_file(directory)[0] is not None:

@@ -85,7 +85,7 @@ def _supervisor_environment(directory: Path) -> dict[str, str]:
     from raftkv.local.control import supervisor_records
 
     supervisor_environment: dict[str, str] = {}
-    # The records come from the cluster's state file, newest first.
+    # Each record in the cluster's state file describes one supervisor process. The newest comes first.
     for record in supervisor_records(directory):
         with contextlib.suppress(psutil.Error):
             supervisor_environment = psutil.Process(record["pid"]).environ()

@@ -123,7 +123,7 @@ async def _kill_leaders(
 ) -> tuple[LoadVerdict, Load, list[Gap]]:
     """Kill the leader `kill_count` times under load. Then check that all writes were kept.
 
-    The returned list has one gap per kill.
+    For each kill, the returned list has the period in which no write was acknowledged.
     """
     from raftkv.local.load import Load
     from raftkv.local.log_events import NodeLogReader
@@ -203,7 +203,10 @@ def _run_orders(nodes: int, kills: int, base_port: int, stay: bool) -> int:
 def _show_timeline(
     node_logs: NodeLogReader, load: Load, killed_node: str, killed_at_monotonic: float, killed_at_wall: float
 ) -> Gap:
-    """Print the failover events, with times in milliseconds relative to the kill. Return the gap in the writes."""
+    """Print the failover events, with times in milliseconds relative to the kill.
+
+    Return the longest period of the failover in which no write was acknowledged.
+    """
     from raftkv.local.log_events import CAMPAIGN_EVENTS, ELECTION_WON_EVENTS, SUSPICION_EVENTS, first_event
 
     # Keep the events that were logged since the kill, with a margin of 1 ms.
