@@ -118,7 +118,7 @@ class Invariants:
 
     @property
     def first_conf_with_stores_index(self) -> Index:
-        """The index of the first conf state that records the voters' stores; 0 if there is none."""
+        """The index of the first conf state that registers the voters' disks; 0 if there is none."""
         return min((index for index, conf in self._confs.items() if conf.stores), default=0)
 
     # Node starts and disk replacements.

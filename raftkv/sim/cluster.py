@@ -78,7 +78,7 @@ class SimCluster:
         # The number of batches of I/O (`Effects`) that all nodes together have executed.
         self._effects_count = 0
 
-    # Running.
+    # Running and observing the simulation.
 
     @property
     def now_ticks(self) -> float:
@@ -162,7 +162,7 @@ class SimCluster:
         self.transmit(node, receiver, message)
 
     def transmit(self, node: SimNode, receiver: NodeId, message: PeerMessage) -> None:
-        """Hand a message that has passed the checks to the network."""
+        """Hand a message to the network. The message has already passed the invariant checks."""
         self.network.send(node.id, receiver, message, node.store)
 
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:
@@ -226,7 +226,7 @@ class SimCluster:
         self.invariants.check_commit(node)
 
     def before_apply(self, node: SimNode, apply: Apply) -> None:
-        """Check an entry that the node is about to apply, and record the model's answers to its commands."""
+        """Check an entry that the node is about to apply, and record the reference model's answers to its commands."""
         is_first_to_apply = self.invariants.check_apply(node, apply.entry)
         if not is_first_to_apply:
             return
@@ -235,7 +235,7 @@ class SimCluster:
         self._unchecked_writes[apply.entry.index] = writes
 
     def check_results(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
-        """Compare the node's results for an entry with the model's answers."""
+        """Compare the node's results for an entry with the reference model's answers."""
         writes = self._unchecked_writes.pop(apply.entry.index, None)
         if not writes:
             # Another node has applied this entry first, or the entry has no commands.

@@ -268,7 +268,7 @@ class SimDisk:
 
 
 class SimState:
-    """The state on disk. Single writes are not synced, but from time to time the whole state is synced."""
+    """The state machine's data on disk. Single writes are not synced, but from time to time all of it is synced."""
 
     COPIES_MAX = 4
     """How many copies of the unsynced state are kept. A crash may roll the state back to any of them."""

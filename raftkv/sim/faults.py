@@ -470,7 +470,7 @@ class Faults:
         if conf.joint or not conf.stores or self._has_pending_conf_change():
             return False
         if node_id not in conf.voters:
-            # The node may be a former voter. Its disk may be lost only if no current voter can ever need its vote
+            # The node may be a former voter. Allow the loss of its disk only if no current voter can ever need its vote
             # again.
             return self._other_founder_knows_of_forming(node_id) and all(
                 self._has_committed_latest_conf(voter) for voter in conf.voters
@@ -495,8 +495,8 @@ class Faults:
         nodes = self._cluster.nodes
         applied = self._cluster.invariants.conf
         if not (applied.founders or applied.copies_needed):
-            # The cluster is past the single-voter phase of its formation, although the log of a removed node may still
-            # end with the conf change that began this phase.
+            # The cluster's formation is complete, including any period in which it had only one voter. Do not check the
+            # logs, because the log of a removed node may still end with the conf change that began that period.
             return False
         for log in [node.disk.durable for node in nodes.values()]:
             conf = history_from(log, log.snapshot().conf, log.last_index()).latest_conf
@@ -507,7 +507,7 @@ class Faults:
         return False
 
     def _has_store_records(self, voter: NodeId) -> bool:
-        """Return whether a voter's synced log has the entry that first recorded the voters' stores.
+        """Return whether a voter's synced log has the entry that first registered the voters' disks.
 
         Without this entry, the voter would count votes and acknowledgements from any disk.
         """
@@ -534,7 +534,7 @@ class Faults:
         return max(log.hard_state.commit, log.first_index() - 1) >= index
 
     def _other_founder_knows_of_forming(self, excluded_node: NodeId) -> bool:
-        """Return whether a founder other than `excluded_node` knows that the cluster was formed.
+        """Return whether a node in `ConfState.founders`, other than `excluded_node`, knows that the cluster was formed.
 
         Without such a founder, the founders could form the cluster a second time.
         """

@@ -181,7 +181,7 @@ class SimHistory:
         self.operations.append(operation)
 
     def record_applied(self, index: int, operations: Sequence[SimOperation]) -> None:
-        """Execute the operations of the next log entry on the model."""
+        """Execute the operations of the next log entry on the reference model."""
         for operation in operations:
             if operation.model_answer is not None:
                 raise InvariantViolation(

@@ -30,7 +30,7 @@ class InternalCall:
     __slots__ = ("callback",)
 
     def __init__(self, callback: ResultCallback) -> None:
-        # `complete` sets the callback to None when it calls it.
+        # The callback is None once `complete` has been called.
         self.callback: ResultCallback | None = callback
 
     def complete(self, result: Result | None) -> None:
@@ -44,7 +44,7 @@ class SimLeaseHost:
     """Implements `LeaseHost` for a simulated node. Each start of the node creates a new object."""
 
     TIMEOUT_TICKS = 200
-    """The timeout for internal calls. Real nodes also time these calls out."""
+    """The timeout for the proposals that the node itself issues. Real nodes also time these proposals out."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node

@@ -65,13 +65,13 @@ class NetworkConditions:
     delay: int = UNITS_PER_TICK // 10
     """The average delay of a message in a stream, in scheduler time units (`UNITS_PER_TICK` per tick)."""
     outside_stream_chance: float = 0.0
-    """Fraction of Raft messages that travel outside the stream."""
+    """Fraction of Raft messages that bypass the ordered stream between two nodes."""
     loss_chance: float = 0.0
     """Fraction of the out-of-stream messages that are lost."""
     duplicate_chance: float = 0.0
     """The probability of duplicating an out-of-stream message or a `Forward`."""
     outside_stream_delay_ticks: int = 1
-    """Longest delay of a message outside the stream."""
+    """Longest delay of a message that bypasses the ordered stream."""
     snapshot_ticks: int = SNAPSHOT_TICKS
     """Maximum duration of a snapshot transfer. A value above `SNAPSHOT_TICKS` also slows down the installation of a
     received snapshot, which then takes up to `snapshot_ticks` as well."""

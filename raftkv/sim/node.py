@@ -41,7 +41,7 @@ MISSED_TICKS_MAX = 5
 
 
 class PowerCut(Exception):
-    """Raised to simulate a power failure between two steps of a turn."""
+    """Raised to simulate a power failure between two I/O steps of `Driver.run`."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -64,10 +64,11 @@ class NodeOptions:
     raft_ticks_per_tick: int = 1
     """The number of Raft ticks in one simulator tick. The durations in the fields above are in Raft ticks."""
     merges_turns: bool = False
-    """Whether events that arrive shortly after one another share a turn."""
+    """Whether to delay `Driver.run` at random, so that events that arrive close together share one call of it."""
     shortcut_chance: float = 0.0
     """The probability of taking a *shortcut* when one is possible. One shortcut is to write synchronously to an idle
-    disk. The other is to finish a turn early, and leave the remaining `Effects` to the next turn."""
+    disk. The other is to return from `Driver.run` early, and leave the remaining `Effects` to its next call.
+    """
     pause_chance: float = 0.0
     """The probability that the state machine pauses after each step of applying entries.
 
@@ -130,7 +131,7 @@ class NodeHost(Protocol):
         """Handle an event reported by the node's `Raft`."""
 
     def on_power_cut(self, node: SimNode) -> None:
-        """Crash a node that has lost power during a turn."""
+        """Crash a node that has lost power in the middle of its I/O."""
 
 
 class SimNode:
@@ -300,7 +301,7 @@ class SimNode:
             self.clock.start()
             self.schedule_turn()
 
-    # Events and turns.
+    # Handling events and running the driver.
 
     def post_event(self, handle_event: Callable[[], None], *, run_turn_now: bool = False) -> None:
         """Handle an event, and then schedule a *turn*, in which the driver performs the resulting I/O.
@@ -333,7 +334,7 @@ class SimNode:
             self.raft.set_wants_commit_notice(self._commit_notice_random.random() < 0.5)
 
     def schedule_turn(self) -> None:
-        """Schedule a turn unless one is pending. All events that arrive until then share that turn."""
+        """Schedule a call of `Driver.run` unless one is pending. All events that arrive until then share that call."""
         if self._turn_scheduled:
             return
         self._turn_scheduled = True
@@ -358,12 +359,12 @@ class SimNode:
             )
         except PowerCut:
             if self.raft.role is Role.LEADER:
-                # The followers may already have received the new commit index.
+                # Check the leader's commit index despite the crash, because the followers may already have received it.
                 self._host.check_commit(self)
             self._host.on_power_cut(self)
 
     def _crash_point(self) -> None:
-        """Count one step of the turn, and raise `PowerCut` if `steps_to_crash` reaches zero."""
+        """Count one I/O step, and raise `PowerCut` if `steps_to_crash` reaches zero."""
         if self.steps_to_crash:
             self.steps_to_crash -= 1
             if self.steps_to_crash == 0:
@@ -536,7 +537,7 @@ class SimNode:
         # These reads may be served now.
         for waiter in answers.reads:
             assert isinstance(waiter, SimOperation)
-            # The replica also serves reads whose clients have given up.
+            # `answers.reads` also lists the reads whose clients have given up. Skip those reads.
             if waiter in self.unanswered_operations:
                 self._complete_operation(waiter, Outcome.OK, operations.serve_read(self.machine, waiter))
         # The outcome of these commands is unknown.
