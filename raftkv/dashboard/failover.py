@@ -46,7 +46,7 @@ LAST_WRITE_AGE_S = 1.0
 IDLE_S = 0.1
 """If a working leader gets no write for longer than this, the clients may simply have been idle.
 
-Such a period is not counted as an outage.
+That time without writes is not counted as an outage.
 """
 
 
@@ -63,7 +63,7 @@ class Story(Recording):
     resumed: float | None
     """The milliseconds from the start of the failover until writes resumed, or None if `gap` is None."""
     summary: list[RecordedStep]
-    """The most important steps."""
+    """The most important events of the failover, each described in a sentence."""
     callers: list[str]
     """Sentences about the errors and latency that clients experienced."""
 

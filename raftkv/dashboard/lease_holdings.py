@@ -83,7 +83,7 @@ def _holding(key: bytes, lease_id: bytes) -> _Holding:
         return _Holding("lock", folder, owner, queue, (_is_leader_job, folder)) if is_lock else _Holding("keys")
     match path.split(b"/"):
         case [b"adopted", _] | [*_, b".adopted", _]:
-            # Such a key only counts how often a lock was handed over. The empty kind hides it from the page.
+            # An "adopted" key only counts how often a lock was handed over. The empty kind hides the key from the page.
             return _Holding("")
         case [b"schedule" | b"group", b"leader", _]:
             return _Holding("job", name, owner, queue)

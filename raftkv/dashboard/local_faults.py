@@ -72,8 +72,8 @@ class LocalFaults:
         view.process_states = {node["name"]: _PROCESS_STATES.get(node["process"], "down") for node in overview["nodes"]}
         view.faults = overview["faults"]
         if not overview["nodes"]:
-            # The supervisor has given no overview of this cluster. Do not announce the known faults as healed, because
-            # they may still be active.
+            # The cluster's state could not be obtained from the supervisor. Do not announce the known faults as healed,
+            # because they may still be active.
             return
         for fault in overview["faults"]:
             fault["text"] = fault["text"][:1].upper() + fault["text"][1:]

@@ -123,7 +123,7 @@ class RecordedStep(TypedDict):
 
 
 class Recording(TypedDict):
-    """A stretch of time. Each list is sorted by time."""
+    """A stretch of time that the page can replay. Each list is sorted by time."""
 
     title: str
     start: float

@@ -34,7 +34,7 @@ from raftkv.dashboard.node_feed import RECONNECT_DELAY_S, dashboard_time
 FOLLOW = Method("/raftkv.v1.Samples/Follow", SampleRequest.SerializeToString, Sample.FromString)
 ROWS_PER_PAGE = {SampleRequest.KEYS: 20, SampleRequest.LEASES: 50, SampleRequest.LOCKS: 20}
 SOURCE_CHECK_S = 0.03
-"""How often to check whether the best node has changed."""
+"""How often to check whether the samples should come from another node, such as a new leader."""
 RECOUNT_S = 10.0
 """The minimum pause before the keys under the displayed prefix are counted again."""
 RECOUNT_S_PER_KEY = 0.002
@@ -185,7 +185,7 @@ class _PageUpdater:
         self._needs_count = asyncio.Event()
 
     async def run(self) -> None:
-        """Stream samples from the best node. Raises RaftkvError if a request is rejected."""
+        """Stream samples from the leader, or else any responding node. Raises RaftkvError if a request is rejected."""
         counting = asyncio.create_task(self._count_keys())
         try:
             while True:
