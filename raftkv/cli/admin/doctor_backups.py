@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from raftkv.cli.admin.doctor_findings import Survey
 
 IDLE_S = 2
-"""`doctor` mentions that the client of a running backup has stopped reading only after a pause of this length."""
+"""If the client of a running backup has read nothing for at least this long, `doctor` says so."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Decides what `doctor` reports about a survey of the cluster. This module does no I/O.
 
-Each node decides its own conditions (`raftkv.common.conditions`). The checks here are those that need the view from
-outside, or a comparison of the members.
+Each node detects its own problems, or *conditions* (`raftkv.common.conditions`). The checks here are those that need
+the view from outside, or a comparison of the members.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class Answer:
     # True if authentication is disabled. This field is set only for nodes whose status has no `exposure` field.
     lacks_authentication: bool = False
     has_client_certificate: bool = False
-    # The folders that use the most space. They are fetched only if the node reports a condition in `ABOUT_THE_QUOTA`.
+    # The key folders that use the most space. They are fetched only if the node reports a condition in
+    # `ABOUT_THE_QUOTA`.
     largest: LargestResponse | None = None
 
 

@@ -32,7 +32,7 @@ class Scrub:
 
 
 def scrubs(survey: Survey) -> list[Scrub]:
-    """Return the result of the last scrub for each member that reports on its scrubs."""
+    """Return the result of the last scrub (background data check) of each member that reports on its scrubs."""
     facts = {name: answer.facts for name, _, answer in survey.nodes if answer.facts and answer.facts.HasField("scrub")}
     contents = Counter((each.scrub.index, each.scrub.digest) for each in facts.values() if each.scrub.digest)
     found = []
@@ -53,7 +53,7 @@ def scrubs(survey: Survey) -> list[Scrub]:
 
 
 def scrub_line(survey: Survey) -> str:
-    """Return a line that describes the members' last scrubs.
+    """Return a line that describes each member's last scrub, the background check of its data.
 
     Return "" if no member reports on scrubs. etcd and older nodes do not scrub their data.
     """
@@ -63,8 +63,8 @@ def scrub_line(survey: Survey) -> str:
     if not ages:
         return f"Last scrub: none since the nodes started.{running}" if found else ""
     phrases = _PHRASES | {"sound": "consistent data on"} if len(survey.members) == 1 else _PHRASES
-    # Group the members by result. Those with the result "agrees" are also grouped by log index, because only scrubs at
-    # the same index are compared.
+    # Group the members by result. The result "agrees" means that a member's data matches that of other members checked
+    # at the same log index, so members with that result are also grouped by index.
     groups: dict[tuple[Result, int], list[str]] = {}
     for each in sorted(found, key=lambda each: list(phrases).index(each.result)):
         groups.setdefault((each.result, each.index * (each.result == "agrees")), []).append(each.member)

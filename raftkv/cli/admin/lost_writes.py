@@ -1,4 +1,7 @@
-"""The command `lost-writes`, which prints the writes of a preserved data directory as a shell script or as JSON."""
+"""The command `lost-writes`, which prints the writes that a LOST_WRITES alarm names, as a shell script or as JSON.
+
+It reads them from a node's preserved data directory.
+"""
 
 from __future__ import annotations
 

@@ -63,9 +63,9 @@ async def check_health(node: NodeClient) -> Health:
     except RaftkvError as error:
         errors.append(error.message)
     kinds = tuple(sorted({kind for _, kind in alarms or ()}))
-    # LOST_WRITES concerns the past, so it does not make a node unhealthy. Neither does a CORRUPT alarm about another
-    # member if this node has served the health check's read of a key, because a replica that differs from the majority
-    # stops only its own node.
+    # LOST_WRITES concerns the past, so it does not make a node unhealthy. A replica that differs from the majority
+    # stops only its own node. A CORRUPT alarm about another member therefore does not count either, provided that this
+    # node has served the health check's read of a key.
     is_stopped = any(
         kind != "LOST_WRITES" and not (kind == "CORRUPT" and owner != member and was_key_read)
         for owner, kind in alarms or ()
@@ -78,9 +78,9 @@ async def check_health(node: NodeClient) -> Health:
 def check_votes(settings: Settings, results: Sequence[tuple[str, Health]]) -> list[tuple[str, Health]]:
     """Return the endpoints' results, with an error added for each member that has lost its right to vote.
 
-    Such a member's data directory is new, copied or rolled back. The member learns that it cannot vote only a moment
-    after it has caught up, whereas its peers notice when it connects. This function therefore asks every node whose
-    health read has succeeded, and does so after all reads.
+    Such a member's data directory is new, copied or rolled back. The member itself does not learn that it cannot vote
+    until shortly after it has caught up, whereas its peers notice as soon as it connects. This function therefore asks
+    every node whose health read has succeeded, and does so after all reads.
     """
     errors: dict[str, str] = {}
     readable = [endpoint for endpoint, health in results if health.took_s is not None]

@@ -86,9 +86,9 @@ def lock_variables(lock_key: bytes, fence: int) -> dict[str, str]:
 
 
 class _Request(enum.IntEnum):
-    """The strongest request that the signals received so far have made of the child command.
+    """What the signals received so far ask of the child command. The strongest signal counts.
 
-    A later signal can raise the request from INTERRUPT to STOP, but never lowers it.
+    A later signal can raise the value from INTERRUPT to STOP, but never lowers it.
     """
 
     NOTHING = enum.auto()

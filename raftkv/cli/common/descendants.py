@@ -245,8 +245,9 @@ class Descendants:
             # nested raftkv adopts orphans, so an orphan's parent may not show which raftkv it runs under.
             runner = earlier.runner
         elif parent.is_runner and _marks_of(process) != _marks_of(parent.process):
-            # The parent is a nested raftkv, and this process is its command. A child whose `_MARKS` variables equal the
-            # parent's would be an unrelated child, such as `tee`.
+            # The parent is a nested raftkv, and this process is the command that it runs. raftkv changes some of the
+            # environment variables in `_MARKS` for its command, whereas an unrelated child, such as `tee`, has the
+            # parent's values.
             runner = parent
         else:
             runner = parent.runner

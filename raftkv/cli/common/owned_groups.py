@@ -40,7 +40,7 @@ _TIMEOUT = re.compile("g?timeout")
 
 
 class OwnedGroups:
-    """Tracks which process groups of one command are left out of forwarded signals, and which were released.
+    """Tracks which process groups of one command are skipped by forwarded signals, and which are no longer skipped.
 
     Args:
         own_group: the process group that raftkv has created for the command, if any. It is never left out.
@@ -86,7 +86,7 @@ class OwnedGroups:
         return groups
 
     def release_all(self) -> set[int]:
-        """Release and return all process groups that signals have left out. Leave out no group from now on."""
+        """Return the process groups that signals have been skipping. From now on, signals skip no group."""
         self._has_released_all = True
         groups = set(self._left_out)
         self.note_release(groups)
@@ -117,7 +117,7 @@ def _find_owners(processes: Sequence[Descendant]) -> dict[int, Descendant]:
 
 
 def _leaders(processes: Sequence[Descendant]) -> Iterator[tuple[Descendant, Descendant]]:
-    """Yield (leader, parent) for each process group whose leader has a parent in another group among `processes`.
+    """Yield (leader, parent) for each process group whose leader's parent is in `processes` but in another group.
 
     Children come before their parents.
     """

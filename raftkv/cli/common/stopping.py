@@ -168,8 +168,8 @@ class Stopper:
     def _recipients(self, processes: Sequence[Descendant]) -> list[Descendant]:
         """Return those of `processes` that this raftkv must signal itself.
 
-        The result omits the processes under a nested raftkv. It also omits the process groups that have an owner, and
-        records them as left out.
+        The result omits the processes under a nested raftkv. It also omits each process group whose creator is expected
+        to stop it, and records that the group was skipped.
         """
         return self._owned_groups.leave_out([each for each in processes if each.runner is None])
 
@@ -199,8 +199,9 @@ class Stopper:
         """Send SIGTERM to the processes that have not received it yet, with two exceptions.
 
         If a process has received SIGTERM, its new subprocesses are assumed to be its cleanup, such as the `rm` in a
-        trap, and are not interrupted. The subprocesses of a group that is left to its owner are not interrupted either,
-        because the group's script would just go on with its next subcommand.
+        trap, and are not interrupted. Some process groups are skipped, because the program that created them is
+        expected to stop them. Their subprocesses are not interrupted either, because the group's script would just go
+        on with its next subcommand.
         """
         recipients = self._recipients(processes)
         spared = set()
@@ -237,7 +238,7 @@ def _tell_runners_to_release_groups(processes: Sequence[Descendant]) -> None:
     """Send SIGURG to each directly nested raftkv, so that it sends SIGTERM to the process groups that it has skipped.
 
     Older versions of raftkv ignore SIGURG. If this process signalled those groups itself, the signal would reach them
-    before their owners, and an owner such as supervisord would restart its programs.
+    before the programs that created them, and a program such as supervisord would restart its children.
     """
     for each in processes:
         if each.is_runner and each.runner is None:

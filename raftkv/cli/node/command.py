@@ -26,7 +26,7 @@ from raftkv.server.errors import ConfigError
 from raftkv.server.settings.config import NodeConfig, check_https, did_you_mean_hint, parse_initial_cluster
 
 _ENVIRONMENT_PREFIX = environment.PREFIX
-# The names of all settings that a user can set. A "hidden" field has only a flag, which --help omits.
+# The names of the user's settings. This excludes "hidden" fields, which have only a flag that --help omits.
 _SETTINGS = ("config", *(field.name for field in fields(NodeConfig) if not field.metadata.get("hidden")))
 _SECOND_NAMES = {
     field.metadata["etcd"].replace("-", "_"): field.name for field in fields(NodeConfig) if "etcd" in field.metadata
@@ -212,8 +212,8 @@ class _NodeCommand(click.Command):
             return super().parse_args(ctx, self._read_etcd_settings(ctx, args))
         except click.MissingParameter as error:
             # Report only the variables with unknown names. `find_suspects` also looks for variables that were meant to
-            # supply an unset setting, but `given=_SETTINGS` disables that search. Only that search needs the node's
-            # name.
+            # supply an unset setting, but `given=_SETTINGS` disables that search. `node` can be empty, because only
+            # that search uses it.
             suspects = environment.find_suspects(
                 _SETTINGS,
                 given=_SETTINGS,
