@@ -25,8 +25,10 @@ HOSTS = {"apscheduler", "celery", "kombu", "torch"}  # only adapters may import 
 
 def imported_modules():
     for path in (ROOT / "raftkv").rglob("*.py"):
+        # An example in a docstring may import libraries that raftkv does not need.
+        code = re.sub(rb"(?s)```python\n.*?```", b"", path.read_bytes())
         for match in re.finditer(
-            rb"(?m)^ *(?:from (\w[\w.]*) import [\w(*]|import ([\w.]+)(?: as \w+)?(?:  #.*)?$)", path.read_bytes()
+            rb"(?m)^ *(?:from (\w[\w.]*) import [\w(*]|import ([\w.]+)(?: as \w+)?(?:  #.*)?$)", code
         ):
             module = (match[1] or match[2]).decode()
             if not (path.is_relative_to(ROOT / "raftkv/integrations") and module.partition(".")[0] in HOSTS):
