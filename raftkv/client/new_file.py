@@ -171,9 +171,9 @@ def _open_locked(part: Path) -> int:
                         os.fchmod(descriptor, 0o600)
                         os.ftruncate(descriptor, 0)
                         return descriptor
-                    # The `.part` file is also hard-linked under its final name, because a writer was killed in
-                    # `_move_without_overwrite`. Truncating the file would destroy that writer's result, so remove only
-                    # the `.part` name and retry.
+                    # The `.part` file has another hard link, usually its final name, left by a writer that was killed
+                    # in `_move_without_overwrite`. Truncating the file would destroy that writer's result, so remove
+                    # only the `.part` name and retry.
                     part.unlink()
         except BaseException:
             os.close(descriptor)

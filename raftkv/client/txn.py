@@ -221,7 +221,7 @@ class _HasGuard(Protocol):
 GuardArg: TypeAlias = Guard | _HasGuard
 """A `Guard`, or an object that provides one through its `guard` attribute.
 
-Such objects are a lock, a leadership, an election, and the recipes' `Claim`, `ScheduledRun` and `Attempt`.
+Examples are a lock, a leadership, an election, and the recipes' `Permit`, `Claim`, `ScheduledRun` and `Attempt`.
 """
 Guards: TypeAlias = GuardArg | Iterable[GuardArg]
 """The argument `guards`: one `GuardArg`, or several."""

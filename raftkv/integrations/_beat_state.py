@@ -161,7 +161,7 @@ class State:
         )
         # Celery may compute other run times than the timetable `new` does, for example for a subclass of crontab. So
         # for a crontab, raise `last_run_at` to at least `began`, the earliest time at which the new schedule may take
-        # effect. This keeps Celery from treating earlier times as due.
+        # effect. This keeps Celery from treating earlier times as due, except for the overdue time `ledger.kept`.
         state = replace(state, last_run_at=max(ledger.settled, began) if state.crontab else ledger.settled)
         if ledger.kept:
             state = replace(state, last_run_at=ledger.kept - _INSTANT, skip_until=ledger.settled, kept=ledger.kept)

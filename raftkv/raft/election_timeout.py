@@ -75,7 +75,8 @@ class ElectionTimeout:
         self._period_length = FIRST_PERIOD_HEARTBEATS * raft.config.heartbeat_ticks
         # The length so far of the current measurement period, in ticks. Only time with a known leader counts.
         self._period_elapsed = 0
-        # The longest gap between two messages from the leader in the previous measurement period.
+        # The longest gap between two messages from the leader in the previous measurement period, as `longest_silence`
+        # has recorded it.
         self._previous_longest = 0
         # The timeout without any extension for recurring interruptions. It is 0 during the first period of measurement.
         self._usual_ticks = 0

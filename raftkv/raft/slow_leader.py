@@ -30,7 +30,8 @@ transfers the leadership. Each transfer doubles this time.
 """
 DOUBLINGS_AFTER_CIRCLE = 10
 """The wait before a leadership transfer is doubled this many more times if the leadership has returned to this node and
-its disk is slow again. The next transfer then needs two hours of slow writes, and the transfer after that needs months.
+its disk is slow again. The next transfer then needs two hours of slow writes, and months if the leadership returns in
+the same way again.
 """
 FORGET_TIMEOUTS = 1500
 """The wait before a leadership transfer returns to its initial length after this many election timeouts without a

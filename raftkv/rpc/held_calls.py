@@ -45,7 +45,7 @@ RESERVE_PER_ITERATION: Final = 16
 CALLS_PER_BATCH: Final = 8
 """How many held calls one connection starts before the next connection is served."""
 BYTES_MAX: Final = 1 << 20
-"""If a connection holds more bytes than this, its oldest calls start regardless of the budget."""
+"""If the data buffered for one connection's delayed calls exceeds this size, its oldest calls start at once."""
 
 # Clients that ignore the retry delay could make an overloaded server spend most of its time on rejections. Each
 # rejection therefore takes a token from a bucket. While the bucket is empty, a rejection costs the budget

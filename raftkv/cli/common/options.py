@@ -99,7 +99,7 @@ class SuggestingGroup(ClientGroup):
 
 
 def _show_help(ctx: click.Context, words: list[str]) -> None:
-    """Print the help of the subcommand that `words` begin with, as in `raftkv help member add`, and exit."""
+    """Print the help of the subcommand that `words` begin with, such as "member add", and exit."""
     while words and not words[0].startswith("-") and isinstance(ctx.command, click.Group):
         name, command, words = ctx.command.resolve_command(ctx, words)
         assert command is not None

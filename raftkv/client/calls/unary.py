@@ -107,9 +107,10 @@ async def invoke(
                     is_moved = endpoint.has_cancelled(call)
                     if cancellation_count() > cancellations or not (pool.closed or is_moved):
                         raise
-                    # The client has cancelled this read to retry it. It does not move the read again just because the
-                    # next node is silent too, since this very read may be what keeps each node from responding. A
-                    # login, however, may change nodes often enough to get past any minority of failed nodes.
+                    # Unless the client was closed, it has cancelled this read to retry it. It does not move the read
+                    # again just because the next node is silent too, since this very read may be what keeps each node
+                    # from responding. A login, however, may change nodes often enough to get past any minority of
+                    # failed nodes.
                     may_move = is_login and retries.count < len(view.nodes) // 2
                     delay_s = _retry_delay_s(pool, attempt, method, None, is_mutation, deadline, retries)
                 else:

@@ -85,7 +85,8 @@ class Revoker:
         Args:
             send: makes one attempt, with a short timeout.
             ttl_s: the lease's TTL in the cluster.
-            grants: the number of times that grant requests may create the lease. With 0, there is only one attempt.
+            grants: the number of this client's grant requests that may be executed, each of which could create the
+                lease. With 0, the revocation is tried only once.
             is_grant_in_doubt: a delayed grant may still create the lease, so keep trying even after LeaseNotFound.
             name: the lease's name in the error that is logged if the client ends before the lease is revoked. It is
                 empty if the program has never held the lease.

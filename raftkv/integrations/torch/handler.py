@@ -182,9 +182,9 @@ class Handler(rendezvous.RendezvousHandler):
                     f"the run {self.get_run_id()!r} formed no round in {self._seconds['join_timeout']} s (join_timeout)"
                     f": it needs {nodes_min} agents, and {len(view.waiting())} of {len(view.agents)} are waiting"
                 )
-            # Each write below is conditional on the rendezvous keys still matching `view`, the latest copy from the
-            # watch. If the condition fails, the keys have already changed. So a new view will arrive whether the write
-            # is applied or not.
+            # Each write below is conditional on keys still matching `view`, the latest copy from the watch: the first
+            # write on the key of this agent, and the second on all control keys. If the condition fails, a key has
+            # already changed. So a new view will arrive whether the write is applied or not.
             if view.agents.get(self._name) != me:
                 unchanged = Key(self._key).mod_revision == view.written_at.get(self._name, 0)
                 self._write([unchanged], [Put(self._key, Json().dumps(me), self._lease.id)], deadline)

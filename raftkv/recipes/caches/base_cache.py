@@ -438,7 +438,7 @@ class BaseCache(abc.ABC, Generic[V]):
 
     def _log_unreceived_error(self, key: str, flight: _Flight[V]) -> None:
         error = None if flight.task.cancelled() else flight.task.exception()
-        # Log nothing here if the key has a stale entry, because `_load` logs the error in that case.
+        # Log nothing here if the key has a stale entry, because `_load` logs the first failed reload of such an entry.
         if error is not None and not flight.waiters and self._stale_entry(key) is None:
             self._failures.add(error, "raftkv cache: loading %r failed, and no caller waits for it", key)
 

@@ -19,8 +19,8 @@ from raftkv.recipes.coordination.job_records import JobKeys
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 
 KEEP_DEFAULT_S: Final = 7 * 86_400.0
-# The most ended tasks per client whose records stay in the cluster. Beyond this number, the client deletes the records
-# of the task that ended first.
+# The most ended tasks per client whose records wait to expire. Beyond this number, the client deletes the records of
+# the task that ended first, unless they have changed since.
 ENDED_MAX: Final = 1000
 
 # For each client (shared with its `with_options` clones), this maps the full key prefix of each ended task to the

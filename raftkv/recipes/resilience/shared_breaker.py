@@ -76,7 +76,8 @@ class _BreakerLink:
         self._remote_trip_thread_id = 0
         # This event wakes `publish` when the breaker opens in this process.
         self._opened = asyncio.Event()
-        # This event is set after the first read of the key that marks the breaker as open.
+        # This event is set after the first read of the key that marks the breaker as open, or when `subscribe` ends
+        # without a read.
         self.first_read_done = asyncio.Event()
         # This event is set unless the breaker has opened in this process and `publish` has yet to report that to the
         # cluster.

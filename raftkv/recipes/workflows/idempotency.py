@@ -227,8 +227,7 @@ class Request:
         self._identity = (config.client.endpoints, config.client.namespace + config.prefix, self._id)
         if any(outer._is_running and outer._identity == self._identity for outer in _enclosing_requests.get()):
             raise ConfigError("key", f"request {self._id!r} called itself with the same id, which would deadlock")
-        # True if this call still has to release the request id. `begin` sets this flag when it claims the id. `store`
-        # clears it, because `store` then takes care of the release.
+        # True from the moment at which `begin` claims the request id until `store` takes over releasing that id.
         self._must_release = False
         self._fingerprint = ""
         if config.fingerprint_of is not None:

@@ -423,7 +423,8 @@ class Lessor:
         now = self._clock()
         for change, lease in lease_events:
             if change is LeaseChange.GRANTED or change is LeaseChange.GRANTED_NEVER_RENEWED:
-                # The lease id may have been revoked and granted again within `lease_events`.
+                # The lease may already have a timer, because a revision jump reports the existing leases as granted
+                # again.
                 self._stop_timer(lease)
                 self._start_granted_lease(lease, now)
             elif change is not LeaseChange.CHECKPOINTED:

@@ -81,7 +81,8 @@ class DiskBudget:
         self._kept: dict[Callable[[], None], float | None] = {}
         # Whether any reservation has ended since the last `check`. `check` also sets this when it preempts a long read.
         self._was_used = False
-        # The time by which the files of the latest work that has reserved disk space will be gone.
+        # The time by which the files of recent background work, such as a snapshot transfer or a preempted read, will
+        # be gone.
         self._released_at = -math.inf
         # The time by which the files of an interrupted job will be gone, if that job was allowed to take the free space
         # below `reserve_bytes`.

@@ -103,8 +103,9 @@ def interrupted_join(data_dir: Path) -> JoinInfo | None:
         fault = f"cannot read how to rejoin from the data that was set aside: {error}"
         raise StoreDamaged(data_dir, fault, DAMAGED_STORE_ADVICE) from error
     if owner is None:
-        # The file that names the log's owner is missing or unreadable. If `REJOINING_FILE` is missing too, an operator
-        # has emptied the directory except for the data that was set aside.
+        # The file that names the log's owner is missing or unreadable. If `REJOINING_FILE` is missing too, the node is
+        # not rejoining: for example, it is new, or an operator has emptied the directory except for the data that was
+        # set aside.
         return join_info if (data_dir / REJOINING_FILE).exists() else None
     if join_info is None or owner != (join_info.cluster_id, join_info.node_id):
         return None

@@ -23,8 +23,8 @@ ITERATION_BYTES = 128 * 1024
 STREAM_COST_BYTES = 4096
 """The fixed cost, in bytes, of letting one stream write. It is charged in addition to the bytes written.
 
-Once the total cost in an event-loop iteration reaches `ITERATION_BYTES`, no further stream may write in that iteration.
-That much work takes about half a millisecond.
+Once the total cost in an event-loop iteration reaches `ITERATION_BYTES`, `WriterQueue` lets no further stream write in
+that iteration. That much work takes about half a millisecond.
 """
 
 
