@@ -101,7 +101,7 @@ class NodeCode:
 
 
 def remove_all(directory: Path) -> None:
-    """Remove all copies of the raftkv package and origin.json from the cluster's `directory`.
+    """Remove origin.json and all copies of the raftkv package from the cluster's `directory`.
 
     Also remove their folder if it is then empty.
     """

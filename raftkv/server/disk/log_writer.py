@@ -40,7 +40,9 @@ STALL_S = 0.1
 """A write that takes longer than this is a stall. A stall on a leader's event loop delays heartbeats and risks an
 election."""
 AFTER_STALL_S = 60.0
-"""After a stall, all writes go through the thread for this long."""
+"""After a write has taken longer than `STALL_S`, all log writes run in the writer thread for this long, and none runs
+on the event loop.
+"""
 LATE_FACTOR = 3
 """A write is *late* once it has taken this many times the average duration. The health check uses late writes to detect
 a stalled disk."""

@@ -72,7 +72,7 @@ def pinned_files_max() -> int:
 
 
 def extra_tables_max() -> int:
-    """Return how many LevelDB table files the node's current state may keep open in addition to the usual number."""
+    """Return how many LevelDB table files the state machine's database may keep open beyond its base limit."""
     return min(EXTRA_TABLES_MAX, _soft_limit() // EXTRA_TABLES_DIVISOR) if _soft_limit() >= AMPLE_LIMIT_MIN else 0
 
 

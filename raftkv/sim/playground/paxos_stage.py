@@ -116,7 +116,7 @@ class PaxosStage(Stage):
             if not self.scripted and self.process_states[name] == "up" and name not in self._timers:
                 self._start_timer(name)
 
-    # Simulated processes: events, disk writes, timers and messages.
+    # The methods below simulate the nodes' events, disk writes, timers and messages.
 
     def _after(self, delay: int, name: str, handle: Callable[[], None]) -> None:
         """Run `handle` on node `name` after `delay` scheduler time units, unless the node is killed first."""

@@ -1,7 +1,8 @@
 """The pieces of the index of live keys. Each piece covers the keys from its `first` up to the `first` of the next.
 
 A `Page` has its keys in memory. When memory is short, a `Summary` takes its place, and the keys are read from the
-database. An index changes only the pieces whose `owner` it is, because it shares the other pieces with snapshots.
+database. The index shares pieces with its snapshots, so it changes a piece in place only if it is the `owner` of that
+piece.
 """
 
 from __future__ import annotations
