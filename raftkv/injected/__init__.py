@@ -31,7 +31,7 @@ def attach(descriptor: int) -> None:
         from raftkv.injected.disk import Disk
         from raftkv.injected.routes import Routes
     except ImportError:
-        # The optional `raftkv[server]` dependencies are not installed, which `raftkv node` will report.
+        # The packages of the extra `server` are not installed, which `raftkv node` will report.
         return
     # These constructors install the patches. `Routes` redirects this node's connections to its peers.
     clock = Clock()

@@ -17,11 +17,13 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from raftkv.common.extras import install_advice
+
 try:
     from celery import beat
     from kombu.exceptions import OperationalError
 except ImportError as error:
-    raise ImportError("raftkv.integrations.celery needs Celery: install raftkv with the extra `celery`") from error
+    raise ImportError(f"{__name__} needs Celery. {install_advice('celery')}") from error
 
 from raftkv import Client, Closed, ConfigError, KeyValue, RaftkvError, Unavailable
 from raftkv.integrations._beat_state import State

@@ -52,6 +52,8 @@ class NodeExited(LocalClusterError):
         self.log = log
         exit_description = f"was killed by signal {-exit_code}" if exit_code < 0 else f"exited with code {exit_code}"
         detail = output[-1] if output else f"{last_line or 'no output'} (log: {log})"
+        # The command that prints this message begins it with its own "Error: ".
+        detail = detail.removeprefix("Error: ")
         if len(output) > 1:
             detail += f" (earlier output: {' | '.join(line.strip() for line in output[:-1])})"
         super().__init__(f"node {name} {exit_description}: {detail}")

@@ -1,6 +1,6 @@
 """The nodes of `raftkv cluster` run from a private copy of the raftkv package. This module manages that copy.
 
-`pip install -U raftkv` can replace the installed package while nodes are running. Running from a copy ensures that
+Installing another version can replace the installed package while nodes are running. Running from a copy ensures that
 nodes change version only in an explicit upgrade, and that a failed upgrade can be rolled back. Dependencies are not
 copied. The files live in the cluster directory DIR:
 

@@ -1,7 +1,7 @@
 """The commands `snapshot status`, `restore` and `export`, and `recover`. They need no running cluster.
 
-Server code is imported lazily, because `raftkv[server]` may not be installed. In that case, `explain_missing_package`
-turns the import error into installation advice.
+Server code is imported lazily, because the extra `server` may not be installed. In that case,
+`explain_missing_package` turns the import error into installation advice.
 """
 
 from __future__ import annotations

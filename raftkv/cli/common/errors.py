@@ -11,6 +11,7 @@ from importlib.util import find_spec
 import click
 
 from raftkv.common import journal
+from raftkv.common.extras import install_advice
 
 
 def print_error(reason: str) -> None:
@@ -42,4 +43,4 @@ def explain_missing_package(task: str) -> Iterator[None]:
     except ModuleNotFoundError as error:
         if error.name and error.name.split(".")[0] == "raftkv":
             raise
-        raise click.ClickException(f"{task} needs the package {error.name}: pip install 'raftkv[server]'") from error
+        raise click.ClickException(f"{task} needs the package {error.name}. {install_advice('server')}") from error

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftkv import __version__
+from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.local.cluster import status_table_lines, table_width
 from raftkv.cli.printing import output
 from raftkv.cli.signals import exit_on_signals, run_until_signal
@@ -191,10 +192,8 @@ def _run_orders(nodes: int, kills: int, base_port: int, stay: bool) -> int:
         base_port: the first port that the nodes use, or 0 to pick free ports.
         stay: whether to leave the cluster running until Ctrl-C.
     """
-    try:
+    with explain_missing_package("this demo"):
         from raftkv.cli.local import orders
-    except ModuleNotFoundError as error:
-        raise click.ClickException(f"this demo needs {error.name}: pip install 'raftkv[server]'") from None
     # Turn SIGTERM and SIGHUP into SystemExit, so that the shop can clean up.
     with exit_on_signals():
         return 0 if orders.run(nodes, kills, base_port, stay) else 1

@@ -11,6 +11,7 @@ from raftkv._pb.common_pb2 import TraceStep
 from raftkv.client.errors import ConfigError
 from raftkv.client.methods import Method, ResponseT
 from raftkv.common.context_variables import own_variable
+from raftkv.common.extras import install_advice
 from raftkv.common.randomness import RANDOM
 
 traceparent: ContextVar[str] = own_variable("traceparent", default="")
@@ -42,7 +43,7 @@ class CallTracer:
         try:
             from opentelemetry import trace
         except ImportError:
-            raise ConfigError("trace_ratio", "needs OpenTelemetry: install raftkv with the [otel] extra") from None
+            raise ConfigError("trace_ratio", f"needs OpenTelemetry. {install_advice('otel')}") from None
         self._ratio = ratio
         self._api = trace
         self._tracer = trace.get_tracer("raftkv")

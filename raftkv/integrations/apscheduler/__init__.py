@@ -20,13 +20,13 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from raftkv.common.extras import install_advice
+
 try:
     from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
     from apscheduler.triggers.date import DateTrigger
 except ImportError as error:
-    raise ImportError(
-        "raftkv.integrations.apscheduler needs APScheduler 3: install raftkv with the extra `apscheduler`"
-    ) from error
+    raise ImportError(f"{__name__} needs APScheduler 3. {install_advice('apscheduler')}") from error
 
 from raftkv import Client, ConditionFailed, Duration, OutcomeUnknown, Unavailable, host_process
 from raftkv.integrations.apscheduler.dispatcher import Dispatcher

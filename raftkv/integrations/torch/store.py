@@ -19,10 +19,12 @@ from datetime import timedelta
 from functools import partial
 from typing import Final, Self
 
+from raftkv.common.extras import install_advice
+
 try:
     import torch.distributed as dist
 except ModuleNotFoundError as error:
-    raise ImportError(f"{__package__} needs PyTorch: install raftkv with the extra `torch` ({error})") from error
+    raise ImportError(f"{__package__} needs PyTorch ({error}). {install_advice('torch')}") from error
 
 from raftkv import (
     Client,

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-# If `raftkv[server]` is not installed, this import fails first, so that the error names a missing Python package
+# If the extra `server` is not installed, this import fails first, so that the error names a missing Python package
 # instead of the LevelDB library.
 import raftkv.storage.checksum  # noqa: F401
 from raftkv.storage.leveldb.library import VARIABLE

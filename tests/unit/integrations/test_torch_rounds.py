@@ -60,4 +60,5 @@ assert "raftkv.client" not in sys.modules
 from raftkv.integrations.torch import Store
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
-    assert "ImportError: raftkv.integrations.torch needs PyTorch: install raftkv with the extra `torch`" in done.stderr
+    assert "ImportError: raftkv.integrations.torch needs PyTorch (No module named" in done.stderr
+    assert "`pip install '.[torch]'` in the checkout" in done.stderr

@@ -134,6 +134,13 @@ async def test_a_node_that_ignores_sigterm_is_killed_after_the_grace() -> None:
         assert cluster.process("n1").exit_code == -signal.SIGKILL
 
 
+@pytest.mark.parametrize("output", [(), ("Error: the cause",)])
+def test_node_exited_does_not_repeat_the_word_error(output: tuple[str, ...]) -> None:
+    error = NodeExited("n1", 1, "Error: the cause", Path("node.log"), output=output)
+    assert str(error).startswith("node n1 exited with code 1: the cause")
+    assert error.last_line == "Error: the cause"
+
+
 async def test_a_node_that_ends_at_start_is_reported_with_its_last_log_line(tmp_path: Path) -> None:
     cluster = AsyncLocalCluster(
         2, directory=tmp_path / "c", command=STANDIN, environment={"STANDIN_FAIL": "data directory is damaged"}

@@ -192,13 +192,13 @@ def test_a_damaged_backup_is_an_error_of_one_line_and_leaves_no_files(tmp_path: 
 
 @pytest.mark.slow
 def test_without_the_server_packages_it_says_how_to_get_them(tmp_path: Path) -> None:
-    """As after `pip install raftkv`, without [server]."""
+    """As after `pip install .`, without the extra `server`."""
     file = write(tmp_path / "backup")
     missing = "sys.modules.update(fastcrc=None, plyvel=None, plyvel_next=None)\nimport ctypes; ctypes.CDLL = None"
     for words in (["status", file], ["restore", file, *options(tmp_path / "data")]):
         done = run_process("snapshot", *words, prelude=missing)
         assert done.returncode == 1
-        assert done.stderr.endswith("pip install 'raftkv[server]'\n")
+        assert done.stderr.endswith("`pip install '.[server]'` in the checkout.\n")
         assert len(done.stderr.splitlines()) == 1
     assert list(tmp_path.iterdir()) == [file]
 
