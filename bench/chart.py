@@ -13,21 +13,29 @@ from bench.kit import growth_charts, growth_results
 PAGE = Path(__file__).parents[1] / "docs" / "start" / "performance.md"
 SYSTEMS = {"raftkv": "#0f9488", "etcd": "#64748b"}
 PANELS = [  # title, and the table's rows
-    ("Time without a write, ms: SDK on both", ["Leader killed", "Leader frozen", "Leader cut off"]),
+    (
+        "Time without a write, ms: SDK on both",
+        ["Leader killed, five nodes", "Leader killed", "Leader frozen", "Leader cut off"],
+    ),
     (
         "Operations a second: SDK on raftkv, grpcio on etcd",
         [
             "Puts, 16 processes",
             "Gets, 16 processes",
             "Puts, one caller, five nodes",
-            "Free locks, 16 processes, a lease per lock",
             "Free locks, 16 processes, etcd reuses a lease",
             "Contended lock, released at once",
         ],
     ),
 ]
+# The README shows the chart without the text that explains the names of these rows.
+PLAIN_LABELS = {
+    "Leader killed": "Leader killed, three nodes",
+    "Free locks, 16 processes, etcd reuses a lease": "Separate locks, 16 processes",
+    "Contended lock, released at once": "One shared lock, 16 processes",
+}
 PANEL_WIDTH, BAR_WIDTH, PLOT_HEIGHT = 430, 210, 270
-LABEL_CHARACTERS = 25  # in one line
+LABEL_CHARACTERS = 24  # in one line
 
 
 def figures(row: str) -> list[int]:
@@ -46,7 +54,8 @@ def draw() -> str:
         parts.append(f'<text x="{left - 150}" y="28" font-weight="bold" font-size="14">{title}</text>')
         for number, row in enumerate(rows):
             top = 48 + number * PLOT_HEIGHT // len(rows)
-            label = row.rsplit(", ", 1) if len(row) > LABEL_CHARACTERS else [row]
+            name = PLAIN_LABELS.get(row, row)
+            label = name.rsplit(", ", 1) if len(name) > LABEL_CHARACTERS else [name]
             for line, text in enumerate(label):
                 y = top + 29 - 7 * len(label) + 14 * line
                 parts.append(f'<text x="{left - 8}" y="{y}" text-anchor="end">{text}</text>')

@@ -46,14 +46,20 @@ def test_the_ratios_agree_with_the_figures() -> None:
 
 
 def test_all_figures_are_of_one_version() -> None:
+    """The failover of five nodes is a separate run, whose section names its own version."""
     axes = json.loads((ROOT / "bench" / "growth.json").read_text()).values()
     [version] = {axis["measured"]["raftkv"] for axis in axes}
-    assert re.findall(r"(?<!PySyncObj )\b0\.\d+\.\d+", RESULTS) == [version]
+    others = re.sub(r"(?s)### Failover with five nodes.*?\n## ", "", RESULTS)
+    assert re.findall(r"(?<!PySyncObj )\b0\.\d+\.\d+", others) == [version]
 
 
-def test_the_readme_quotes_the_measured_failover() -> None:
-    [measured_ms] = re.findall(r"\| Leader killed \| raftkv \| (\d+)", RESULTS)
-    assert set(re.findall(r"(\d+) ms", (ROOT / "README.md").read_text())) == {measured_ms}
+def test_the_readme_quotes_the_measured_failover_of_the_cluster_that_it_starts() -> None:
+    readme = " ".join((ROOT / "README.md").read_text().split())
+    row = r"\| Leader killed, five nodes \| raftkv \| (\d+) .*\n\|  \| etcd \| ([\d,]+)"
+    [(ours_ms, etcd_ms)] = re.findall(row, RESULTS)
+    assert "raftkv cluster up -n 5" in readme
+    assert re.findall(r"(\d+) ms", readme) == [ours_ms]
+    assert f"etcd takes about {int(etcd_ms.replace(',', '')) / 1000:.1f} s" in readme
 
 
 def test_the_summary_quotes_the_complete_results() -> None:
