@@ -40,6 +40,7 @@ plugins:
 nav:
   - Home: index.md
   - Start:
+      - start/install.md
       - start/tutorial.md
       - start/failover.md
       - start/data-model.md
@@ -80,22 +81,22 @@ nav:
       - Testing: [build/testing.md, build/faults.md, build/chaos.md]
       - Without Python: [build/cli.md, build/http.md]
   - Operate:
-      - operate/production.md
-      - operate/checklist.md
-      - operate/configuration.md
-      - operate/limits.md
-      - operate/security.md
-      - operate/auth.md
-      - operate/membership.md
-      - operate/backups.md
-      - operate/upgrading.md
-      - operate/compatibility.md
-      - operate/earlier-versions.md
-      - operate/migrating.md
-      - operate/etcd-flags.md
-      - operate/doctor.md
-      - operate/monitoring.md
-      - operate/troubleshooting.md
+      - Set up:
+          - operate/production.md
+          - operate/checklist.md
+          - operate/configuration.md
+          - operate/security.md
+          - operate/auth.md
+      - Run:
+          - operate/monitoring.md
+          - operate/backups.md
+          - operate/disk-space.md
+          - operate/membership.md
+          - operate/upgrading.md
+          - operate/limits.md
+          - operate/compatibility.md
+      - Repair: [operate/doctor.md, operate/troubleshooting.md, operate/recovery.md]
+      - Coming from etcd: [operate/migrating.md, operate/etcd-flags.md]
   - Internals:
       - internals/architecture.md
       - internals/raft.md

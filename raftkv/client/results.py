@@ -319,7 +319,7 @@ class HashKV:
 
 @dataclass(frozen=True, slots=True)
 class LostWrites:
-    """Writes that a member had committed, but that the cluster no longer has. See docs/operate/backups.md."""
+    """Writes that a member had committed, but that the cluster no longer has. See docs/operate/recovery.md."""
 
     directory: str
     """The directory on the member's machine in which the lost writes are preserved."""

@@ -488,7 +488,7 @@ class Faults:
     def is_only_voter_lost(self) -> bool:
         """Return whether the cluster was formed with a single voter whose registered disk has been lost.
 
-        Such a cluster stops until it is recovered, as docs/operate/membership.md says. `_can_lose_disk` cannot prevent
+        Such a cluster stops until it is recovered, as docs/operate/recovery.md says. `_can_lose_disk` cannot prevent
         this case. The leader may propose the conf change that forms the cluster just after the disk is lost, based on
         the last reply that it received from that disk.
         """

@@ -166,7 +166,7 @@ def test_what_a_release_has_stored_opens_whole(version: str, release: Release, t
         check_scrub(nodes)
         stop(nodes)
 
-        # The way back, as docs/operate/compatibility.md describes it.
+        # The way back, as docs/operate/upgrading.md describes it.
         if version == "0.1.0":
             nodes.command = release.command
             nodes.start("n1")

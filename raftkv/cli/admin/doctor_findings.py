@@ -172,7 +172,7 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
             "critical",
             f"Only {len(running)} of {len(voters)} voters answered, and a write needs {needed}.",
             f"Start the other nodes. Only if their data is lost for good, stop the rest and run {RECOVER}.",
-            manual="docs/operate/backups.md#recover-from-quorum-loss",
+            manual="docs/operate/recovery.md#recover-from-quorum-loss",
         )
 
 

@@ -1,4 +1,4 @@
-"""Raises the alarm LOST_WRITES for each preserved directory of this node; see docs/operate/backups.md.
+"""Raises the alarm LOST_WRITES for each preserved directory of this node; see docs/operate/recovery.md.
 
 A *preserved directory* holds data that the node has set aside, and that may contain writes which the cluster lacks. It
 counts as reported only after the alarm is committed, so a crash leads to a second report at worst. The state machine

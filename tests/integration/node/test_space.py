@@ -98,10 +98,10 @@ def test_the_quota_takes_what_fits_and_no_more(raftkv_cluster_factory: Clusters)
 
 @pytest.mark.system
 def test_the_manuals_recipe_for_a_full_database(raftkv_cluster_factory: Clusters) -> None:
-    """The script of docs/operate/configuration.md, with history that raftkv was told to keep."""
+    """The script of docs/operate/disk-space.md, with history that raftkv was told to keep."""
     arguments = ("--quota-backend-bytes", str(2 * MIB), "--auto-compaction-retention", "0")
     cluster = raftkv_cluster_factory(nodes=3, arguments=arguments)
-    page = (ROOT / "docs" / "operate" / "configuration.md").read_text()
+    page = (ROOT / "docs" / "operate" / "disk-space.md").read_text()
     (recipe,) = [part.partition("```")[0] for part in page.split("```sh\n")[1:]]
 
     def run(script: str) -> subprocess.CompletedProcess[str]:

@@ -122,7 +122,7 @@ def test_the_manuals_procedures_for_comparing_and_for_a_full_database(operator):
     hashes = operator.succeeds("endpoint", "hashkv", "--cluster", f"--rev={ROUNDS}").splitlines()
     assert (len(hashes), len({line.rpartition(", ")[2] for line in hashes})) == (3, 1)
     raise_nospace(operator)
-    steps = (MANUAL / "configuration.md").read_text().partition("```sh\nrev=")[2].partition("```")[0].splitlines()[1:]
+    steps = (MANUAL / "disk-space.md").read_text().partition("```sh\nrev=")[2].partition("```")[0].splitlines()[1:]
     assert len(steps) == 3
     for _ in range(2):
         statuses = json.loads(operator.succeeds("endpoint", "status", "-o", "json"))

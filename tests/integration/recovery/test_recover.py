@@ -123,7 +123,7 @@ async def test_three_nodes_begin_with_what_one_has(tmp_path: Path) -> None:
 
 @pytest.mark.timeout(300)
 def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
-    """The rows of docs/operate/backups.md, and what `recover` and the node say, each followed to the letter."""
+    """The rows of docs/operate/recovery.md, and what `recover` and the node say, each followed to the letter."""
     with Nodes(tmp_path, 3) as nodes:
         n1, n2, old = tmp_path / "n1", tmp_path / "n2", tmp_path / "old"
 
