@@ -22,6 +22,7 @@ from raftkv.cli.node import etcd_flags
 from raftkv.common.conditions import BY_REASON
 from raftkv.server.settings.config import NodeConfig
 from tests.support import ROOT
+from tests.support.pages import anchors
 
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/README.md")])
 OPERATING = (ROOT / "docs" / "operate" / "configuration.md").read_text()
@@ -142,6 +143,12 @@ def test_what_a_page_names_is_there(page: Path) -> None:
     assert not lost
 
 
+@pytest.mark.parametrize("name", ["CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"])
+def test_links_into_the_manual_lead_somewhere(name: str) -> None:
+    page = ROOT / name
+    assert not [link for link in LINK.findall(page.read_text()) if not _leads_somewhere(page, link)]
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_commands_and_their_options_exist(page: Path) -> None:
     text = page.read_text().replace("\\\n", " ")
@@ -169,8 +176,7 @@ def _leads_somewhere(page: Path, link: str) -> bool:
     target = (page.parent / name).resolve() if name else page
     if not target.exists() or not anchor:
         return target.exists()
-    headings = re.findall(r"^#+ (.+)$", target.read_text(), re.MULTILINE)
-    return anchor in {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return anchor in anchors(target)
 
 
 def _is_command(words: list[str]) -> bool:
