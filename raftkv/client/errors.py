@@ -207,6 +207,10 @@ class LeaderChanged(Unavailable):
 class Overloaded(Unavailable):
     """The server is overloaded and rejected the request.
 
+    The client raises this error when it has used all its attempts. If the call's timeout is too short for the next
+    wait, it raises `DeadlineExceeded` with the code TOO_MANY_REQUESTS instead. Both errors give the delay in
+    `retry_after_s`.
+
     Attributes:
         limit: the name of the limit that was reached, if the server reported it.
     """

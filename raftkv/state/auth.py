@@ -154,6 +154,10 @@ class AuthState:
         _store_user(overlay, user)
 
     def _user_delete(self, overlay: Overlay, request: pb.AuthUserDeleteRequest) -> RefusalCode | None:
+        """Delete a user.
+
+        Leases have no owner, so the leases that the user was renewing remain until they expire.
+        """
         if self.enabled and request.name == ROOT:
             return RefusalCode.INVALID_AUTH_MANAGEMENT
         if request.name not in self.users:

@@ -6,6 +6,10 @@ request sorts by value.
 
 `Reader.scan` yields (key, `key_meta`) *pairs* in key order. `key_meta` holds the key's revisions, version and lease,
 packed by the struct `KEY_META`.
+
+A page of a range, in key order and without filters, does not read the keys beyond its limit. Its cost therefore depends
+on the keys that it returns. Its `count` is still exact, because `Reader.count` derives it from the index of live keys
+or, for a past revision, from the results that `index.past` caches.
 """
 
 from __future__ import annotations

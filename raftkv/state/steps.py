@@ -3,6 +3,9 @@
 Such work is a generator. After each short step it yields the step's *cost*, in units of about one small key. The caller
 decides what happens between steps: the event loop handles heartbeats, and a thread checks for a cancellation. The
 result never depends on where the work was interrupted.
+
+The nodes can therefore elect a leader while they apply a large command, unless a membership change is committed behind
+that command. A node does not campaign until it has applied such a change.
 """
 
 from __future__ import annotations

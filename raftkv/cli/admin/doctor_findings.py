@@ -2,6 +2,10 @@
 
 Each node detects its own problems, or *conditions* (`raftkv.common.conditions`). The checks here are those that need
 the view from outside, or a comparison of the members.
+
+etcd reports no conditions, so for etcd the checks use the errors in each member's status and the URLs that the member
+advertises. A node that refuses to show its status gets only the finding `needs_root`. That happens to anonymous callers
+with --strict-auth, and to all users except root on etcd 3.5.30.
 """
 
 from __future__ import annotations

@@ -213,6 +213,12 @@ def _with_gates(given: dict[str, Given]) -> dict[str, Given]:
 
 
 def _read_file(path: Path) -> Iterator[tuple[str, Given]]:
+    """Yield each flag that etcd's YAML file sets, with its value.
+
+    As in etcd, a boolean may also be written `y`, `n`, `yes`, `no`, `on` or `off`, and a leading zero makes a number
+    octal. A value that is empty, `null` or `~` is skipped, so the setting keeps its default. Unlike etcd, raftkv
+    accepts a number or boolean in quotes, and an unquoted number where it expects text.
+    """
     for keys, value, line in _leaves(_load_yaml(path), ()):
         origin = f"{'.'.join(keys)} in {path}"
         section = _SECTIONS.get(keys[0], {})
@@ -269,7 +275,10 @@ def _load_yaml(path: Path) -> dict[str, Entry]:
 
 
 def _is_template(key: str, entry: Entry) -> bool:
-    """Return whether a top-level YAML key exists only to define anchors, and is not a setting or a misspelt one."""
+    """Return whether a top-level YAML key exists only to define anchors, and is not a setting or a misspelt one.
+
+    A key that begins with `x-`, `.` or `_` always counts as such a key. Any other key must define an anchor.
+    """
     if key.startswith(("x-", ".", "_")):
         return True
     if not entry.has_anchor or etcd_flags.flag_named(key):

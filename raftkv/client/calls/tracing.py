@@ -31,6 +31,9 @@ class CallTracer:
     """Creates spans for client calls.
 
     A call inside an existing trace is traced if that trace is sampled. Other calls are traced with probability `ratio`.
+
+    The node's steps arrive with the response, so a failed call has no steps, and a retried call has only the steps of
+    its last attempt.
     """
 
     def __init__(self, ratio: object) -> None:

@@ -11,6 +11,10 @@ remaining clients as well as it can. Two kinds of reason have further effects:
 - A follower whose own reads do not complete is *stuck*. See `raftkv.server.services.go_clients`.
 
 Alarms are not part of the verdict. They concern the whole cluster, so switching to another node would not help.
+
+A node that is out of service rejects even serializable reads. It still answers Status, non-linearizable MemberList,
+/version and /metrics. If the reason is `DISK_FULL` or `DIFFERS`, root can also log in, with the last password that this
+node has stored, and defragment the node. With `DIFFERS`, the node also answers requests for the hash of its data.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Values are collected at scrape time. Between scrapes, the node only updates plain counters and histograms, which it
 keeps in objects named `measures`.
+
+The response is compressed with gzip if the client accepts that.
 """
 
 from __future__ import annotations
@@ -140,6 +142,11 @@ class Metrics:
         connection.respond(HTTPStatus.OK, body, content_type, (("Vary", "Accept-Encoding"), *encoding))
 
     async def _count_keys_if_unknown(self) -> None:
+        """Start counting the keys if their number is unknown, and wait briefly for the result.
+
+        The number is unknown after a restore or an upgrade from a version that did not store it. The metric
+        `etcd_debugging_mvcc_keys_total` has no value until the count has finished.
+        """
         node = self._node
         is_counting = self._key_counting is not None and not self._key_counting.done()
         if node.machine.key_count.value is None and not is_counting and not node.stopping:

@@ -84,6 +84,9 @@ class _RefusalLog:
 
     Each combination of user, method and reason is rate-limited separately, so that a noisy client cannot hide the
     rejections of another client.
+
+    Beyond `COMBINATIONS_MAX` combinations, the node logs `refusals_left_out`, whose `count` says how many calls got no
+    line. The metric `raftkv_auth_failures_total` includes those calls too.
     """
 
     def __init__(self, event: str, level: int) -> None:

@@ -8,8 +8,9 @@ counted, and the count is logged when writing resumes. Blocking is a real risk: 
 hang.
 
 These fields have the same meaning in every line: ts, level, event, node, term, index, peer, name, address, reason,
-since and count (see "The log" in docs/operate/monitoring.md). Event names are short and in snake_case. An unexpected
-exception is logged as the event `internal_error`.
+since and count. A member id, such as `peer`, is hexadecimal, and `member_names` adds the member's name in the field
+`name`, `leader_name`, `target_name` or `names`. The module `repeated` explains `since` and `count`. Event names are
+short and in snake_case. An unexpected exception is logged as the event `internal_error`.
 
 Logs never contain clients' keys or values, because that data may be confidential. The `exceptions` module removes such
 data from exceptions, and `log_loop_errors` removes it from asyncio's error reports.

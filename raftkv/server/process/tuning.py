@@ -61,7 +61,11 @@ def tune() -> None:
 
 
 def reclaim_memory(indexed_keys: int = 0) -> None:
-    """Free the reference cycles that closed connections and streams leave, and return free pages to the system."""
+    """Free the reference cycles that closed connections and streams leave, and return free pages to the system.
+
+    The garbage collection is skipped while the heap is large, and only pages that are entirely free can be returned.
+    After a burst of connections, the node's memory use may therefore stay high long after the connections have closed.
+    """
     # Leave the key index out of the estimate of the heap's size. Each indexed key has two allocated blocks, but adds
     # only 50 ns to a collection.
     if sys.getallocatedblocks() - 2 * min(indexed_keys, _DISCOUNTED_KEYS_MAX) <= COLLECTED_BLOCKS_MAX:

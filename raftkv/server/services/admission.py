@@ -31,6 +31,9 @@ class RateLimiter:
     """Limits the requests and bytes per second of each user or IP address. The burst is one second's worth.
 
     A rate of 0 means no limit.
+
+    A single message that is larger than one second's allowance of bytes is accepted, but the caller then has to wait
+    until its allowance has built up again.
     """
 
     def __init__(self, requests_per_s: int, bytes_per_s: int, clock: Clock) -> None:

@@ -117,6 +117,13 @@ class AuthService:
             raise
 
     async def _log_in(self, request: pb.AuthenticateRequest, context: Context) -> bytes:
+        """Check the password against the auth state, and return the response with a new token.
+
+        The SDK sets `allow_stale`, so that its stale reads keep working during an outage. It can then log in to a node
+        that has had no leader for `LEADERLESS_AFTER_S`. If that node has missed a password change, it accepts the old
+        password, but the nodes that know the new password reject the resulting token. etcd's clients do not set the
+        field, so they need a quorum to log in, unless the cluster has never had a user, role or quota.
+        """
         if self._node.machine.auth.enabled:
             password_hash = _copy_user(self._node.machine.auth, request.name).password_hash
             # Reject or delay password guessing before the costly linearizable read below. A `LoginAttempt` identifies
@@ -244,6 +251,11 @@ class AuthService:
     async def _with_hashed_password(
         self, request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest
     ) -> StoredUser:
+        """Return the user record to propose, which has the password's hash in place of the password.
+
+        Each new password comes with a new key for signing the user's simple tokens. A change to the empty password also
+        invalidates the user's tokens, but a client certificate still works.
+        """
         if isinstance(request, pb.AuthUserAddRequest) and request.options.no_password:
             return StoredUser(name=request.name)
         password = request.password

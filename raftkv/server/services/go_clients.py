@@ -6,6 +6,9 @@ So a node that is out of service responds with such a message (`NOT_SENT`). A no
 whose own linearizable reads do not complete, rejects the calls that would only time out.
 
 Behind a load balancer, the client has one connection, which it replaces only after an HTTP/2 GOAWAY.
+
+A node that has no leader does not count as stuck. On such a node, the client's calls wait instead of moving to another
+node, as they do on etcd.
 """
 
 from __future__ import annotations

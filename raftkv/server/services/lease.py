@@ -117,7 +117,13 @@ class LeaseService:
         return self.encode_result(await caller.propose(CommandKind.LEASE_REVOKE, payload, deadline_of(context)))
 
     async def keep_alive(self, stream: Stream) -> None:
-        """Renew one lease per request. Responses are sent in request order."""
+        """Renew one lease per request. Responses are sent in request order.
+
+        If a lease's grant or revocation is queued behind a large write, its renewal has to wait for that write, and
+        holds up the later responses on the same stream. Renewals on the node's other streams can then take up to half a
+        second, because the node has only one request to the leader in flight, and waits that long before it sends the
+        next.
+        """
         node = self._node
         caller = self._access.caller(stream.context)
         pending_renewals: deque[asyncio.Future[LeaseTimeLeft]] = deque()

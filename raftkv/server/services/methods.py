@@ -387,7 +387,15 @@ class MethodRegistry:
             await go_clients.refuse_if_still_stuck(self._node)
 
     async def _authorize(self, method: ServiceMethod, context: Context) -> None:
-        """Raise `Refused` unless the caller has the login that `method` needs."""
+        """Raise `Refused` unless the caller has the login that `method` needs.
+
+        With --strict-auth, the rules are those of recent etcd versions, with two differences. etcd also lists the
+        leases for a user who may read all their keys. And etcd 3.5.30 requires root for the status, which is a bug
+        (https://github.com/etcd-io/etcd/issues/21663).
+
+        A node that has no data yet cannot enforce --strict-auth, because it does not know that authentication is
+        enabled.
+        """
         needs = method.strict_login if method.strict_login and self._node.config.strict_auth else method.login
         if needs is not RequiredLogin.NONE:
             # A method that normally needs no login works even without a leader. If --strict-auth requires a login for

@@ -94,7 +94,11 @@ BUSY_AFTER_WRITE_S = 0.25
 
 
 class HistoryPacer:
-    """Rate-limits the delivery of past changes to watches, by deciding when to pause and for how long."""
+    """Rate-limits the delivery of past changes to watches, by deciding when to pause and for how long.
+
+    Events that several watches share cost less than other events, so the total rate can reach about 100 MB/s if many
+    watches receive the same events.
+    """
 
     def __init__(self, time: Callable[[], float]) -> None:
         self._time = time
