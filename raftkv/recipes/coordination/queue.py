@@ -193,8 +193,8 @@ class Queue(Named):
         """Add an item. Return its id.
 
         Args:
-            delay: hand out the item only after this many seconds, or up to 4% later. A delay is timed by a lease, so it
-                lasts at least the minimum TTL of a lease, which is about 2 seconds.
+            delay: hand out the item only after this many seconds, or up to 4% later. A delay is timed by a lease, which
+                has a minimum TTL and expires about half a second late, so the shortest delay is about 2.5 seconds.
 
         Raises:
             OutcomeUnknown: the item may have been added. A retry could duplicate it.

@@ -1,0 +1,106 @@
+"""The worker of docs/build/queues.md runs as it is printed, together with the other programs of that page."""
+
+import os
+import re
+import select
+import subprocess
+import sys
+
+import pytest
+
+import raftkv
+from raftkv.recipes.blocking import Queue
+from tests.support import ROOT
+from tests.support.pages import BLOCK
+from tests.support.waiting import TIMEOUT_S, until
+
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
+
+PAGE = (ROOT / "docs/build/queues.md").read_text()
+_, WORKER, PRODUCER, PUT_BACK = (text for _, language, text in BLOCK.findall(PAGE) if language == "python")
+(LIST_DEAD_LETTERS,) = re.findall(r"(?m)^\$ raftkv (get .*)$", PAGE)
+SENT = b"sending Welcome to ada@example.org\n"
+
+
+@pytest.fixture
+def cluster(raftkv_fresh_cluster, tmp_path, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", ",".join(raftkv_fresh_cluster.endpoints))
+    # An unbuffered `print` drops the rest of its text if a signal interrupts it.
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    monkeypatch.chdir(tmp_path)
+    return raftkv_fresh_cluster
+
+
+@pytest.fixture
+def queue(cluster):
+    with raftkv.Client(cluster.endpoints, timeout=TIMEOUT_S) as client:
+        yield Queue(client, "mails")
+
+
+@pytest.fixture
+def log(tmp_path):
+    return tmp_path / "worker.log"
+
+
+@pytest.fixture
+def worker(cluster, log, tmp_path):
+    (tmp_path / "worker.py").write_text(WORKER)
+    command = [sys.executable, "-W", "error", "worker.py"]
+    with log.open("w") as errors, subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors) as process:
+        yield process
+        process.kill()
+
+
+def python(*arguments):
+    environment = {**os.environ, "PYTHONWARNINGS": "error"}
+    return subprocess.check_output([sys.executable, *arguments], env=environment, text=True, timeout=TIMEOUT_S)
+
+
+def occupy(worker, queue):
+    """Keep the worker inside `send` until its output is read, with a mail that is too long for the pipe."""
+    subject = "x" * 1_100_000
+    queue.put(raftkv.Json().dumps({"to": "ada", "subject": subject}))
+    assert select.select([worker.stdout], [], [], TIMEOUT_S)[0]
+    return f"sending {subject} to ada\n".encode()
+
+
+def test_worker_passes_over_a_bad_item_which_becomes_a_dead_letter_and_can_be_put_back(worker, queue, log):
+    queue.put("no JSON")
+    python("-c", PRODUCER)
+    assert worker.stdout.readline() == SENT
+    until(lambda: queue.dead_letters.size() == 1 and queue.size() == 0)
+
+    # The worker is idle when it gets this SIGTERM.
+    worker.terminate()
+    assert worker.wait(TIMEOUT_S) == 0
+    assert log.read_text().count("an item failed") == 3
+
+    assert python("-m", "raftkv", *LIST_DEAD_LETTERS.split()).endswith("\nno JSON\n")
+    assert python("-c", PUT_BACK) == "dead letters: 1\n"
+    assert queue.dead_letters.size() == 0
+    with queue.take(timeout=TIMEOUT_S) as job:
+        assert (job.item.text, job.deliveries) == ("no JSON", 1)
+
+
+def test_worker_outlasts_an_outage_and_repeats_the_item_that_it_could_not_remove(worker, queue, cluster, log):
+    line = occupy(worker, queue)
+    cluster.kill("all")
+    assert worker.stdout.readline() == line
+    # The first warning is for the item, and the second for a `take` that began during the outage.
+    until(lambda: log.read_text().count("cannot use the queue") >= 2, timeout_s=2 * TIMEOUT_S)
+
+    cluster.restart("all")
+    assert worker.stdout.readline() == line
+    until(lambda: queue.size() == 0)
+    assert worker.poll() is None
+
+
+def test_worker_finishes_only_its_current_item_after_sigterm(worker, queue):
+    line = occupy(worker, queue)
+    queue.put("next")
+    worker.terminate()
+    assert worker.communicate(timeout=TIMEOUT_S)[0] == line
+    assert worker.returncode == 0
+    assert queue.size() == 1
+    with queue.take(timeout=0) as job:
+        assert (job.item.text, job.deliveries) == ("next", 1)
