@@ -96,3 +96,14 @@ def test_the_first_examples_are_well_typed_and_a_misspelt_name_is_not(tmp_path):
     # In the checkout, mypy finds the cache that scripts/test has filled.
     done = subprocess.run([sys.executable, "-m", "mypy", "--strict", *paths], cwd=ROOT, capture_output=True, text=True)
     assert re.findall(r"(\w+\.py:\d+): error", done.stdout) == ["wrong_0.py:2", "wrong_0.py:3"], done.stdout
+
+
+def test_the_examples_of_queues_and_tasks_are_well_typed(tmp_path):
+    paths = []
+    for name in ("queues", "elections", "scheduling"):
+        blocks = BLOCK.findall((ROOT / f"docs/build/{name}.md").read_text())
+        # The first example of elections.md omits a check for None.
+        texts = [text for _, language, text in blocks if language == "python" and "raftkv.recipes" in text]
+        paths += save([text.replace("from worker ", "from queues_1 ") for text in texts], tmp_path, name)
+    done = subprocess.run([sys.executable, "-m", "mypy", "--strict", *paths], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout
