@@ -11,7 +11,9 @@ theme:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: teal, accent: teal}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: teal, accent: teal}
 
-validation: {omitted_files: warn, unrecognized_links: warn, anchors: warn}
+# Pages link to files outside docs/, such as the changelog, which the site does not contain. So it is
+# tests/unit/project/test_docs.py that checks whether the target of each link exists.
+validation: {omitted_files: warn, unrecognized_links: warn, anchors: warn, not_found: ignore}
 
 markdown_extensions:
   - attr_list
