@@ -3,6 +3,8 @@
 The docstring of `raftkv.storage` says what each file is for. The names are in this module because the code for local
 clusters also removes data directories, and is not allowed to import `raftkv.storage`. A file whose name is missing here
 is never cleaned up.
+
+The data directory may be a symbolic link, and so may its folders `log`, `state-1`, `snapshots` and `incoming`.
 """
 
 from __future__ import annotations
@@ -97,6 +99,7 @@ _REMAINS = {
 """The files that a node may have left in a directory that has none of the files in `_SIGNS`. Each pattern for a name
 maps to a pattern for the beginning of the file's content.
 """
+# In a database that it opens, LevelDB also treats shorter names than those in `DATABASE`, such as 2024.log, as its own.
 _TAKEN_BY_LEVELDB = Names(r"CURRENT|LOCK|LOG|LOG\.old|MANIFEST-\d+|\d+\.(log|ldb|sst|dbtmp)")
 _NEEDED_FOLDERS = (*STORE.fixed, *TRANSFERS.fixed)
 _NEEDED_FILES = Names(r"(log\.watermark|store|differs)(\.tmp)?|store\.spare|rejoining")

@@ -3,6 +3,9 @@
 Before the first start, this module checks that no file of the user would be overwritten. When a cluster is removed, it
 deletes only raftkv's files. The directory may be a project or a home directory, so the user may have a folder named
 `code` or `n1` in it. The module `layout` lists the files that raftkv creates.
+
+The cluster's directory may be a symbolic link, and so may its folders `code` and `cluster-tls`, each node's folder such
+as `n1`, and each node's data directory such as `n1/data`.
 """
 
 from __future__ import annotations

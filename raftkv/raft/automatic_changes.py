@@ -20,6 +20,8 @@ empty disk, it forms a new cluster unless it is configured to join the existing 
 fragile, because losing either disk would leave no majority. So only the first founder becomes a voter, and the other
 two members are later promoted together. Until then, an entry commits only when the voter and one learner have it
 (`ConfState.copies_needed`). Despite this second copy, the cluster cannot yet survive the loss of the only voter's disk.
+After such a loss, the operator must run `raftkv recover` on the data directory of the running learner. That learner
+cannot be removed until the third member has been started or removed.
 
 *Recording stores.* The leader proposes new store records in three cases:
 

@@ -50,7 +50,8 @@ def tick(raft: Raft) -> None:
 def _quorum_timeout(raft: Raft) -> int:
     """Return for how many ticks a majority may be silent before the leader steps down.
 
-    A new leader uses the adaptive timeout that it learned as a follower, if that is longer than `election_ticks`.
+    A new leader uses the adaptive timeout that it learned as a follower, if that is longer than `election_ticks`. It
+    does so for `RECURRING_HEARTBEATS` heartbeat intervals, which is a minute by default.
     """
     is_new = raft.now - raft.leader_since < RECURRING_HEARTBEATS * raft.config.heartbeat_ticks
     return max(raft.config.election_ticks, raft.learned_timeout.ticks if is_new else 0)

@@ -13,6 +13,10 @@ The conf state also registers each voter's data directory (its *store*), in `con
 it uses the registered data directory, and not a wiped or copied one. Otherwise its votes and acknowledgements do not
 count (see the module `stores`).
 
+If one of two voters is removed, and the other stops before it learns that the removal is committed, it restarts with
+both as voters. It then needs the removed node's vote to become the leader, so the operator must keep that node's data
+until the remaining voter serves.
+
 See: Ongaro 4.2, 4.3; C2 in docs/internals/invariants.md.
 """
 
@@ -73,6 +77,8 @@ def append(raft: Raft, change: ConfChange) -> tuple[int, int]:
 
 def _require_enough_active(raft: Raft, new_conf: ConfState) -> None:
     """Check that enough members of `new_conf` are *healthy*: responsive and up to date (etcd #3477).
+
+    A follower that gets no entries because its disk is full (see `room`) does not count as healthy.
 
     Raises:
         InvalidConfChange: the healthy voters are not a majority, or fewer than `copies_needed` members are healthy.

@@ -39,6 +39,9 @@ hash is correct, and that of a removed member in the next round.
 
 A cluster created by an older raftkv version initially registers no data directories. Its leader raises no alarms,
 because a member with the older version would apply the alarm to the whole cluster. A wrong member then keeps its data.
+
+If no voter is sound, the damaged members keep serving. But a member that has already stopped serving, while another
+voter was still sound, does not resume.
 """
 
 from __future__ import annotations

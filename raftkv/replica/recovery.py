@@ -66,6 +66,8 @@ def is_on_record(survivor: SurvivorFacts, conf: ConfState) -> bool:
     """Return whether the data directory `survivor` is known to hold all that its member has acknowledged.
 
     The directory must be undamaged, be registered in `conf`, and reach the log index that is recorded there.
+
+    A log in format 2 has no registrations, so a directory with such a log never qualifies.
     """
     return not survivor.is_damaged and any(
         (record.node, record.store) == (survivor.node, survivor.store) and survivor.last_index >= record.last

@@ -3,6 +3,8 @@
 LevelDB cannot open a database without writing to it. A node that finds its disk full therefore deletes the ballast,
 which frees enough space to open both databases, delete keys and defragment. The node creates the file again once there
 is enough free space.
+
+On a copy-on-write file system that keeps snapshots, deleting the ballast may free nothing.
 """
 
 from __future__ import annotations

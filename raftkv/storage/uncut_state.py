@@ -3,6 +3,8 @@
 If a power cut has caused the gap, the Raft log has every write that follows the gap. If damage has caused it, the Raft
 log may lack these writes, and on a single node the discarded records are then the only copy. The node can tell the two
 cases apart only after it has opened the state.
+
+The copy is kept only for the operator. raftkv never replays writes from it.
 """
 
 from __future__ import annotations

@@ -60,7 +60,7 @@ def save(
     compact: bool,
     no_confirm: bool,
 ) -> None:
-    """Save a backup from the first endpoint to FILE.
+    """Save a backup from the first endpoint to FILE. On a local cluster, the first endpoint is n1.
 
     The node reads all its data once before it starts sending. FILE appears, with mode 600, only when the backup is
     verified and on disk, so a failed save leaves no partial file.
@@ -69,8 +69,8 @@ def save(
     NEW_FILE`. A streamed backup is complete only if the exit code is 0, so keep the previous backup until then.
 
     With --keep, the node must have a quorum, so that stale backups cannot replace good ones. The command deletes only
-    files with names such as 20260301T101500Z.backup, and the partial files of killed runs. A backup that is dated in
-    the future counts as the oldest.
+    files with names such as 20260301T101500Z.backup, and the partial files of killed runs. The names give the time in
+    UTC. A backup that is dated in the future counts as the oldest.
 
     If the disk is short of space, --keep deletes the oldest backups early and prints a warning. It never deletes the
     newest intact backup to make room. If it cannot make enough room, the command fails and deletes nothing.
@@ -102,6 +102,9 @@ def confirm(settings: Settings) -> None:
 
     Run this after `raftkv snapshot save - --no-confirm | ...` has succeeded, with the same endpoints. The node does
     not record an unconfirmed backup, so a failing pipe triggers the alert for overdue backups.
+
+    Other clients, such as etcdctl, send no confirmation. The node records their backups once it has sent the last byte,
+    even if the client then fails.
     """
     if error := _confirm(settings):
         raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; the node has not recorded the backup")

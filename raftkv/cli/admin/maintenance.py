@@ -69,6 +69,8 @@ def defrag(settings: Settings, all_members: bool) -> int:
 
     Unless you set --timeout, the command gives up only after a minute without progress. etcd reports no progress, so on
     etcd the command waits until the server stops answering. You can interrupt the command and repeat it.
+
+    A node needs about 50 MiB of free disk space for this, because it rewrites its data in parts.
     """
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.admin.targets import target_endpoints

@@ -599,6 +599,13 @@ def upgrade(
     The leader is restarted last, after transferring its leadership. If a restarted node does not rejoin and serve
     requests in time, all nodes are rolled back to the previous version. SDK clients keep working throughout. After the
     upgrade, the cluster runs in the background.
+
+    A failed upgrade exits with 1. It is not rolled back once all nodes run the new version, because they may already
+    use features that the previous version lacks.
+
+    The cluster keeps starting its nodes with --python or --command, until you run an upgrade with neither option.
+
+    With `-o json`, the command prints one JSON line for each step. The last line has the event `done` or `error`.
     """
     from raftkv.cli.local import cluster_upgrade
 

@@ -1,6 +1,9 @@
 """Recognizes errors that show damage to a node's files, and marks the replica as damaged.
 
 The mark raises an alert, and lets the corruption check repair the replica.
+
+Until it is repaired, a node with an unreadable block exits once a write needs that block, or once a LevelDB compaction
+has met the block and LevelDB therefore rejects writes. This can happen again after every start.
 """
 
 from __future__ import annotations

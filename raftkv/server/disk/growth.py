@@ -3,6 +3,9 @@
 The recent past is divided into equal periods, and the growth rate is that of the period with the slowest growth. A bulk
 import falls into only one or two periods, so it does not count. Several lengths are tried: short periods detect new
 growth soon, and long periods bridge nights and weekends.
+
+A forecast therefore needs one day of steady growth, or three days if the growth pauses at night. Beyond `NEARLY_FULL`
+of the quota, the last hour's rate is also used if it would fill the rest of the quota within a day.
 """
 
 from __future__ import annotations

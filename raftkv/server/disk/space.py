@@ -10,6 +10,12 @@ Space is reclaimed in three stages:
        are closed.
 
 These decisions rest on the sizes from `StateMeter` and on the free space from `DiskMonitor`.
+
+The manual recommends a disk of four and a half times the quota, plus 1 GiB. The state takes up to the quota, and dead
+space takes another eighth of the quota. The Raft log takes up to 512 MiB by default, or up to the size of the state
+while a follower catches up. Sending a snapshot takes the size of the state, and receiving one takes twice that size. A
+repair receives a snapshot while it keeps the old state. The reserve of free space takes up to 128 MiB, and the ballast
+takes up to 64 MiB.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ as one batch by `flush`. Messages that accumulate while the socket's send buffer
 
 An open stream never drops individual messages. If a peer stops reading and its outbox grows too large, the whole stream
 is reset. The Raft layer then resends whatever is still needed.
+
+A peer's host name is resolved at each attempt to dial it. A name that does not resolve yet therefore delays only the
+link to that peer.
 """
 
 from __future__ import annotations

@@ -5,7 +5,9 @@ counts as reported only after the alarm is committed, so a crash leads to a seco
 ignores the second report.
 
 The node hides this alarm from etcdctl's `alarm list`, because recent versions of etcdctl consider an endpoint unhealthy
-while that list has any entry.
+while that list has any entry. etcdctl shows the alarm only in `endpoint status`.
+
+The alarm stays until an operator clears it, even if its member is removed from the cluster.
 """
 
 from __future__ import annotations

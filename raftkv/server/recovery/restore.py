@@ -78,6 +78,9 @@ class RestoreConfig:
 
     The default is `BUMP_MIN` for a backup. For a snapshot of etcd, the default is to add nothing, which preserves the
     earlier versions of keys.
+
+    The amount must also cover each restore, recovery or start from file copies since the backup. An attempt that never
+    served a client does not count, because nobody has seen its revisions.
     """
     skip_hash_check: bool = False
     """Whether to accept etcd's own database file, which has no checksum."""

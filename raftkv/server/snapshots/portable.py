@@ -5,6 +5,9 @@
 The *appendix* is a raftkv snapshot of the whole state, except that its records lack their keys and values: the
 database's bucket `key` has those, in the same order. The appendix lies after the database's last page, so etcd never
 reads it, does not count it toward its quota, and leaves it out of its own snapshots.
+
+From the database, etcd restores the keys, their history, the leases, the users and the roles. Only the appendix has the
+data that etcd's format cannot hold, such as prefix quotas and alarms.
 """
 
 from __future__ import annotations
