@@ -151,9 +151,10 @@ _ROWS: Final = (
     ),
     Condition(
         "replica_damaged", "critical", "The node's data is damaged, so it cannot provide snapshots or backups.",
-        "The node repairs itself if a majority of the voters is intact, running and upgraded. Otherwise stop all "
-        f"nodes and run {RECOVER}, on an intact member if there is one. The recovery drops deleted keys that have "
-        "reappeared. If it cannot read the data, restore a backup.",
+        "The node repairs itself if a majority of the voters is intact, running and upgraded. Otherwise follow "
+        "the manual, because the remedy depends on which members are intact. If none is, stop all nodes and run "
+        f"{RECOVER}. The recovery drops deleted keys that have reappeared. If it cannot read the data, restore a "
+        "backup.",
         "stored-data-is-damaged",
     ),
     Condition(
