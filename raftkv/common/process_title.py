@@ -2,6 +2,9 @@
 
 Arguments can be keys, values and passwords, and every user of the machine can read a process list. The arguments are
 visible until `hide_arguments` runs, so this module avoids imports that would delay that call.
+
+The arguments of other processes, such as `sudo` or the command that `lock` or `cron` runs, cannot be removed. Nothing
+is removed on Windows, and the removal is untested on macOS.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ DATABASE_FULL: Final = 0.95
 The value is above `history_compactor.NEAR_QUOTA`, the fraction at which a healthy leader starts to compact old history.
 """
 CERTIFICATES_LISTED_MAX: Final = 5
+"""The most client certificates, or addresses of refused clients, that each kind of condition lists."""
 _HISTORY_UNCHECKED: Final = "; that data may come from another bootstrap, restore or recovery, so keep it if in doubt"
 
 
