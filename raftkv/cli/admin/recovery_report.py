@@ -51,7 +51,7 @@ def report(recovered: Recovered) -> str:
 
 def describe_mending(mended: Mended) -> Iterator[str]:
     """Yield the lines that say how the data was damaged, and which keys the repair has changed."""
-    yield f"The data was damaged: {mended.problem}. If another member has intact data, use that instead."
+    yield f"The data was damaged: {mended.problem}. If an intact member has all the writes, use that instead."
     yield from (f"  key dropped, because it was deleted or has no value: {escaped(key)}" for key in mended.dropped)
     yield from (f"  key set to its latest value: {escaped(key)}" for key in mended.revived)
 
