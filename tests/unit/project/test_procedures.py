@@ -8,7 +8,7 @@ from tests.support import ROOT
 
 PAGES = [*sorted(ROOT.glob("docs/operate/*.md")), *sorted(ROOT.glob("cluster/**/README.md"))]
 # The beginnings of blocks that list separate commands, and no steps.
-NO_PROCEDURES = ("raftkv cluster up -n 3", "raftkv node --config n1.toml")
+NO_PROCEDURES = ("raftkv cluster up -n 3",)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
