@@ -1,7 +1,7 @@
 """Finds the client sessions that the leader should end before their TTL has elapsed.
 
 Ending a session early is safe. Its client opens a new session, and at worst cannot learn the outcome of a call whose
-response was lost.
+response was lost. If the stored responses take too much space, the largest sessions are ended first.
 """
 
 from __future__ import annotations

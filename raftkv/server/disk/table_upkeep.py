@@ -98,8 +98,8 @@ class TableUpkeep:
     def _check_dead_space(self) -> None:
         """Start a defragmentation if enough dead space has accumulated.
 
-        The dead space must exceed both an eighth of the quota and `DEAD_MIN_BYTES`. On a full disk, it must exceed only
-        `DEAD_MIN_BYTES`.
+        The dead space that has accumulated since the last defragmentation must exceed both an eighth of the quota and
+        `DEAD_MIN_BYTES`. On a full disk, it must exceed only `DEAD_MIN_BYTES`.
         """
         machine = self._storage.machine
         if self._rewrite_job.is_running or machine.sweeping or not machine.size.known:

@@ -202,6 +202,7 @@ class PortCertificates:
         self._next_expiry_warning_at = 0.0
 
     def _configure_context(self, context: ssl.SSLContext, pems: _Pems) -> ssl.SSLContext:
+        """Apply the TLS settings to `context`. The versions and cipher suites hold for all of a node's connections."""
         config = self._config
         context.minimum_version = _VERSIONS[config.tls_min_version]
         context.maximum_version = _VERSIONS[config.tls_max_version]
