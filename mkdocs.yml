@@ -20,6 +20,7 @@ markdown_extensions:
   - mkdocs-click
   - pymdownx.superfences
   - toc: {permalink: true, toc_depth: 3}
+  - outside_links:OutsideLinks  # scripts/outside_links.py
 
 plugins:
   - search
