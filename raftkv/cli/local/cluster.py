@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv.cli.common import completers
+from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.common.options import FORMATS, Duration, SuggestingGroup
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
@@ -266,7 +267,8 @@ async def _supervise(
         started_at = time.monotonic()
         if ready_fd is None:
             click.echo(f"starting the nodes in {directory} …", err=True)
-        await local_cluster.start()
+        with explain_missing_package("this cluster"):
+            await local_cluster.start()
     except BaseException as error:
         remove_failed_command(directory)
         report_start(str(error) or "the start was interrupted")

@@ -17,6 +17,7 @@ COMMAND = (
 NAME = r"""['"]?raftkv(?![\w./-]*[\w/-])(?!(?:\[[\w,]+\])? ?@)"""
 BY_NAME = re.compile(rf"(?:{COMMAND}){NAME}|[Ii]nstall raftkv with the (?:extra|\S+ extra)")
 NODE = ["node", "--name=n1", "--data-dir=data", "--listen-client=127.0.0.1:1", "--listen-peer=127.0.0.1:2"]
+TLS_CLUSTER = ["cluster", "up", "-n", "1", "--tls", "--dir=cluster", "--base-port=0"]
 
 
 @pytest.mark.parametrize(
@@ -56,12 +57,13 @@ def test_install_by_name_is_recommended_nowhere() -> None:
     ("missing", "code", "problem", "extra"),
     [
         ("structlog", f"main({NODE})", "running a node needs the package structlog", "server"),
+        ("cryptography", f"main({TLS_CLUSTER})", "this cluster needs the package cryptography", "server"),
         ("starlette", "main(['demo', 'orders'])", "this demo needs the package starlette", "server"),
         ("opentelemetry", "raftkv.Client('127.0.0.1:1', trace_ratio=1)", "needs OpenTelemetry", "otel"),
         ("celery", "import raftkv.integrations.celery", "celery needs Celery", "celery"),
         ("apscheduler", "import raftkv.integrations.apscheduler", "apscheduler needs APScheduler 3", "apscheduler"),
     ],
-    ids=["node", "demo", "otel", "celery", "apscheduler"],
+    ids=["node", "cluster-with-tls", "demo", "otel", "celery", "apscheduler"],
 )
 def test_missing_extra_is_named_with_a_command_for_the_checkout(
     missing: str, code: str, problem: str, extra: str, tmp_path: Path
