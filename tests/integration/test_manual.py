@@ -4,12 +4,16 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
 
+import raftkv
+from raftkv.recipes.blocking import LeaderTask
 from tests.support import ROOT
 from tests.support.pages import BLOCK, README, TUTORIAL
+from tests.support.waiting import TIMEOUT_S, until
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -86,6 +90,26 @@ assert app_2.store.get("reports/latest").text == "done"
 def test_the_applications_for_frameworks_do_their_work(raftkv_cluster, tmp_path):
     save(programs(ROOT / "docs/build/frameworks.md"), tmp_path, "app")
     run([sys.executable, "-c", USE_THE_APPLICATIONS], tmp_path, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints))
+
+
+def test_the_permanent_blocking_job_leads_again_after_a_loss(raftkv_fresh_cluster):
+    (program,) = (text for text in programs(ROOT / "docs/build/elections.md") if "def send_reports" in text)
+    names = {}
+    exec(program, names)
+    has_started = threading.Event()
+
+    def work(leadership):
+        has_started.set()
+        names["send_reports"](leadership)
+
+    with (
+        raftkv.Client(raftkv_fresh_cluster.endpoints, timeout=TIMEOUT_S) as client,
+        LeaderTask(client, "reports", work, ttl=60) as task,
+    ):
+        assert has_started.wait(TIMEOUT_S)
+        client.delete("reports/", prefix=True)
+        until(lambda: task.times_led == 2)
+        task.stop()
 
 
 def test_the_first_examples_are_well_typed_and_a_misspelt_name_is_not(tmp_path):

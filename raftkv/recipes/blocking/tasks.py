@@ -51,7 +51,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     `work` is a plain function, which gets a `BlockingLeadership`. When `work` returns, this process resigns, and the
     next candidate runs its own `work`. If this process loses the leadership, `work` is not interrupted. Instead,
     `leadership.held` becomes False, `leadership.check()` raises, and `leadership.lost` is set. `work` must check one of
-    them and end, and the process then becomes a candidate again.
+    them and end. The process becomes a candidate again only if `work` ends with an error such as that of `check`. If
+    `work` returns, it counts as finished, and the task ends.
 
     `work` is asked to end in the same way when the task is stopped by `stop`, or by the end of a `with` block. SIGTERM
     also stops the task, provided that the main thread has started the task and the application does not handle the
@@ -68,9 +69,11 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     def send_heartbeats(leadership: raftkv.BlockingLeadership) -> None:
         while not leadership.lost.wait(0.1):
             client.put("scheduler/heartbeat", "alive", guards=[leadership])
+        leadership.check()  # raises, so the task campaigns again
 
-    with LeaderTask(client, "scheduler", send_heartbeats):
+    with LeaderTask(client, "scheduler", send_heartbeats) as task:
         time.sleep(0.5)  # a service stays here
+        task.stop()
     ```
 
     Args:
