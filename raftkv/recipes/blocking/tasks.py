@@ -69,7 +69,8 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     def send_heartbeats(leadership: raftkv.BlockingLeadership) -> None:
         while not leadership.lost.wait(0.1):
             client.put("scheduler/heartbeat", "alive", guards=[leadership])
-        leadership.check()  # raises, so the task campaigns again
+        # This call raises after a loss, which makes the task campaign again.
+        leadership.check()
 
     with LeaderTask(client, "scheduler", send_heartbeats) as task:
         time.sleep(0.5)  # a service stays here
