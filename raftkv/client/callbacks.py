@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 import threading
@@ -51,7 +52,9 @@ def call_logged(text: str, subject: object, callback: Callable[..., object], *ar
         if inspect.iscoroutine(result := callback(*arguments)):
             result.close()
             LOG.error("%s: it is an `async def`, so it has not run; pass a plain function", text % (subject,))
-    except Exception:
+    except (Exception, asyncio.CancelledError):
+        # A callback raises CancelledError if it asks a cancelled task for its result. That error would end the client's
+        # own task without a message. It is never a real cancellation, because a callback cannot await.
         LOG.exception(text, subject)
     except SystemExit:
         if threading.current_thread() is threading.main_thread():

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from raftkv.common.backoff import Backoff
@@ -45,6 +46,8 @@ class Redialer:
         try:
             async with asyncio.TaskGroup() as group:
                 attempts = group.create_task(self._keep_trying(connected))
+                # A TaskGroup ignores the cancellation of one of its tasks, so this wait would otherwise never end.
+                attempts.add_done_callback(lambda _: connected.cancel())
                 await connected
                 attempts.cancel()
         except BaseException:
@@ -64,6 +67,7 @@ class Redialer:
                 failed = loop.create_future()
                 if patient is None or patient.done():
                     patient = group.create_task(self._attempt(connected, failed, is_patient=True))
+                    patient.add_done_callback(partial(_fail_if_cancelled, failed))
                 else:
                     await self._attempt(connected, failed, is_patient=False)
                 self.on_failure(await failed)
@@ -93,3 +97,8 @@ class Redialer:
                 connection.abort("the connection attempt was abandoned")
             else:
                 connected.set_result(connection)
+
+
+def _fail_if_cancelled(failed: asyncio.Future[str], attempt: asyncio.Task[None]) -> None:
+    if attempt.cancelled() and not failed.done():
+        failed.set_result("the connection attempt was cancelled")

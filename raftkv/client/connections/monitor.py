@@ -22,7 +22,7 @@ from raftkv.client.connections.tasks import Tasks
 from raftkv.client.connections.watchdog import Watchdog, WatchdogPool
 from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
-from raftkv.rpc.channel import CONNECTING, IDLE, READY, TRANSIENT_FAILURE
+from raftkv.rpc.channel import CONNECTING, IDLE, READY, SHUTDOWN, TRANSIENT_FAILURE
 from raftkv.rpc.dialing import NEXT_ADDRESS_DELAY_S
 from raftkv.rpc.grpc_library import grpc
 
@@ -205,6 +205,11 @@ class ClusterMonitor:
         uses_tls = self._pool.settings.tls is not None
         logged_level = logging.NOTSET
         while (state := endpoint.connectivity(connect=not (self._is_starting or view.has_healthy_node()))) is not READY:
+            if state is SHUTDOWN:
+                # The client ends this task before it closes a channel. So something else has ended the channel's own
+                # task, such as an exception from a signal handler, and the channel will never connect again.
+                endpoint.use(self._pool.new_endpoint(endpoint.address).channel)
+                continue
             if state is TRANSIENT_FAILURE:
                 failures += 1
                 await endpoint.fetch_connect_error()

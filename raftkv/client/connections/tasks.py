@@ -161,7 +161,7 @@ class Tasks:
     def _launch(self, job: _Job) -> None:
         assert self._loop is not None
         name = f"raftkv-client {job.name}"
-        task = job.task = self._loop.create_task(_run(job.work), name=name, context=contextvars.Context())
+        task = job.task = self._loop.create_task(_run(job), name=name, context=contextvars.Context())
         self._running[task] = job
         task.add_done_callback(self._on_task_done, context=contextvars.Context())
 
@@ -214,10 +214,15 @@ async def _run_after(tasks: tuple[asyncio.Task[None], ...], work: Work) -> None:
     await work()
 
 
-async def _run(work: Work) -> None:
+async def _run(job: _Job) -> None:
     is_background.set(True)
     try:
-        await work()
+        await job.work()
+    except asyncio.CancelledError as error:
+        if being_cancelled() or not job.restarts:
+            raise
+        # Other tasks rely on work that `restarts`, and would wait for ever if it ended without a message.
+        raise RuntimeError(f"the task {job.name!r} awaited something that was cancelled") from error
     except (SystemExit, KeyboardInterrupt):
         if not being_cancelled():
             raise

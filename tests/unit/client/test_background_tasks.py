@@ -4,8 +4,12 @@ The nodes are real, and the time is virtual.
 """
 
 import asyncio
+import contextlib
 
 import pytest
+
+from raftkv import LockLost, RaftkvError
+from raftkv.client.coordination.keepalive import LeaseKeepAlive
 
 TTL_S = 6
 
@@ -14,6 +18,18 @@ async def assert_renews_a_new_lock(client):
     async with client.lock("later", ttl=TTL_S) as lock:
         await asyncio.sleep(3 * TTL_S)
         assert lock.held
+
+
+def task_named(name):
+    """Return the only task that has this name, or that runs the function with this name."""
+    [task] = [each for each in asyncio.all_tasks() if name in (each.get_name(), each.get_coro().__qualname__)]
+    return task
+
+
+def cancelled_future():
+    future = asyncio.get_running_loop().create_future()
+    future.cancel()
+    return future
 
 
 @pytest.mark.parametrize("turns", range(6))
@@ -34,3 +50,71 @@ async def test_renewals_resume_after_the_last_lock_was_released_as_its_node_died
             for _ in range(turns):
                 await asyncio.sleep(0)
         await assert_renews_a_new_lock(client)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "raftkv-client lease stream",
+        "LeaseKeepAlive._read_confirmations",
+        "Pipeline._send",
+        "Channel._stay_connected",
+    ],
+)
+async def test_a_held_lock_survives_the_cancellation_of_a_task_that_another_task_waits_for(virtual, name):
+    await virtual.start(1)
+    async with virtual.client() as client, client.lock("held", ttl=TTL_S) as lock:
+        await asyncio.sleep(TTL_S / 2)
+        task_named(name).cancel()
+        await asyncio.sleep(3 * TTL_S)
+        assert await client.put("key", "value", guards=[lock])
+
+
+@pytest.mark.parametrize("name", ["Redialer._keep_trying", "Redialer._attempt"])
+async def test_a_client_connects_although_a_task_was_cancelled_while_it_dialed(virtual, name):
+    [node] = await virtual.start(1)
+    virtual.network.drop(["clients"], [node.name])
+    async with virtual.client(timeout=30) as client:
+        put = asyncio.create_task(client.put("key", "value"))
+        await asyncio.sleep(0.5)
+        task_named(name).cancel()
+        virtual.network.dropped.clear()
+        assert await put
+
+
+async def test_renewals_go_on_after_a_hook_has_raised_cancelled_error(virtual, caplog):
+    """The hook asks a cancelled future for its result. It runs in the client's task that renews the leases."""
+    [node] = await virtual.start(1)
+    hooks = {"attempt_failed": lambda event: cancelled_future().result()}
+    async with virtual.client(event_hooks=hooks) as client, client.lock("held", ttl=TTL_S) as lock:
+        await asyncio.sleep(TTL_S / 2)
+        virtual.network.reset("clients", node.name)
+        await asyncio.sleep(3 * TTL_S)
+        assert lock.held
+    assert "the hook for 'attempt_failed' failed" in caplog.text
+
+
+async def test_other_locks_stay_held_after_a_callback_for_a_loss_has_raised_cancelled_error(virtual, caplog):
+    """The callback runs in the client's task that watches the deadlines of all leases."""
+    await virtual.start(1)
+    async with virtual.client() as client, client.lock("held", ttl=TTL_S) as lock:
+        expiring = await client.lease(2, keep_alive=False).grant()
+        expiring.on_lost(lambda: cancelled_future().result())
+        await asyncio.sleep(3 * TTL_S)
+        assert expiring.lost.is_set()
+        assert lock.held
+    assert "for a lost lease, lock or leadership failed" in caplog.text
+
+
+async def test_a_client_reports_that_its_renewals_have_ended_with_an_unrequested_cancellation(
+    virtual, monkeypatch, caplog
+):
+    """No known path leads there, so the test plants a bug: the renewal task awaits a cancelled future."""
+    monkeypatch.setattr(LeaseKeepAlive, "_run_stream", lambda *_: cancelled_future())
+    await virtual.start(1)
+    async with virtual.client() as client:
+        with contextlib.suppress(LockLost):
+            await assert_renews_a_new_lock(client)
+        with pytest.raises(RaftkvError, match="the task 'leases' awaited something that was cancelled"):
+            await client.lock("next").acquire()
+    assert "background work failed" in caplog.text
