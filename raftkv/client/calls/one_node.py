@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, AsyncIterator
 
 from raftkv.client.calls.attempt import Attempt, count_failure
 from raftkv.client.calls.context import ClientContext
@@ -80,7 +80,7 @@ class NodeCall:
                     call = start(request, timeout=self.remaining_s(), metadata=attempt.metadata + headers)
                     try:
                         responses = aiter(call)
-                        while (response := await next_within_deadline(responses)) is not None:
+                        while (response := await self._next_response(responses)) is not None:
                             has_response = True
                             attempt.answered()
                             yield response
@@ -91,6 +91,11 @@ class NodeCall:
                         call.cancel()
         finally:
             await self._context.pool.shutdown.remove_stream(self)
+
+    async def _next_response(self, responses: AsyncIterator[ResponseT]) -> ResponseT | None:
+        with self.endpoint.failing_if_closed():
+            response: ResponseT | None = await next_within_deadline(responses)
+            return response
 
 
 @cancel_on_caller_deadline

@@ -7,8 +7,9 @@ use it so that they do not wait behind large messages on the first connection.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol, cast
 
@@ -21,8 +22,10 @@ from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S, SETTLED_S
 from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import SESSION_STREAM, Method, RequestT, ResponseT, StreamedT, StreamMethod
+from raftkv.common.cancelling import cancellation_count
 from raftkv.common.shield import shield
-from raftkv.rpc.channel import READY, Channel, ChannelState
+from raftkv.rpc.call import CallStatus
+from raftkv.rpc.channel import READY, SHUTDOWN, Channel, ChannelState, to_grpc_error
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.grpc_library import creating_channel, grpc, rpc_errors
 from raftkv.rpc.limits import Limits
@@ -198,7 +201,36 @@ class Endpoint(Node):
         """Return an awaitable for a unary call's response. If the awaiting task is cancelled, the cancellation keeps
         its message, which anyio's timeouts need.
         """
-        return call if self.uses_builtin_rpc else _await_in_other_task(call)
+        return call if self.uses_builtin_rpc else self._await_in_other_task(call)
+
+    async def _await_in_other_task(self, call: grpc.aio.UnaryUnaryCall[RequestT, ResponseT]) -> ResponseT:
+        """Await `call` in a separate task, so that a cancellation of the caller keeps its message.
+
+        grpc.aio drops that message, and anyio's timeouts need it to recognize the cancellations that they have caused.
+        """
+        task = asyncio.ensure_future(call)
+        try:
+            with self.failing_if_closed():
+                return await shield(task)
+        finally:
+            call.cancel()
+            task.cancel()
+
+    @contextlib.contextmanager
+    def failing_if_closed(self) -> Iterator[None]:
+        """Raise a gRPC error instead of `CancelledError` if the channel is closed while the block awaits a call.
+
+        The built-in channel raises that error itself. grpc.aio cancels the call, which would end the waiting task
+        without a message, although nobody has cancelled that task.
+        """
+        get_state = self._get_state
+        earlier_cancellations = cancellation_count()
+        try:
+            yield
+        except asyncio.CancelledError:
+            if cancellation_count() > earlier_cancellations or get_state() is not SHUTDOWN:
+                raise
+            raise to_grpc_error(CallStatus("CANCELLED", "the channel was closed")) from None
 
     def open_call(
         self, method: Method[RequestT, ResponseT], request: RequestT, metadata: Sequence[tuple[str, str]] = ()
@@ -264,19 +296,6 @@ class Endpoint(Node):
 
     def __repr__(self) -> str:
         return f"<Endpoint {self.address} {self._get_state().name} member={self.member_id:x}>"
-
-
-async def _await_in_other_task(call: grpc.aio.UnaryUnaryCall[RequestT, ResponseT]) -> ResponseT:
-    """Await `call` in a separate task, so that a cancellation of the caller keeps its message.
-
-    grpc.aio drops that message, and anyio's timeouts need it to recognize the cancellations that they have caused.
-    """
-    task = asyncio.ensure_future(call)
-    try:
-        return await shield(task)
-    finally:
-        call.cancel()
-        task.cancel()
 
 
 def _state_of(channel: grpc.aio.Channel, try_to_connect: bool = False) -> ChannelState:

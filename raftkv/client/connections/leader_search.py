@@ -16,11 +16,11 @@ from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.client.connections import timing
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.login import Login
+from raftkv.client.connections.login import Login, TokenMetadata
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.pacing import Budget
 from raftkv.client.connections.view import ClusterView
-from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS
+from raftkv.client.methods import MEMBER_LIST, RANGE, STATUS, Method, RequestT, ResponseT
 from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
 from raftkv.rpc.grpc_library import rpc_errors
@@ -98,16 +98,12 @@ class LeaderSearch:
                 # On etcd, the success of a linearizable MemberList request proves that there is a leader.
                 request = MemberListRequest(linearizable=self._is_status_denied and not view.is_raftkv)
                 with contextlib.suppress(*() if self._is_status_denied else rpc_errors()):
-                    listed = await endpoint.unary(MEMBER_LIST)(
-                        request, timeout=timing.QUESTION_TIMEOUT_S, metadata=headers
-                    )
+                    listed = await _ask(endpoint, MEMBER_LIST, request, timing.QUESTION_TIMEOUT_S, headers)
                     members.remember(listed)
                     status = status_from_members(listed)
                     is_hidden = request.linearizable and not status.leader and not listed.history
             if not (status.leader or self._is_status_denied):
-                status = await endpoint.unary(STATUS)(
-                    StatusRequest(), timeout=timing.QUESTION_TIMEOUT_S, metadata=headers
-                )
+                status = await _ask(endpoint, STATUS, StatusRequest(), timing.QUESTION_TIMEOUT_S, headers)
         except rpc_errors() as error:
             login.renew_if_rejected(error, metadata)
             if error.code().name == "PERMISSION_DENIED" and was_logged_in and not self._is_status_denied:
@@ -163,14 +159,16 @@ class LeaderSearch:
         """
         view = self._pool.view
         login = self._pool.login
-        options = {"timeout": timing.HOLD_WRITES_S, "metadata": (token := login.metadata)}
+        token = login.metadata
         if not endpoint.is_ready():
             return False
         try:
             if view.is_raftkv:
-                header = (await endpoint.unary(MEMBER_LIST)(MemberListRequest(linearizable=True), **options)).header
+                members = MemberListRequest(linearizable=True)
+                header = (await _ask(endpoint, MEMBER_LIST, members, timing.HOLD_WRITES_S, token)).header
             else:
-                header = (await endpoint.unary(RANGE)(RangeRequest(key=b"\0", count_only=True), **options)).header
+                count = RangeRequest(key=b"\0", count_only=True)
+                header = (await _ask(endpoint, RANGE, count, timing.HOLD_WRITES_S, token)).header
         except rpc_errors() as error:
             if login.renew_if_rejected(error, token) or view.is_raftkv or not endpoint.is_ready():
                 return False
@@ -179,6 +177,14 @@ class LeaderSearch:
             return error.code().name == "PERMISSION_DENIED"
         view.on_header(endpoint, header)
         return True
+
+
+async def _ask(
+    endpoint: Endpoint, method: Method[RequestT, ResponseT], request: RequestT, timeout_s: float, headers: TokenMetadata
+) -> ResponseT:
+    """Make one attempt of a call. Raise a gRPC error if it fails, or if the client drops the endpoint meanwhile."""
+    with endpoint.failing_if_closed():
+        return await endpoint.unary(method)(request, timeout=timeout_s, metadata=headers)
 
 
 def status_from_members(response: MemberListResponse) -> StatusResponse:

@@ -1,4 +1,4 @@
-"""Both transports carry a lock and a watch through the failure of a leader, and obey anyio's timeouts."""
+"""Both transports carry a lock and a watch through the failure of a leader, and treat cancellations alike."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import asyncio
 import anyio
 import pytest
 
-from raftkv import AsyncClient
+from raftkv import AsyncClient, Unavailable
 from raftkv.local import AsyncLocalCluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.failover]
@@ -49,3 +49,44 @@ async def test_anyio_recognizes_its_own_cancellation(transport):
         assert await is_timed_out(client.cluster.members())
         assert await is_timed_out(client.maintenance.defragment(endpoint=cluster.endpoints[0]))
         await cluster.resume("n1")
+
+
+@pytest.mark.parametrize("transport", ["auto", "grpcio"])
+async def test_closing_a_client_fails_its_calls_to_one_node_and_does_not_cancel_their_tasks(transport, raftkv_cluster):
+    client = AsyncClient(raftkv_cluster.endpoints[0], transport=transport, timeout=60)
+    await client.put("key", "value")
+    raftkv_cluster.pause("all")
+    status = asyncio.create_task(client.cluster.status())
+    snapshot = asyncio.ensure_future(anext(client.maintenance.snapshot()))
+    await until_sent()
+    await client.close()
+    await asyncio.wait([status, snapshot])
+    raftkv_cluster.resume("all")
+    assert not status.cancelled()
+    assert "the channel was closed" in status.result()[0].error
+    assert not snapshot.cancelled()
+    assert isinstance(snapshot.exception(), Unavailable)
+
+
+@pytest.mark.parametrize("transport", ["auto", "grpcio"])
+async def test_a_read_is_repeated_if_the_client_closes_the_channel_under_it(transport, raftkv_cluster):
+    """The test drops the read's endpoint as the client does when it learns that a member has left the cluster."""
+    async with AsyncClient(raftkv_cluster.endpoints, transport=transport, timeout=60) as client:
+        await client.put("key", "value")
+        pool = client._context.pool
+        raftkv_cluster.pause("all")
+        members = asyncio.create_task(client.cluster.members())
+        await until_sent()
+        [dropped] = [each for each in pool.endpoints if each.unary_calls_in_flight]
+        pool.set_endpoints([each for each in pool.endpoints if each is not dropped])
+        await dropped.channel.close()
+        raftkv_cluster.resume("all")
+        await asyncio.wait([members])
+        assert not members.cancelled()
+        assert members.result()
+
+
+async def until_sent():
+    """Let new tasks of a connected client start their calls, which takes a few iterations of the event loop."""
+    for _ in range(20):
+        await asyncio.sleep(0)
