@@ -50,12 +50,13 @@ from raftkv.client.for_recipes import (
     to_bytes,
 )
 from raftkv.common import time_limits
+from raftkv.common.cancelling import being_cancelled
 from raftkv.common.randomness import RANDOM
 from raftkv.common.shield import shield
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.caches.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
 from raftkv.recipes.resilience.deadlines import deadline
-from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task, wait_until_set
 from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background
@@ -200,7 +201,7 @@ class WriteBehind(Generic[V]):
             key = keys.pop()
             entry = self.pending.by_key[key]
             try:
-                await self._write(key, entry.value)
+                await self._write_in_background(key, entry.value)
             except Exception as error:  # noqa: BLE001
                 # `_write` runs the user's code, which may raise any exception. The caller reports the error.
                 if not isinstance(error, InvalidRequest) or isinstance(error, TRANSIENT_REJECTIONS):
@@ -213,6 +214,18 @@ class WriteBehind(Generic[V]):
             if self.pending.by_key[key] is entry:
                 self.pending.remove(key)
         return None
+
+    async def _write_in_background(self, key: str, value: V | None) -> None:
+        """Write one value to the source, and raise CancelledError only if the current task is being cancelled.
+
+        A CancelledError from the user's code would otherwise end the flush and all its retries without a message.
+        """
+        try:
+            await call_in_own_task(partial(self._write, key, value))
+        except asyncio.CancelledError as error:
+            if being_cancelled():
+                raise
+            raise RuntimeError(f"the write of {key!r} awaited something that was cancelled") from error
 
 
 class CacheOptions(TypedDict, total=False):

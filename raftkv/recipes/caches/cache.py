@@ -35,6 +35,7 @@ from raftkv.client import (
 from raftkv.client.for_recipes import check_ttl, keep_while_blocked, no_deadline
 from raftkv.recipes.caches.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
 from raftkv.recipes.caches.cache_entries import V
+from raftkv.recipes.support.background import call_in_own_task
 from raftkv.recipes.support.names import recipe_key_prefix
 
 
@@ -153,7 +154,9 @@ class Cache(BaseCache[V]):
         """Return the source's value and a cluster revision. The value includes all changes up to that revision."""
         # This is the highest revision that the client has seen.
         revision = self._client.revision
-        return await _await_if_needed(self._load_value(key)), revision
+        # A failed TaskGroup in the loader must not make this task look cancelled, because `load_timeout` would then
+        # raise CancelledError instead of TimeIsUp.
+        return await call_in_own_task(lambda: _await_if_needed(self._load_value(key))), revision
 
     async def _set(self, raw_key: Text, value: V | None, value_size: int | None = None) -> None:
         if self._store is None:

@@ -263,8 +263,8 @@ class RateLimit(Named):
         # This mutex makes the callers of `acquire` wait in order.
         self._acquire_mutex = asyncio.Lock()
         self._tasks = BackgroundTasks(f"raftkv rate limit {name!r}")
-        # True while the `_exchange_loop` task is running.
-        self._is_exchanging = False
+        # The latest task that has run `_exchange_loop`.
+        self._exchange_task: asyncio.Task[None] | None = None
         self._is_unreachable = False
         # This lock protects the fields below, which the wrapper in `raftkv.recipes.blocking` uses from other threads.
         self._lock = threading.Lock()
@@ -359,9 +359,7 @@ class RateLimit(Named):
 
     @cancel_on_caller_deadline
     async def _decide_by_exchange(self, cost: int) -> bool:
-        if not self._is_exchanging:
-            self._is_exchanging = True
-            self._tasks.start(self._exchange_loop())
+        self._ensure_exchanging()
         if self._is_unreachable:
             # Yield, so that a caller's tight loop cannot starve the `_exchange_loop` task.
             await asyncio.sleep(0)
@@ -370,6 +368,17 @@ class RateLimit(Named):
         self._waiters.append((cost, waiter))
         self._waiter_arrived.set()
         return await waiter
+
+    def _ensure_exchanging(self) -> None:
+        if self._exchange_task is None or self._exchange_task.done():
+            self._exchange_task = self._tasks.start(self._exchange_loop())
+            self._exchange_task.add_done_callback(self._on_exchange_done)
+
+    def _on_exchange_done(self, _: asyncio.Task[None]) -> None:
+        """Start another exchange if the program has cancelled the last one, but not all callers that waited for it."""
+        self._waiters = [(cost, waiter) for cost, waiter in self._waiters if not waiter.done()]
+        if self._waiters:
+            self._ensure_exchanging()
 
     async def _exchange_loop(self) -> None:
         """Keep updating the bucket while callers wait, this process has borrowed tokens, or the
@@ -392,10 +401,7 @@ class RateLimit(Named):
                 if not waiter.done():
                     waiter.set_exception(error)
         finally:
-            self._is_exchanging = self._is_unreachable = False
-            while self._waiters:
-                _, waiter = self._waiters.pop()
-                waiter.cancel()
+            self._is_unreachable = False
 
     def _resolve_new_waiters(self) -> None:
         """Allow or deny the calls that arrived during the last update of the bucket, if no further update is needed."""

@@ -48,20 +48,20 @@ class BackgroundTasks:
             _, tasks = await asyncio.wait(tasks, timeout=RECHECK_S if spare_cleanup else None)
 
 
-async def call_in_own_task(
-    function: Callable[[], Awaitable[object]], context: contextvars.Context | None = None
-) -> None:
-    """Await `function()` in a task of its own, so that the function cannot make `being_cancelled` true for the caller.
+async def call_in_own_task(function: Callable[[], Awaitable[T]], context: contextvars.Context | None = None) -> T:
+    """Await `function()` in a task of its own, and return its result.
 
-    Before Python 3.13, a TaskGroup in which a task fails can leave a cancellation request on the task that owns it.
+    The function then cannot make `being_cancelled` true for the caller. Before Python 3.13, a TaskGroup in which a task
+    fails can leave a cancellation request on the task that owns it.
 
     The function runs in a copy of `context`, or else of the caller's context.
     """
+    results: list[T] = []
     errors: list[BaseException] = []
 
     async def call() -> None:
         try:
-            await function()
+            results.append(await function())
         except BaseException as error:  # noqa: BLE001
             # Catch SystemExit too, which would otherwise stop the event loop before the caller has cleaned up.
             errors.append(error)
@@ -75,6 +75,7 @@ async def call_in_own_task(
             raise
     if errors:
         raise errors.pop()
+    return results.pop()
 
 
 async def wait_until_set(event: asyncio.Event, timeout_s: float) -> None:

@@ -53,7 +53,7 @@ from raftkv.client.for_recipes import (
     enforce_deadline,
     is_shutting_down,
 )
-from raftkv.common.cancelling import being_cancelled
+from raftkv.common.cancelling import cancellation_count
 from raftkv.common.prefixes import prefix_end
 from raftkv.common.randomness import RANDOM
 from raftkv.recipes.coordination.following import follow
@@ -552,12 +552,14 @@ class Saga(Named):
 
 
 async def _call_in_loop(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
+    # Under `Saga.run`, this is the caller's task, which may have survived earlier cancellations.
+    earlier_cancellations = cancellation_count()
     try:
         result = function(attempt)
         # Run the step in its own task. Before Python 3.13, a failing TaskGroup leaves its parent task marked as
         # cancelled. If that parent were the saga's task, the saga would stop.
         return await asyncio.ensure_future(result) if inspect.isawaitable(result) else result
     except asyncio.CancelledError as error:
-        if being_cancelled():
+        if cancellation_count() > earlier_cancellations:
             raise
         raise RuntimeError("the step awaited something that was cancelled") from error

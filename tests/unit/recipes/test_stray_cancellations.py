@@ -1,0 +1,98 @@
+"""The recipes keep working if the user's code only seems to be cancelled, or if the program cancels their tasks.
+
+The node is real, and the time is virtual.
+"""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from raftkv.recipes import Cache, RateLimit, Saga, Step, TimeIsUp
+
+
+async def await_something_cancelled():
+    """Raise CancelledError in a task that nobody has cancelled, as a database driver does when its pool is reset."""
+    future = asyncio.get_running_loop().create_future()
+    future.cancel()
+    await future
+
+
+async def handle_a_failed_task_group():
+    """Survive the failure of a TaskGroup. Before Python 3.13, the current task then looks cancelled."""
+
+    async def fail():
+        await asyncio.sleep(0.01)
+        raise ValueError
+
+    with contextlib.suppress(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(fail())
+
+
+@pytest.mark.parametrize("has_failed_group", [False, True])
+async def test_write_behind_retries_a_write_that_awaited_something_cancelled(virtual, caplog, has_failed_group):
+    await virtual.start()
+    database = {}
+    attempts = []
+
+    async def load(key):
+        return database.get(key)
+
+    async def store(key, value):
+        attempts.append(key)
+        if len(attempts) == 1:
+            if has_failed_group:
+                await handle_a_failed_task_group()
+            await await_something_cancelled()
+        database[key] = value
+
+    async with virtual.client() as client, Cache(client, "users", load, store=store, write_behind=0.1) as cache:
+        await cache.put("ada", "admin")
+        await asyncio.sleep(10)
+        assert database == {"ada": "admin"}
+    assert "1 writes are still pending" in caplog.text
+
+
+async def test_cache_reports_the_timeout_of_a_loader_that_has_handled_a_failed_task_group(virtual):
+    await virtual.start()
+
+    async def load(key):
+        await handle_a_failed_task_group()
+        await asyncio.sleep(3600)
+
+    async with virtual.client() as client, Cache(client, "users", load, load_timeout=2) as cache:
+        with pytest.raises(TimeIsUp):
+            await cache.get("ada")
+
+
+async def test_saga_run_retries_a_step_that_awaited_something_cancelled_in_a_task_that_looks_cancelled(virtual):
+    await virtual.start()
+    attempts = []
+
+    async def charge(step):
+        attempts.append(step)
+        if len(attempts) == 1:
+            await await_something_cancelled()
+
+    async with virtual.client() as client:
+        await handle_a_failed_task_group()
+        state = await Saga(client, "orders", [Step(charge)]).run("order-17")
+    assert state.status == "completed"
+    assert len(attempts) == 2
+
+
+@pytest.mark.parametrize("turns", [1, 2, 3])
+async def test_rate_limit_decides_a_waiting_call_although_its_own_task_was_cancelled(virtual, turns):
+    """The limit's task is cancelled before its first step, or while it waits for the cluster."""
+    await virtual.start()
+    async with virtual.client() as client:
+        limit = RateLimit(client, "api", rate=100)
+        waiting = asyncio.create_task(limit.allow())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        [task] = [each for each in asyncio.all_tasks() if each.get_name() == "raftkv rate limit 'api'"]
+        task.cancel()
+        async with asyncio.timeout(60):
+            assert await waiting
+            assert await limit.allow()
