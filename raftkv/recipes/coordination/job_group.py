@@ -422,9 +422,16 @@ class JobGroup(Named):
                 if leadership.held:
                     await asyncio.gather(self._save(term), self._reserve(term))
             finally:
-                await term.background.stop()
-                await asyncio.gather(*(each.close() for each in term.recorders.values() if each.is_writing))
-                term.over.set()
+                await self._close_term(term)
+
+    @staticmethod
+    async def _close_term(term: _Term) -> None:
+        try:
+            await term.background.stop()
+            await asyncio.gather(*(each.close() for each in term.recorders.values() if each.is_writing))
+        finally:
+            # Other tasks wait for this event, so a second cancellation must not skip it.
+            term.over.set()
 
     def _take_in(self, term: _Term, seen: FollowedKeys) -> None:
         self._term, term.revision = term, seen.revision

@@ -126,3 +126,24 @@ async def test_the_writes_of_a_takeover_are_paced(virtual):
         await eventually(lambda: len(counts) >= 100 and not under_way)
         assert max(counts) <= WRITES_AT_ONCE
         await job_where(client, "g/99", bool)
+
+
+async def test_a_late_run_is_recorded_although_the_cleanup_of_its_leadership_was_cancelled(virtual):
+    """The leadership is lost in an outage, and its task is cancelled again while it stops the records' writers."""
+    [node] = await virtual.start()
+    async with virtual.client() as client, JobGroup(client, "g", ttl=5) as group:
+        await leading(group)
+        [leader] = [each for each in asyncio.all_tasks() if "call_in_own_task" in each.get_coro().__qualname__]
+        group.publish({"report": DAILY})
+        run = group.begin("report", datetime.now(UTC))
+        await job_where(client, "g/report", lambda job: job and job.running)
+        node.loop.stall(10)
+        # This record cannot be written, so the cleanup has a writer to wait for.
+        group.publish({"report": DAILY, "other": DAILY})
+        await group._term.leadership.lost.wait()
+        while group._term is not None:  # noqa: ASYNC110 - the cleanup lasts only a few iterations
+            await asyncio.sleep(0)
+        leader.cancel()
+        group.end(run)
+        await asyncio.sleep(30)
+        assert [run.outcome for run in (await Jobs(client).get("g/report")).history] == ["succeeded"]
