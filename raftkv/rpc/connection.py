@@ -333,6 +333,11 @@ class Connection(asyncio.Protocol):
         """Whether the peer's limit on concurrent calls allows another call."""
         return len(self._calls) < self._peer_calls_max
 
+    @property
+    def peer_calls_max(self) -> int:
+        """The peer's limit on concurrent calls."""
+        return self._peer_calls_max
+
     def limit_new_calls(self, budgets: CallBudgets) -> None:
         """Limit how many incoming calls start per event-loop iteration. The frames of excess calls are held back.
 

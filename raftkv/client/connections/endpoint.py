@@ -124,6 +124,10 @@ class Endpoint(Node):
         # The time at which `bypass` was last dialed, which limits the rate of dials. It is reset when a working bypass
         # is dropped.
         self.bypass_dialed_at = -math.inf
+        # The connections in use for the watches and waits that this connection has no room for; see `overflow`.
+        self.overflows: Final[list[Endpoint]] = []
+        # The watches and waits for locks that run on this very connection.
+        self.carried_calls: Final[dict[Cancellable, None]] = {}  # an ordered set
         # The reason why the channel could not connect. `fetch_connect_error` sets it.
         self.connect_error = ""
 
@@ -188,11 +192,21 @@ class Endpoint(Node):
         return self._stub(self.channel.unary_stream, method)
 
     def open_stream(
-        self, method: StreamMethod[RequestT, StreamedT], metadata: Sequence[tuple[str, str]] = ()
+        self,
+        method: StreamMethod[RequestT, StreamedT],
+        metadata: Sequence[tuple[str, str]] = (),
+        carrier: Endpoint | None = None,
     ) -> grpc.aio.StreamStreamCall[RequestT, StreamedT]:
-        """Open a bidirectional stream, which `cancel_streams` may cancel. The caller must call `close_stream`."""
-        start = self._stub(self.channel.stream_stream, method)
+        """Open a bidirectional stream, which `cancel_streams` may cancel. The caller must call `close_stream`.
+
+        Args:
+            carrier: for a watch, the connection that `Overflow.pick` has chosen.
+        """
+        sender = carrier or self
+        start = sender._stub(sender.channel.stream_stream, method)
         call: grpc.aio.StreamStreamCall[RequestT, StreamedT] = start(metadata=tuple(metadata))
+        if carrier is not None:
+            carrier.carried_calls[call] = None
         # A session stream does not rely on periodic probes, because it detects late responses with its own `Lateness`.
         self.open_streams[call] = method is not SESSION_STREAM
         return call
@@ -233,10 +247,19 @@ class Endpoint(Node):
             raise to_grpc_error(CallStatus("CANCELLED", "the channel was closed")) from None
 
     def open_call(
-        self, method: Method[RequestT, ResponseT], request: RequestT, metadata: Sequence[tuple[str, str]] = ()
+        self,
+        method: Method[RequestT, ResponseT],
+        request: RequestT,
+        metadata: Sequence[tuple[str, str]],
+        carrier: Endpoint,
     ) -> grpc.aio.UnaryUnaryCall[RequestT, ResponseT]:
-        """Start a long-running unary call that is tracked like a stream. The caller must call `close_stream`."""
-        call = self.unary(method)(request, metadata=tuple(metadata))
+        """Start a long-running unary call that is tracked like a stream. The caller must call `close_stream`.
+
+        Args:
+            carrier: the connection that `Overflow.pick` has chosen.
+        """
+        call = carrier.unary(method)(request, metadata=tuple(metadata))
+        carrier.carried_calls[call] = None
         self.open_streams[call] = self.long_calls[call] = True
         return call
 
@@ -247,6 +270,8 @@ class Endpoint(Node):
         """
         self.open_streams.pop(call, None)
         self.long_calls.pop(call, None)
+        for carrier in (self, *self.overflows):
+            carrier.carried_calls.pop(call, None)
         call.cancel()
 
     def cancel_streams(self, *, and_pinned: bool = False) -> None:

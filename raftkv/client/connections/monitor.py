@@ -16,6 +16,7 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import LeaderSeen
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.leader_search import LeaderSearch, SearchPool
+from raftkv.client.connections.overflow import Overflow
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.tasks import Tasks
@@ -38,6 +39,7 @@ class MonitorPool(SearchPool, WatchdogPool, Protocol):
 
     tasks: Tasks
     settings: PoolSettings
+    overflow: Overflow
 
     @property
     def closed(self) -> bool: ...
@@ -243,6 +245,7 @@ class ClusterMonitor:
                     # otherwise wait for that stream to end.
                     watchdog.stop()
                     status.cancel()
+                    self._pool.overflow.drop(endpoint)
                     if endpoint.bypass is not None:
                         self._drop_bypass(endpoint, endpoint.bypass)
         except asyncio.CancelledError:

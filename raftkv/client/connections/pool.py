@@ -44,6 +44,7 @@ from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
 from raftkv.client.connections.outages import Outages
+from raftkv.client.connections.overflow import Overflow
 from raftkv.client.connections.pacing import Budget
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
@@ -165,6 +166,7 @@ class Pool:
         self.monitor: Final = ClusterMonitor(self)
         self.view: ClusterView[Endpoint] = ClusterView(settings.routing, RANDOM, self.monitor)
         self.members: MemberTracker = MemberTracker(self)
+        self.overflow: Overflow = Overflow(self)
         self.outages: Final = Outages(self)
         log_in = None if authenticate is None else partial(authenticate, self)
         # Search for the leader after each login, because nodes may refuse to name it to a client without a token.

@@ -395,8 +395,9 @@ class WatchStream:
         try:
             while self.failure is None:
                 await pool.login.ensure_logged_in()
-                with Attempt(pool, await pool.pick(RoutingPurpose.STALE_READ, retries.tried)) as attempt:
-                    fault = await self._watch_at(attempt)
+                endpoint, carrier = await pool.overflow.pick(RoutingPurpose.STALE_READ, retries.tried)
+                with Attempt(pool, endpoint) as attempt:
+                    fault = await self._watch_at(attempt, carrier)
                     # No fault means that the stream was silent for too long. Reopen it without reporting a failed
                     # attempt, because a healthy node may be silent too.
                     if fault is None:
@@ -421,10 +422,10 @@ class WatchStream:
         for queue in tuple(self._queues):
             queue.on_stream_ended(self.failure or Closed(WATCH_CLOSED_MESSAGE))
 
-    async def _watch_at(self, attempt: Attempt) -> Fault | None:
+    async def _watch_at(self, attempt: Attempt, carrier: Endpoint) -> Fault | None:
         """Open a gRPC stream and read it until it ends. Return its fault, or None if it was silent for too long."""
         endpoint = attempt.endpoint
-        call: _Stream = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata)
+        call: _Stream = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata, carrier)
         self._connection = (call, endpoint)
         self._fragments.clear()
         # `hidden_revision` is the revision of the last progress report that was hidden from the readers. Resume at that

@@ -255,7 +255,8 @@ class NodeConfig:
     # clients start to queue them.
     max_concurrent_streams: int = _option(
         65_536,
-        "The maximum number of concurrent calls on one client connection. Clients queue any further calls.",
+        "The maximum number of concurrent calls on one client connection. Clients queue any further calls, or open "
+        "another connection.",
         least=1,
         most=(1 << 32) - 1,
     )

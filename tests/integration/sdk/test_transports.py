@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import anyio
 import pytest
 
 from raftkv import AsyncClient, Unavailable
 from raftkv.local import AsyncLocalCluster
+from raftkv.local.faults.proxy import Proxy
+from tests.support.ports import own_port
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.failover]
 
@@ -30,6 +34,39 @@ async def test_five_nodes_lose_a_killed_and_a_frozen_leader(transport):
                 event = await anext(watch)
             assert (event.item.text, event.item.version) == (str(number), number)
         assert lock.held
+
+
+@pytest.mark.parametrize("transport", ["auto", "grpcio"])
+async def test_more_waiters_than_a_proxy_allows_streams_leave_room_for_other_calls(transport):
+    """The node allows 100 open calls on a connection, as HAProxy does, and a relay gives it the address of a proxy.
+
+    While 150 tasks of one client wait for a lock, the same client must be able to read, and to wait for another lock.
+    """
+    served = []
+
+    async def wait_and_release():
+        async with client.lock("lock", ttl=60) as lock:
+            served.append(lock.fence)
+
+    async def have_joined(name, count):
+        return len(await client.range(f"{name}/", prefix=True, keys_only=True)) == count
+
+    async with (
+        AsyncLocalCluster(1, arguments=("--max-concurrent-streams", "100")) as cluster,
+        Proxy(cluster.endpoints[0], own_port()) as relay,
+        AsyncClient(cluster.endpoints, timeout=30) as holder,
+        AsyncClient(relay.address, transport=transport, timeout=30) as client,
+    ):
+        async with holder.lock("lock", ttl=60):
+            waiters = [asyncio.create_task(wait_and_release()) for _ in range(150)]
+            await eventually(partial(have_joined, "lock", 151))
+            async with holder.lock("other", ttl=60):
+                other = asyncio.create_task(client.lock("other", ttl=60).acquire())
+                await eventually(partial(have_joined, "other", 2))
+            await asyncio.wait_for(other, 30)
+        async with asyncio.timeout(50):
+            await asyncio.gather(*waiters)
+    assert served == sorted(served)
 
 
 @pytest.mark.parametrize("transport", ["auto", "grpcio"])

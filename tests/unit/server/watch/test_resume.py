@@ -128,9 +128,9 @@ def goes_on_from_now(patch: pytest.MonkeyPatch) -> None:
     """Each new stream begins with the current revision."""
     original = WatchStream._watch_at
 
-    async def watch_at(self: WatchStream, endpoint: Endpoint) -> None:
+    async def watch_at(self: WatchStream, *arguments: Any) -> None:
         self.next_revision = 0
-        await original(self, endpoint)
+        await original(self, *arguments)
 
     patch.setattr(WatchStream, "_watch_at", watch_at)
 
@@ -140,11 +140,11 @@ def begins_anew(patch: pytest.MonkeyPatch) -> None:
     original = WatchStream._watch_at
     first: dict[WatchStream, int] = {}
 
-    async def watch_at(self: WatchStream, endpoint: Endpoint) -> None:
+    async def watch_at(self: WatchStream, *arguments: Any) -> None:
         self.next_revision = first.setdefault(self, 2)
         for queue in self._queues:  # otherwise it would skip what it has got before
             queue.next_revision = self.next_revision
-        await original(self, endpoint)
+        await original(self, *arguments)
 
     patch.setattr(WatchStream, "_watch_at", watch_at)
 
@@ -153,9 +153,9 @@ def skips_one_revision(patch: pytest.MonkeyPatch) -> None:
     """Each new stream begins one revision too late."""
     original = WatchStream._watch_at
 
-    async def watch_at(self: WatchStream, endpoint: Endpoint) -> None:
+    async def watch_at(self: WatchStream, *arguments: Any) -> None:
         self.next_revision += self.next_revision > 0
-        await original(self, endpoint)
+        await original(self, *arguments)
 
     patch.setattr(WatchStream, "_watch_at", watch_at)
 

@@ -1,0 +1,225 @@
+"""Locks and watches keep working although a client has more of them than its connection allows streams.
+
+The nodes are real, and the time is virtual. The proxy allows 20 streams, so that a few dozen waiters exceed the limit.
+"""
+
+import asyncio
+import contextlib
+import logging
+
+import pytest
+
+from raftkv.recipes import Bulkhead, ReadWriteLock, Semaphore
+from tests.unit.client.balancing_proxy import ADDRESS, Proxy
+
+STREAMS_MAX = 20
+WAITERS = 50
+RELEASES = 5
+TTL_S = 30
+
+
+def read_or_write(client, number):
+    """Return a write lock for every third number, beginning with 0, and a read lock for the others."""
+    lock = ReadWriteLock(client, "shared", ttl=TTL_S)
+    return lock.read() if number % 3 else lock.write()
+
+
+# Each function returns the lock of the waiter with the given number. The number 0 excludes all others.
+KINDS = {
+    "lock": lambda client, _: client.lock("shared", ttl=TTL_S),
+    "election": lambda client, _: client.election("shared", ttl=TTL_S).campaign("me"),
+    "semaphore": lambda client, _: Semaphore(client, "shared", 1, ttl=TTL_S).permit(),
+    "bulkhead": lambda client, _: Bulkhead(client, "shared", 1, service="web", share=1, ttl=TTL_S).permit(),
+    "read-write lock": read_or_write,
+}
+
+
+@pytest.fixture
+def proxy(virtual):
+    proxy = Proxy(virtual)
+    virtual.run(proxy.start(streams_max=STREAMS_MAX))
+    yield proxy
+    virtual.run(proxy.close())
+
+
+async def line_up(locks, served):
+    """Start a task for each lock, in order. When a task has got its lock, it appends its number to `served`."""
+
+    async def wait_and_release(number, lock):
+        async with lock:
+            served.append(number)
+
+    tasks = []
+    for number, lock in enumerate(locks):
+        tasks.append(asyncio.create_task(wait_and_release(number, lock)))
+        await asyncio.sleep(0.1)
+    return tasks
+
+
+async def open_watches(client, stack, count):
+    return [await stack.enter_async_context(client.watch(f"key{number}")) for number in range(count)]
+
+
+async def assert_each_watch_reports_a_put(watches, writer):
+    for number in range(len(watches)):
+        await writer.put(f"key{number}", str(number))
+    async with asyncio.timeout(30):
+        assert [(await anext(watch)).text for watch in watches] == [str(number) for number in range(len(watches))]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    "fault",
+    [
+        "failover",
+        pytest.param("none", marks=pytest.mark.full),
+        pytest.param("restart of the proxy", marks=pytest.mark.full),
+    ],
+)
+async def test_every_waiter_for_one_lock_gets_it_behind_a_proxy(proxy, caplog, kind, fault):
+    """The client repeats its waits, after a silence or after a fault. The first in line must not lose its stream."""
+    served = []
+    async with KINDS[kind](proxy.direct, 0):
+        tasks = await line_up([KINDS[kind](proxy.client, number) for number in range(WAITERS)], served)
+        await asyncio.sleep(5)
+        if fault == "failover":
+            await proxy.fail_over()
+        elif fault == "restart of the proxy":
+            proxy.restart()
+        await asyncio.sleep(15)
+        assert served == []
+    async with asyncio.timeout(10):
+        await asyncio.gather(*tasks)
+    assert served[0] == 0
+    assert sorted(served) == list(range(WAITERS))
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+@pytest.mark.slow
+async def test_every_waiter_gets_the_lock_after_a_failover_between_nodes_that_allow_few_streams(virtual):
+    await virtual.start(3, max_concurrent_streams=STREAMS_MAX)
+    served = []
+    async with virtual.client() as holder, virtual.client() as client:
+        async with holder.lock("shared", ttl=TTL_S):
+            tasks = await line_up([client.lock("shared", ttl=TTL_S) for _ in range(WAITERS)], served)
+            await virtual.leaders()[0].crash()
+            await asyncio.sleep(15)
+        async with asyncio.timeout(10):
+            await asyncio.gather(*tasks)
+    assert served == list(range(WAITERS))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["failover", pytest.param("none", marks=pytest.mark.full)])
+async def test_waiters_for_different_locks_get_them_in_the_order_of_their_release(proxy, fault):
+    """The last waiter's lock is released first, while the waits for the other locks want all streams."""
+    served = []
+    held = [await proxy.direct.lock(f"user{number}", ttl=TTL_S).acquire() for number in range(WAITERS)]
+    tasks = await line_up([proxy.client.lock(f"user{number}", ttl=TTL_S) for number in range(WAITERS)], served)
+    if fault == "failover":
+        await proxy.fail_over()
+    for lock in reversed(held[-RELEASES:]):
+        await lock.release()
+        await asyncio.sleep(1)
+    assert served == list(reversed(range(WAITERS)))[:RELEASES]
+    for lock in held[:-RELEASES]:
+        await lock.release()
+    async with asyncio.timeout(2):
+        await asyncio.gather(*tasks)
+
+
+@pytest.mark.slow
+async def test_waiters_get_a_lock_while_they_hold_more_other_locks_than_there_are_streams(proxy):
+    """Each holder watches its key after 2 s. Those watches must not keep the waits for the inner lock from running."""
+
+    @contextlib.asynccontextmanager
+    async def order_and_ledger(number):
+        async with proxy.client.lock(f"order{number}", ttl=TTL_S), proxy.client.lock("ledger", ttl=TTL_S):
+            yield
+
+    served = []
+    async with proxy.direct.lock("ledger", ttl=TTL_S):
+        tasks = await line_up([order_and_ledger(number) for number in range(WAITERS)], served)
+        await asyncio.sleep(5)
+    async with asyncio.timeout(10):
+        await asyncio.gather(*tasks)
+    assert served == list(range(WAITERS))
+
+
+async def test_a_waiter_gets_its_lock_if_watches_arrive_just_before_its_silent_call_is_repeated(proxy):
+    async with contextlib.AsyncExitStack() as stack:
+        async with proxy.direct.lock("shared", ttl=TTL_S):
+            [waiter] = await line_up([proxy.client.lock("shared", ttl=TTL_S)], [])
+            # The client sends its health check after 2 s of silence, and repeats the wait 1 s later.
+            await asyncio.sleep(2.5)
+            await asyncio.gather(*(stack.enter_async_context(proxy.client.watch(f"key{n}")) for n in range(WAITERS)))
+            await asyncio.sleep(3)
+        await asyncio.wait_for(waiter, 1)
+
+
+@pytest.mark.slow
+async def test_a_lock_and_many_watches_survive_a_restart_of_the_proxy(proxy):
+    """After the restart, the watches are reopened before a renewal is due. They must leave a stream for it."""
+    async with proxy.client.lock("held", ttl=6) as lock, contextlib.AsyncExitStack() as stack:
+        watches = await open_watches(proxy.client, stack, WAITERS)
+        proxy.restart()
+        await asyncio.sleep(10)
+        assert lock.held
+        await assert_each_watch_reports_a_put(watches, proxy.direct)
+
+
+async def test_further_connections_are_opened_only_when_needed_and_are_closed_when_idle(proxy):
+    """The first connection has room for 12 watches, because it keeps 8 of its 20 streams for other calls."""
+    async with contextlib.AsyncExitStack() as lasting:
+        await open_watches(proxy.client, lasting, 12)
+        assert len(proxy.connections()) == 1
+        async with contextlib.AsyncExitStack() as passing:
+            for number in range(21):
+                await passing.enter_async_context(proxy.client.watch(f"other{number}"))
+            assert len(proxy.connections()) == 3
+        await asyncio.sleep(11)
+        assert len(proxy.connections()) == 1
+
+
+@pytest.mark.parametrize("fault", ["reset", "silence"])
+async def test_watches_resume_when_only_their_further_connection_fails(proxy, fault):
+    async with contextlib.AsyncExitStack() as stack:
+        watches = await open_watches(proxy.client, stack, STREAMS_MAX)
+        _, further = proxy.connections()
+        if fault == "reset":
+            further.sever()
+        else:
+            further.is_lost_for_good = further.other.is_lost_for_good = True
+        await assert_each_watch_reports_a_put(watches, proxy.direct)
+
+
+async def test_closing_a_client_closes_its_further_connections(proxy):
+    await open_watches(proxy.client, contextlib.AsyncExitStack(), STREAMS_MAX)
+    assert len(proxy.connections()) == 2
+    await proxy.client.close()
+    assert not [task for task in asyncio.all_tasks() if task.get_name() == f"channel {ADDRESS}"]
+    await asyncio.sleep(1)
+    assert not proxy.connections()
+
+
+@pytest.mark.slow
+async def test_a_client_says_once_why_waiters_stall_if_the_proxy_refuses_further_connections(proxy, caplog):
+    """The waiters get their locks as soon as the proxy accepts connections again."""
+    await proxy.client.connect()
+    proxy.virtual.network.firewalled.add(ADDRESS)
+    served = []
+    held = [await proxy.direct.lock(f"user{number}", ttl=TTL_S).acquire() for number in range(STREAMS_MAX)]
+    await line_up([proxy.client.lock(f"user{number}", ttl=TTL_S) for number in range(STREAMS_MAX)], served)
+    await held[-1].release()
+    await asyncio.sleep(25)
+    [error] = [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
+    assert "another connection could not be opened within 10 s: Connection refused" in error
+    assert served == []
+    proxy.virtual.network.firewalled.clear()
+    await asyncio.sleep(3)
+    assert served == [STREAMS_MAX - 1]
+    for lock in held[:-1]:
+        await lock.release()
+    await asyncio.sleep(1)
+    assert len(served) == STREAMS_MAX
