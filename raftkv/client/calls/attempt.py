@@ -24,17 +24,20 @@ class Attempt:
 
     __slots__ = ("_channel", "_epoch", "_holds_trial", "_pool", "endpoint", "metadata")
 
-    def __init__(self, pool: Pool, endpoint: Endpoint, metadata: TokenMetadata | None = None) -> None:
+    def __init__(
+        self, pool: Pool, endpoint: Endpoint, metadata: TokenMetadata | None = None, carrier: Endpoint | None = None
+    ) -> None:
         """
         Args:
             metadata: the auth token to send, if it is not the client's current one.
+            carrier: for a watch or a wait for a lock, the connection that `Overflow.pick` has chosen.
         """
         self.endpoint: Final = endpoint
         self.metadata: Final = pool.login.metadata if metadata is None else metadata
         self._pool: Final = pool
-        self._channel: Final = endpoint.channel
+        self._channel: Final = (carrier or endpoint).channel
         self._epoch: Final = endpoint.breaker.connection_epoch
-        self._holds_trial = endpoint.breaker.admit()
+        self._holds_trial = self._channel is endpoint.channel and endpoint.breaker.admit()
 
     def __enter__(self) -> Self:
         return self
@@ -49,8 +52,8 @@ class Attempt:
         self._holds_trial = False
         view = self._pool.view
         endpoint = self.endpoint
-        # If the endpoint's connection has been replaced, this response may come from a different node than the current
-        # one, so record only its revision.
+        # A response on a replaced connection or an overflow connection may come from a different node than the
+        # endpoint's current one, so record only its revision.
         if self._channel is not endpoint.channel:
             view.on_revision(0 if header is None else header.revision)
             return
@@ -67,8 +70,8 @@ class Attempt:
         endpoint = self.endpoint
         kind = fault.kind
         if fault is STREAM_ENDED or (self._channel is not endpoint.channel and not kind.is_final):
-            # A stream that has merely ended, or a failure on a connection that has since been replaced, says nothing
-            # about the health of the endpoint's current connection.
+            # A stream that has merely ended, or a failure on any other connection, says nothing about the health of the
+            # endpoint's current connection.
             return False
         if kind.blames_endpoint:
             self._holds_trial = False

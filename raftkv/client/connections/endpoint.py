@@ -304,6 +304,17 @@ class Endpoint(Node):
         """Return whether a secondary connection (`bypass`) to this node may be dialed now."""
         return self.bypass is None and self.connection is not None and self.clock() > self.bypass_dialed_at + SETTLED_S
 
+    async def is_serving(self, service: str, metadata: tuple[tuple[str, str], ...] = ()) -> bool | None:
+        """Send a health check. Return whether the node is serving, or None if the check did not reach the node."""
+        try:
+            return await self.health_check(service, metadata=metadata) is health.Health.SERVING
+        except rpc_errors() as error:
+            if error.code().name == "UNAVAILABLE" and "no leader" not in (error.details() or ""):
+                return None
+            # These errors count as serving. etcd returns NOT_FOUND for any named service, and its proxy has no health
+            # service at all.
+            return error.code().name in ("NOT_FOUND", "UNIMPLEMENTED")
+
     async def fetch_connect_error(self) -> None:
         """Store in `connect_error` why the channel cannot connect.
 

@@ -7,11 +7,10 @@ lock's first waiter might queue for ever behind those of the later waiters, and 
 So a lasting call never queues. It runs on a *carrier* that has a stream for it, which is either the endpoint's own
 connection or an *overflow connection*. The endpoint's own connection keeps a few streams free for the other calls.
 
-An overflow connection has an `Endpoint` object, but only for its channel. Its calls belong to the main endpoint, so
-they move to another node together with that endpoint's other calls. One task owns each overflow connection:
+One task owns each overflow connection, and `overflow_connection` has the steps of that task:
 
-    dialing --connected--> in use --it breaks, it is idle, or the main connection ends--> closed
-    dialing --`SETTLED_S` have passed, or the main connection ends--> closed
+    dialing --it reaches a node--> in use --it breaks, fails its probes or is idle, or the main one ends--> closed
+    dialing --the attempt fails, or the main connection ends--> closed
 
 An endpoint dials only one overflow connection at a time.
 """
@@ -19,20 +18,18 @@ An endpoint dials only one overflow connection at a time.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
 
-from raftkv.client.connections import timing
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.members import MemberTracker
+from raftkv.client.connections.overflow_connection import connect, wait_until_useless
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tasks import Tasks
-from raftkv.common import time_limits
-from raftkv.rpc.channel import READY
 
 LOG: Final = logging.getLogger("raftkv")
 # The number of streams of an endpoint's own connection that lasting calls leave to sessions, renewals, reads and
@@ -41,8 +38,11 @@ RESERVED_STREAMS: Final = 8
 # grpc.aio does not reveal a connection's limit. At an address that may be a proxy, the client assumes this one, which
 # is HAProxy's default and the lowest that RFC 9113 recommends.
 ASSUMED_STREAMS_MAX: Final = 100
-# A call that waits for a carrier checks at this interval whether another call has ended.
+# A call that waits for a carrier checks at this interval whether another call has ended. It is also the pause after a
+# failed dial.
 RECHECK_S: Final = 0.5
+# The error is logged before the default timeout for opening a watch, so that the log explains that timeout.
+DIAL_ERROR_AFTER_S: Final = 3.0
 DIAL_ERROR: Final = (
     "raftkv client: watches and waits for locks cannot start, because %s allows too few open calls on one connection, "
     "and another connection could not be opened within %g s: %s"
@@ -55,10 +55,24 @@ class OverflowPool(Protocol):
     tasks: Tasks
     members: MemberTracker
 
-    def new_endpoint(self, address: str) -> Endpoint: ...
+    def new_endpoint(self, address: str, *, paces_dials: bool = True) -> Endpoint: ...
     def wake_waiters(self) -> None: ...
     async def pick(self, purpose: RoutingPurpose, avoid: Collection[Endpoint] = ()) -> Endpoint: ...
     async def wait_for_change(self, deadline: float | None) -> bool: ...
+
+
+@dataclass(slots=True)
+class _Dials:
+    """The overflow connections that have been dialed since an endpoint's own connection began."""
+
+    # The time at which the latest dial succeeded, or else the time of the first dial.
+    progress_at: float
+    # The connections that are not closed yet, each with the function that cancels its task.
+    cancels: dict[Endpoint, Callable[[], None]] = field(default_factory=dict)
+    # The reason for the latest failure since `progress_at`.
+    failure: str = ""
+    # The time at which `DIAL_ERROR` was last logged.
+    reported_at: float = -math.inf
 
 
 class Overflow:
@@ -66,36 +80,51 @@ class Overflow:
 
     def __init__(self, pool: OverflowPool) -> None:
         self._pool: Final = pool
-        # For each endpoint, its overflow connections in any state, each with the function that cancels its task.
-        self._cancels: Final[dict[Endpoint, dict[Endpoint, Callable[[], None]]]] = {}
-        # The endpoints for which `DIAL_ERROR` has been logged since their last successful dial.
-        self._reported: Final[set[Endpoint]] = set()
+        self._dials: Final[dict[Endpoint, _Dials]] = {}
 
-    async def pick(self, purpose: RoutingPurpose, avoid: Collection[Endpoint]) -> tuple[Endpoint, Endpoint]:
+    async def pick(
+        self, purpose: RoutingPurpose, avoid: Collection[Endpoint], is_needed: asyncio.Event | None = None
+    ) -> tuple[Endpoint, Endpoint]:
         """Choose an endpoint as `Pool.pick` does, and wait until it has a free stream. Return it and the carrier.
 
         The caller must open its call before it awaits anything, or else another call may take the stream.
+
+        Args:
+            is_needed: if the endpoint's own connection is full, the call is put off until this event is set.
         """
+        stalled_at = math.inf
         while True:
             endpoint = await self._pool.pick(purpose, avoid)
-            if (carrier := self._carrier_with_room(endpoint)) is not None:
+            if self._has_room(endpoint):
+                return endpoint, endpoint
+            if is_needed is not None and not is_needed.is_set():
+                await is_needed.wait()
+                continue
+            if (carrier := self._overflow_with_room(endpoint)) is not None:
                 return endpoint, carrier
-            self._dial(endpoint)
+            stalled_at = min(stalled_at, endpoint.clock())
+            dials = self._dials.setdefault(endpoint, _Dials(endpoint.clock()))
+            _report_stall(endpoint, dials, stalled_at)
+            self._dial(endpoint, dials)
             await self._pool.wait_for_change(endpoint.clock() + RECHECK_S)
 
     def drop(self, endpoint: Endpoint) -> None:
         """Close the overflow connections of an endpoint whose own connection has ended, as they may be dead too."""
         endpoint.overflows.clear()
-        self._reported.discard(endpoint)
-        for cancel in self._cancels.pop(endpoint, {}).values():
-            cancel()
+        if (dials := self._dials.pop(endpoint, None)) is not None:
+            for cancel in tuple(dials.cancels.values()):
+                cancel()
 
-    def _carrier_with_room(self, endpoint: Endpoint) -> Endpoint | None:
+    def _has_room(self, endpoint: Endpoint) -> bool:
         streams_max = self._streams_max(endpoint)
-        if len(endpoint.carried_calls) < streams_max - min(RESERVED_STREAMS, streams_max / 2):
-            return endpoint
-        usable = (each for each in endpoint.overflows if each.is_ready())
-        return next((each for each in usable if len(each.carried_calls) < self._streams_max(each)), None)
+        return len(endpoint.carried_calls) < streams_max - min(RESERVED_STREAMS, streams_max / 2)
+
+    def _overflow_with_room(self, endpoint: Endpoint) -> Endpoint | None:
+        for carrier in endpoint.overflows:
+            # One stream stays free for the probes.
+            if carrier.is_ready() and len(carrier.carried_calls) < max(1, self._streams_max(carrier) - 1):
+                return carrier
+        return None
 
     def _streams_max(self, carrier: Endpoint) -> float:
         if (connection := carrier.connection) is not None:
@@ -103,20 +132,26 @@ class Overflow:
             return max(1, connection.peer_calls_max)
         return math.inf if self._pool.members.is_own_address(carrier) else ASSUMED_STREAMS_MAX
 
-    def _dial(self, endpoint: Endpoint) -> None:
+    def _dial(self, endpoint: Endpoint, dials: _Dials) -> None:
         """Start the task of a new overflow connection, unless one is being dialed already."""
-        cancels = self._cancels.setdefault(endpoint, {})
+        cancels = dials.cancels
         if all(each in endpoint.overflows for each in cancels):
-            carrier = self._pool.new_endpoint(endpoint.address)
-            work = partial(self._keep, endpoint, carrier)
+            # The pool's limit on dials is meant for outages. It would take seconds to reopen a thousand watches.
+            carrier = self._pool.new_endpoint(endpoint.address, paces_dials=False)
+            work = partial(self._keep, endpoint, dials, carrier)
             cancels[carrier] = self._pool.tasks.spawn(work, "overflow", on_end=partial(cancels.pop, carrier, None))
 
-    async def _keep(self, endpoint: Endpoint, carrier: Endpoint) -> None:
+    async def _keep(self, endpoint: Endpoint, dials: _Dials, carrier: Endpoint) -> None:
         try:
-            if await self._connect(endpoint, carrier) and carrier in self._cancels.get(endpoint, ()):
+            dials.failure = await connect(endpoint, carrier)
+            if dials.failure:
+                await asyncio.sleep(RECHECK_S)
+            # A cancellation by `drop` arrives one iteration of the event loop later.
+            elif self._dials.get(endpoint) is dials:
+                dials.progress_at = endpoint.clock()
                 endpoint.overflows.append(carrier)
                 self._pool.wake_waiters()
-                await _wait_until_broken_or_idle(carrier)
+                await wait_until_useless(endpoint, carrier)
         finally:
             if carrier in endpoint.overflows:
                 endpoint.overflows.remove(carrier)
@@ -126,28 +161,10 @@ class Overflow:
                 call.cancel()
             await carrier.channel.close()
 
-    async def _connect(self, endpoint: Endpoint, carrier: Endpoint) -> bool:
-        """Try to connect for `SETTLED_S`, and return whether that has succeeded. Log an error if calls are stalled."""
-        with contextlib.suppress(TimeoutError):
-            async with time_limits.timeout(timing.SETTLED_S):
-                while (state := carrier.connectivity(connect=True)) is not READY:
-                    await carrier.wait_for_state_change(state)
-        if carrier.is_ready():
-            self._reported.discard(endpoint)
-            return True
-        if self._carrier_with_room(endpoint) is None and endpoint not in self._reported:
-            self._reported.add(endpoint)
-            await carrier.fetch_connect_error()
-            LOG.error(DIAL_ERROR, endpoint.label, timing.SETTLED_S, carrier.connect_error or "no answer")
-        return False
 
-
-async def _wait_until_broken_or_idle(carrier: Endpoint) -> None:
-    """Return when the connection has ended, or when it has no call at a check. The checks are `SETTLED_S` apart."""
-    broken = asyncio.create_task(carrier.wait_for_state_change(READY))
-    try:
-        await asyncio.wait([broken], timeout=timing.SETTLED_S)
-        while carrier.carried_calls and not broken.done():
-            await asyncio.wait([broken], timeout=timing.SETTLED_S)
-    finally:
-        broken.cancel()
+def _report_stall(endpoint: Endpoint, dials: _Dials, stalled_at: float) -> None:
+    """Log an error if no dial has succeeded for a call that waits since `stalled_at`. Log it once until one does."""
+    now = endpoint.clock()
+    if dials.reported_at < dials.progress_at and now >= max(stalled_at, dials.progress_at) + DIAL_ERROR_AFTER_S:
+        dials.reported_at = now
+        LOG.error(DIAL_ERROR, endpoint.label, DIAL_ERROR_AFTER_S, dials.failure or "no answer")

@@ -253,21 +253,26 @@ class Pool:
         self.view.set_nodes([self.new_endpoint(address) for address in self.addresses])
         self.shutdown.start()
 
-    def new_endpoint(self, address: str) -> Endpoint:
-        """Create an endpoint with the pool's settings. It gets no calls until it is passed to `set_endpoints`."""
-        channel = self._new_channel(address)
+    def new_endpoint(self, address: str, *, paces_dials: bool = True) -> Endpoint:
+        """Create an endpoint with the pool's settings. It gets no calls until it is passed to `set_endpoints`.
+
+        Args:
+            paces_dials: whether each attempt to connect waits for the pool's `budget`.
+        """
+        channel = self._new_channel(address, paces_dials=paces_dials)
         on_breaker = self._breaker_changed
         on_late = self.monitor.on_late
         return Endpoint(address, channel, breaker=self.settings.breaker, on_breaker=on_breaker, on_late=on_late)
 
-    def _new_channel(self, address: str) -> Channel | grpc.aio.Channel:
+    def _new_channel(self, address: str, *, paces_dials: bool = True) -> Channel | grpc.aio.Channel:
         settings = self.settings
         server_name = self.server_names.get(address, None if settings.tls is None else settings.tls.server_name)
         if settings.uses_grpcio:
             return grpc_channel(address, settings, settings.tls and replace(settings.tls, server_name=server_name))
         limits = replace(LIMITS, keepalive_s=settings.keepalive_s)
         rpc_tls = self._rpc_tls and replace(self._rpc_tls, server_name=server_name)
-        return Channel(address, limits, rpc_tls, proxy_for(address), partial(self.budget.spend, is_vital=True))
+        before_dial = partial(self.budget.spend, is_vital=True) if paces_dials else None
+        return Channel(address, limits, rpc_tls, proxy_for(address), before_dial)
 
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
         """Replace the pool's endpoints. The caller must close the channels of the endpoints that are removed."""

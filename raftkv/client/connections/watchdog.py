@@ -180,7 +180,7 @@ class Watchdog:
         # health check, which must reach the node.
         must_reach_node = was_suspect or endpoint.pinned_reads
         pong = None if connection is None or must_reach_node else connection.try_ping()
-        answer: asyncio.Future[Any] = pong or asyncio.ensure_future(_check(endpoint, LIVENESS))
+        answer: asyncio.Future[Any] = pong or asyncio.ensure_future(endpoint.is_serving(LIVENESS))
 
         def arrivals() -> int:
             if connection is None:
@@ -266,22 +266,10 @@ class Watchdog:
             started_at = fresh.clock()
             with contextlib.suppress(TimeoutError):
                 async with time_limits.timeout(timing.QUESTION_TIMEOUT_S):
-                    serves = await _check(fresh, KV_SERVICE, REQUIRE_LEADER)
+                    serves = await fresh.is_serving(KV_SERVICE, REQUIRE_LEADER)
                 if serves or (serves is not None and self._endpoint.suspect):
                     fresh.round_trip_s = fresh.clock() - started_at
                     self.replacement = fresh
         finally:
             if self.replacement is None:
                 await fresh.channel.close()
-
-
-async def _check(endpoint: Endpoint, service: str, metadata: tuple[tuple[str, str], ...] = ()) -> bool | None:
-    """Send a health check. Return whether the node is serving, or None if the check did not reach the node."""
-    try:
-        return await endpoint.health_check(service, metadata=metadata) is Health.SERVING
-    except rpc_errors() as error:
-        if error.code().name == "UNAVAILABLE" and "no leader" not in (error.details() or ""):
-            return None
-        # These errors count as serving. etcd returns NOT_FOUND for any named service, and its proxy has no health
-        # service at all.
-        return error.code().name in ("NOT_FOUND", "UNIMPLEMENTED")

@@ -396,7 +396,7 @@ class WatchStream:
             while self.failure is None:
                 await pool.login.ensure_logged_in()
                 endpoint, carrier = await pool.overflow.pick(RoutingPurpose.STALE_READ, retries.tried)
-                with Attempt(pool, endpoint) as attempt:
+                with Attempt(pool, endpoint, carrier=carrier) as attempt:
                     fault = await self._watch_at(attempt, carrier)
                     # No fault means that the stream was silent for too long. Reopen it without reporting a failed
                     # attempt, because a healthy node may be silent too.

@@ -9,6 +9,7 @@ import logging
 
 import pytest
 
+from raftkv import AsyncClient, LockLost
 from raftkv.recipes import Bulkhead, ReadWriteLock, Semaphore
 from tests.unit.client.balancing_proxy import ADDRESS, Proxy
 
@@ -40,6 +41,47 @@ def proxy(virtual):
     virtual.run(proxy.start(streams_max=STREAMS_MAX))
     yield proxy
     virtual.run(proxy.close())
+
+
+class TcpBalancer:
+    """Three nodes that allow few streams, behind an address that passes each new connection on to one of them.
+
+    The client's first connection goes to the leader. Further ones go to the nodes in `script`, and then to the leader.
+    """
+
+    async def start(self, virtual):
+        self.virtual = virtual
+        self.members = await virtual.start(3, max_concurrent_streams=STREAMS_MAX)
+        [self.leader] = virtual.leaders()
+        self.follower = next(each for each in self.members if each is not self.leader)
+        self.script = []
+        virtual.network.balancers[ADDRESS] = self.choose
+        self.client = AsyncClient(ADDRESS, discover="none")
+        self.direct = virtual.client(self.leader)
+        await self.client.connect()
+
+    def choose(self):
+        return (self.script.pop(0) if self.script else self.leader).config.listen_client
+
+    def connections(self):
+        """Return the open connections of the clients, oldest first."""
+        return [end for end in self.virtual.network.ends if end.loop.name == "clients"]
+
+    def cut_off(self, member):
+        self.virtual.network.drop([member.name], [each.name for each in self.members])
+
+
+@pytest.fixture
+def balancer(virtual):
+    balancer = TcpBalancer()
+    virtual.run(balancer.start(virtual))
+    yield balancer
+    virtual.run(balancer.client.close())
+    virtual.run(balancer.direct.close())
+
+
+def logged(caplog, level):
+    return [record.getMessage() for record in caplog.records if record.levelno >= level and record.name == "raftkv"]
 
 
 async def line_up(locks, served):
@@ -93,7 +135,30 @@ async def test_every_waiter_for_one_lock_gets_it_behind_a_proxy(proxy, caplog, k
         await asyncio.gather(*tasks)
     assert served[0] == 0
     assert sorted(served) == list(range(WAITERS))
-    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+    assert not logged(caplog, logging.ERROR)
+
+
+async def test_waiters_for_one_lock_need_no_further_connection(proxy):
+    """A proxy's limit on the streams to a node is shared by all clients, so waiters far back in line take none."""
+    served = []
+    async with proxy.direct.lock("shared", ttl=TTL_S):
+        tasks = await line_up([proxy.client.lock("shared", ttl=TTL_S) for _ in range(WAITERS)], served)
+        assert len(proxy.connections()) == 1
+        # Those who had a stream give up, so the next in line has never sent its call.
+        for task in tasks[:STREAMS_MAX]:
+            task.cancel()
+    async with asyncio.timeout(2):
+        await asyncio.wait(tasks)
+    assert served == list(range(STREAMS_MAX, WAITERS))
+
+
+async def test_closing_a_client_ends_the_waiters_that_have_no_stream_yet(proxy):
+    async with proxy.direct.lock("shared", ttl=TTL_S):
+        tasks = await line_up([proxy.client.lock("shared", ttl=TTL_S) for _ in range(WAITERS)], [])
+        await proxy.client.close()
+        async with asyncio.timeout(1):
+            errors = await asyncio.gather(*tasks, return_exceptions=True)
+    assert {type(error) for error in errors} == {LockLost}
 
 
 @pytest.mark.slow
@@ -194,6 +259,61 @@ async def test_watches_resume_when_only_their_further_connection_fails(proxy, fa
         await assert_each_watch_reports_a_put(watches, proxy.direct)
 
 
+@pytest.mark.slow
+async def test_watches_that_need_dozens_of_connections_all_open_within_their_timeout(balancer):
+    async with contextlib.AsyncExitStack() as stack:
+        opening = [stack.enter_async_context(balancer.client.watch(f"key{n}")) for n in range(25 * STREAMS_MAX)]
+        watches = await asyncio.gather(*opening)
+        await balancer.direct.put(f"key{len(watches) - 1}", "last")
+        assert (await anext(watches[-1])).text == "last"
+
+
+@pytest.mark.parametrize("fault", ["cut off", "frozen"])
+async def test_a_waiter_leaves_a_further_connection_whose_node_fails(balancer, caplog, fault):
+    """The first connection is full of watches, and its node stays healthy. That node must not get the blame."""
+    balancer.script = [balancer.follower]
+    async with contextlib.AsyncExitStack() as stack:
+        watches = await open_watches(balancer.client, stack, STREAMS_MAX)
+        async with balancer.direct.lock("shared", ttl=TTL_S):
+            [waiter] = await line_up([balancer.client.lock("shared", ttl=TTL_S)], [])
+            if fault == "frozen":
+                balancer.follower.loop.stall(100)
+            else:
+                balancer.cut_off(balancer.follower)
+        async with asyncio.timeout(8):
+            await waiter
+            await assert_each_watch_reports_a_put(watches, balancer.direct)
+    assert not logged(caplog, logging.WARNING)
+
+
+@pytest.mark.parametrize(("bad_dials", "errors"), [(1, 0), (4, 1)])
+async def test_a_further_connection_to_a_node_that_is_cut_off_is_dialed_again(balancer, caplog, bad_dials, errors):
+    balancer.cut_off(balancer.follower)
+    await asyncio.sleep(3)
+    balancer.script = [balancer.follower] * bad_dials
+    async with contextlib.AsyncExitStack() as stack:
+        watches = await open_watches(balancer.client, stack, STREAMS_MAX)
+        await assert_each_watch_reports_a_put(watches, balancer.direct)
+    reasons = [message.rpartition(": ")[2] for message in logged(caplog, logging.WARNING)]
+    assert reasons == ["it has reached a node that cannot serve requests"] * errors
+
+
+async def test_a_further_connection_stays_open_while_no_node_has_a_leader(balancer):
+    """Its probes fail, but a new connection would be no better."""
+    async with contextlib.AsyncExitStack() as stack:
+        await open_watches(balancer.client, stack, 12)
+        async with balancer.direct.lock("shared", ttl=TTL_S):
+            [waiter] = await line_up([balancer.client.lock("shared", ttl=TTL_S)], [])
+            further = balancer.connections()[-1]
+            for member in balancer.members:
+                balancer.cut_off(member)
+            await asyncio.sleep(6)
+            assert further in balancer.connections()
+            balancer.virtual.network.dropped.clear()
+            await asyncio.sleep(10)
+        await asyncio.wait_for(waiter, 5)
+
+
 async def test_closing_a_client_closes_its_further_connections(proxy):
     await open_watches(proxy.client, contextlib.AsyncExitStack(), STREAMS_MAX)
     assert len(proxy.connections()) == 2
@@ -213,8 +333,8 @@ async def test_a_client_says_once_why_waiters_stall_if_the_proxy_refuses_further
     await line_up([proxy.client.lock(f"user{number}", ttl=TTL_S) for number in range(STREAMS_MAX)], served)
     await held[-1].release()
     await asyncio.sleep(25)
-    [error] = [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
-    assert "another connection could not be opened within 10 s: Connection refused" in error
+    [error] = logged(caplog, logging.ERROR)
+    assert "another connection could not be opened within 3 s: Connection refused" in error
     assert served == []
     proxy.virtual.network.firewalled.clear()
     await asyncio.sleep(3)
