@@ -12,12 +12,12 @@ One task owns each overflow connection, and `overflow_connection` has the steps 
     dialing --it reaches a node--> in use --it breaks, fails its probes or is idle, or the main one ends--> closed
     dialing --the attempt fails, or the main connection ends--> closed
 
-An endpoint dials only one overflow connection at a time.
+An endpoint begins its next dial when a dial has succeeded, or else after `DIAL_INTERVAL_S`. It does not wait for a
+slow dial to fail, because a load balancer may have passed that one to a frozen node.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 from collections.abc import Callable, Collection
@@ -38,14 +38,13 @@ RESERVED_STREAMS: Final = 8
 # grpc.aio does not reveal a connection's limit. At an address that may be a proxy, the client assumes this one, which
 # is HAProxy's default and the lowest that RFC 9113 recommends.
 ASSUMED_STREAMS_MAX: Final = 100
-# A call that waits for a carrier checks at this interval whether another call has ended. It is also the pause after a
-# failed dial.
-RECHECK_S: Final = 0.5
-# The error is logged before the default timeout for opening a watch, so that the log explains that timeout.
-DIAL_ERROR_AFTER_S: Final = 3.0
+DIAL_INTERVAL_S: Final = 1.0
+# An error is logged after this many dials without a success, which is before the default timeout for opening a watch.
+# The client counts dials instead of seconds, so that a pause of this process does not look like a failure.
+DIALS_BEFORE_ERROR: Final = 3
 DIAL_ERROR: Final = (
     "raftkv client: watches and waits for locks cannot start, because %s allows too few open calls on one connection, "
-    "and another connection could not be opened within %g s: %s"
+    "and another connection could not be opened in %d attempts: %s"
 )
 
 
@@ -55,6 +54,8 @@ class OverflowPool(Protocol):
     tasks: Tasks
     members: MemberTracker
 
+    @property
+    def endpoints(self) -> tuple[Endpoint, ...]: ...
     def new_endpoint(self, address: str, *, paces_dials: bool = True) -> Endpoint: ...
     def wake_waiters(self) -> None: ...
     async def pick(self, purpose: RoutingPurpose, avoid: Collection[Endpoint] = ()) -> Endpoint: ...
@@ -65,14 +66,18 @@ class OverflowPool(Protocol):
 class _Dials:
     """The overflow connections that have been dialed since an endpoint's own connection began."""
 
-    # The time at which the latest dial succeeded, or else the time of the first dial.
-    progress_at: float
     # The connections that are not closed yet, each with the function that cancels its task.
     cancels: dict[Endpoint, Callable[[], None]] = field(default_factory=dict)
-    # The reason for the latest failure since `progress_at`.
+    next_at: float = -math.inf
+    # The number of dials that have begun since the latest success, and the reason for the latest failure among them.
+    count: int = 0
     failure: str = ""
-    # The time at which `DIAL_ERROR` was last logged.
-    reported_at: float = -math.inf
+
+    def on_success(self) -> None:
+        """Allow the next dial at once, and forget the failures."""
+        self.next_at = -math.inf
+        self.count = 0
+        self.failure = ""
 
 
 class Overflow:
@@ -82,31 +87,28 @@ class Overflow:
         self._pool: Final = pool
         self._dials: Final[dict[Endpoint, _Dials]] = {}
 
-    async def pick(
-        self, purpose: RoutingPurpose, avoid: Collection[Endpoint], is_needed: asyncio.Event | None = None
-    ) -> tuple[Endpoint, Endpoint]:
+    async def pick(self, purpose: RoutingPurpose, avoid: Collection[Endpoint]) -> tuple[Endpoint, Endpoint]:
         """Choose an endpoint as `Pool.pick` does, and wait until it has a free stream. Return it and the carrier.
 
         The caller must open its call before it awaits anything, or else another call may take the stream.
-
-        Args:
-            is_needed: if the endpoint's own connection is full, the call is put off until this event is set.
         """
-        stalled_at = math.inf
         while True:
             endpoint = await self._pool.pick(purpose, avoid)
-            if self._has_room(endpoint):
-                return endpoint, endpoint
-            if is_needed is not None and not is_needed.is_set():
-                await is_needed.wait()
-                continue
-            if (carrier := self._overflow_with_room(endpoint)) is not None:
+            if (carrier := self._carrier_with_room(endpoint)) is not None:
                 return endpoint, carrier
-            stalled_at = min(stalled_at, endpoint.clock())
-            dials = self._dials.setdefault(endpoint, _Dials(endpoint.clock()))
-            _report_stall(endpoint, dials, stalled_at)
-            self._dial(endpoint, dials)
-            await self._pool.wait_for_change(endpoint.clock() + RECHECK_S)
+            dials = self._dials.setdefault(endpoint, _Dials())
+            if endpoint.clock() >= dials.next_at:
+                self._dial(endpoint, dials)
+            await self._pool.wait_for_change(dials.next_at)
+
+    def spare_streams(self) -> float:
+        """Return how many lasting calls the client may spend on waiters that could do without one.
+
+        They leave some room on an endpoint's own connection, so that a few busy locks need no overflow connection.
+        """
+        limits = [self._streams_max(each) for each in self._pool.endpoints if each.is_ready()]
+        streams_max = min(limits, default=ASSUMED_STREAMS_MAX)
+        return max(streams_max - 2 * RESERVED_STREAMS, streams_max / 4)
 
     def drop(self, endpoint: Endpoint) -> None:
         """Close the overflow connections of an endpoint whose own connection has ended, as they may be dead too."""
@@ -115,11 +117,10 @@ class Overflow:
             for cancel in tuple(dials.cancels.values()):
                 cancel()
 
-    def _has_room(self, endpoint: Endpoint) -> bool:
+    def _carrier_with_room(self, endpoint: Endpoint) -> Endpoint | None:
         streams_max = self._streams_max(endpoint)
-        return len(endpoint.carried_calls) < streams_max - min(RESERVED_STREAMS, streams_max / 2)
-
-    def _overflow_with_room(self, endpoint: Endpoint) -> Endpoint | None:
+        if len(endpoint.carried_calls) < streams_max - min(RESERVED_STREAMS, streams_max / 2):
+            return endpoint
         for carrier in endpoint.overflows:
             # One stream stays free for the probes.
             if carrier.is_ready() and len(carrier.carried_calls) < max(1, self._streams_max(carrier) - 1):
@@ -133,22 +134,24 @@ class Overflow:
         return math.inf if self._pool.members.is_own_address(carrier) else ASSUMED_STREAMS_MAX
 
     def _dial(self, endpoint: Endpoint, dials: _Dials) -> None:
-        """Start the task of a new overflow connection, unless one is being dialed already."""
-        cancels = dials.cancels
-        if all(each in endpoint.overflows for each in cancels):
-            # The pool's limit on dials is meant for outages. It would take seconds to reopen a thousand watches.
-            carrier = self._pool.new_endpoint(endpoint.address, paces_dials=False)
-            work = partial(self._keep, endpoint, dials, carrier)
-            cancels[carrier] = self._pool.tasks.spawn(work, "overflow", on_end=partial(cancels.pop, carrier, None))
+        """Start the task of a new overflow connection. Log an error once if the earlier dials were in vain."""
+        if dials.count == DIALS_BEFORE_ERROR:
+            LOG.error(DIAL_ERROR, endpoint.address, dials.count, dials.failure or "no answer")
+        dials.count += 1
+        dials.next_at = endpoint.clock() + DIAL_INTERVAL_S
+        # The pool's limit on dials is meant for outages. With it, a thousand watches would take seconds to open.
+        carrier = self._pool.new_endpoint(endpoint.address, paces_dials=False)
+        work = partial(self._keep, endpoint, dials, carrier)
+        on_end = partial(dials.cancels.pop, carrier, None)
+        dials.cancels[carrier] = self._pool.tasks.spawn(work, "overflow", on_end=on_end)
 
     async def _keep(self, endpoint: Endpoint, dials: _Dials, carrier: Endpoint) -> None:
         try:
-            dials.failure = await connect(endpoint, carrier)
-            if dials.failure:
-                await asyncio.sleep(RECHECK_S)
+            if failure := await connect(endpoint, carrier):
+                dials.failure = failure
             # A cancellation by `drop` arrives one iteration of the event loop later.
             elif self._dials.get(endpoint) is dials:
-                dials.progress_at = endpoint.clock()
+                dials.on_success()
                 endpoint.overflows.append(carrier)
                 self._pool.wake_waiters()
                 await wait_until_useless(endpoint, carrier)
@@ -160,11 +163,3 @@ class Overflow:
             for call in tuple(carrier.carried_calls):
                 call.cancel()
             await carrier.channel.close()
-
-
-def _report_stall(endpoint: Endpoint, dials: _Dials, stalled_at: float) -> None:
-    """Log an error if no dial has succeeded for a call that waits since `stalled_at`. Log it once until one does."""
-    now = endpoint.clock()
-    if dials.reported_at < dials.progress_at and now >= max(stalled_at, dials.progress_at) + DIAL_ERROR_AFTER_S:
-        dials.reported_at = now
-        LOG.error(DIAL_ERROR, endpoint.label, DIAL_ERROR_AFTER_S, dials.failure or "no answer")

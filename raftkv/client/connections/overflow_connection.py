@@ -33,7 +33,7 @@ async def connect(main: Endpoint, carrier: Endpoint) -> str:
         return carrier.connect_error or "no answer"
     # A late answer does not reject the connection, because the link may be slow and the calls are waiting.
     if await _serves_within(carrier, timing.SILENCE_S) is False and _is_known_to_serve(main):
-        return "it has reached a node that cannot serve requests"
+        return "its health check has failed"
     return "" if carrier.is_ready() else "it was closed at once"
 
 

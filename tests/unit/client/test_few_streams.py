@@ -138,9 +138,12 @@ async def test_every_waiter_for_one_lock_gets_it_behind_a_proxy(proxy, caplog, k
     assert not logged(caplog, logging.ERROR)
 
 
-async def test_waiters_for_one_lock_need_no_further_connection(proxy):
+@pytest.mark.parametrize("has_data", [False, True], ids=["by the Lock RPC", "by watches"])
+async def test_waiters_for_one_lock_need_no_further_connection(proxy, has_data):
     """A proxy's limit on the streams to a node is shared by all clients, so waiters far back in line take none."""
     served = []
+    if has_data:
+        await proxy.direct.put("shared/latest", "data")
     async with proxy.direct.lock("shared", ttl=TTL_S):
         tasks = await line_up([proxy.client.lock("shared", ttl=TTL_S) for _ in range(WAITERS)], served)
         assert len(proxy.connections()) == 1
@@ -150,6 +153,20 @@ async def test_waiters_for_one_lock_need_no_further_connection(proxy):
     async with asyncio.timeout(2):
         await asyncio.wait(tasks)
     assert served == list(range(STREAMS_MAX, WAITERS))
+
+
+async def test_waiters_for_a_few_locks_keep_getting_them_without_a_further_connection(proxy):
+    """Each task lines up again after its turn. It must not take the stream that the first in line needs."""
+    await proxy.client.connect()
+    proxy.virtual.network.firewalled.add(ADDRESS)
+
+    async def take_turns(name):
+        for _ in range(3):
+            async with proxy.client.lock(name, ttl=TTL_S):
+                await asyncio.sleep(0.01)
+
+    async with asyncio.timeout(5):
+        await asyncio.gather(*(take_turns(f"account{number % 4}") for number in range(WAITERS)))
 
 
 async def test_closing_a_client_ends_the_waiters_that_have_no_stream_yet(proxy):
@@ -295,7 +312,29 @@ async def test_a_further_connection_to_a_node_that_is_cut_off_is_dialed_again(ba
         watches = await open_watches(balancer.client, stack, STREAMS_MAX)
         await assert_each_watch_reports_a_put(watches, balancer.direct)
     reasons = [message.rpartition(": ")[2] for message in logged(caplog, logging.WARNING)]
-    assert reasons == ["it has reached a node that cannot serve requests"] * errors
+    assert reasons == ["its health check has failed"] * errors
+
+
+async def test_watches_open_in_time_if_a_dial_hangs_at_a_frozen_node(balancer, caplog):
+    balancer.follower.loop.stall(100)
+    balancer.script = [balancer.follower]
+    async with contextlib.AsyncExitStack() as stack, asyncio.timeout(2):
+        await open_watches(balancer.client, stack, STREAMS_MAX)
+    assert not logged(caplog, logging.WARNING)
+
+
+async def test_a_pause_of_the_process_during_a_dial_logs_no_error(balancer, caplog):
+    def pause_once_and_choose():
+        balancers[ADDRESS] = balancer.choose
+        asyncio.get_running_loop().stall(4)
+        return balancer.choose()
+
+    balancers = balancer.virtual.network.balancers
+    balancers[ADDRESS] = pause_once_and_choose
+    async with contextlib.AsyncExitStack() as stack:
+        await open_watches(balancer.client, stack, 12)
+        async with balancer.client.watch("last", timeout=30):
+            assert not logged(caplog, logging.ERROR)
 
 
 async def test_a_further_connection_stays_open_while_no_node_has_a_leader(balancer):
@@ -334,7 +373,7 @@ async def test_a_client_says_once_why_waiters_stall_if_the_proxy_refuses_further
     await held[-1].release()
     await asyncio.sleep(25)
     [error] = logged(caplog, logging.ERROR)
-    assert "another connection could not be opened within 3 s: Connection refused" in error
+    assert "another connection could not be opened in 3 attempts: Connection refused" in error
     assert served == []
     proxy.virtual.network.firewalled.clear()
     await asyncio.sleep(3)
