@@ -1,10 +1,13 @@
 """`WaitingLines` limits how many of a client's waiters for locks take a stream that they do not need yet.
 
 A waiter cannot get its lock before the client's earlier waiters for that lock have got it or given up. So only the
-first in each of the client's lines needs an open call. The others open one only while few waiters do. Otherwise a
-thousand waiters would take a thousand streams of a proxy, whose limit on streams to a node is shared by all clients.
+first in each of the client's lines needs an open call. The others are *parked* while the client has no stream to spare.
+Otherwise a thousand waiters would take a thousand streams of a proxy, whose limit on streams to a node is shared by all
+clients.
 
-    parked --it is the first in its line--> calling
+    parked --it is the first in its line, or the next one when a stream is spare--> calling
+
+Spare streams go to the front of a line, because etcd can take 100 ms to start a watch.
 """
 
 from __future__ import annotations
@@ -22,32 +25,50 @@ from raftkv.client.connections.pool import Pool
 @dataclass(frozen=True, slots=True, eq=False)
 class _Place:
     fence: int
-    is_first: asyncio.Event = field(default_factory=asyncio.Event)
+    may_call: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+@dataclass(frozen=True, slots=True)
+class _Line:
+    calling: set[_Place] = field(default_factory=set)
+    parked: list[_Place] = field(default_factory=list)  # in the order of the lock's queue
+
+    def is_first_parked(self) -> bool:
+        """Return whether a parked waiter is ahead of all waiters that are calling."""
+        return all(self.parked[0].fence < each.fence for each in self.calling)
 
 
 class WaitingLines:
-    """The waiters of one client, for each lock in the order of its queue."""
+    """The waiters of one client, with one line for each lock."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool: Final = pool
-        self._lines: Final[dict[bytes, list[_Place]]] = {}
-        self._calling: Final[set[_Place]] = set()
+        self._lines: Final[dict[bytes, _Line]] = {}
+        self._calling_count = 0
 
     @contextlib.asynccontextmanager
     async def turn(self, name: bytes, fence: int) -> AsyncIterator[None]:
         """Stand in the line of the lock `name` during the block. Enter the block once the waiter may open a call."""
-        line = self._lines.setdefault(name, [])
+        line = self._lines.setdefault(name, _Line())
         place = _Place(fence)
-        bisect.insort(line, place, key=lambda each: each.fence)
+        bisect.insort(line.parked, place, key=lambda each: each.fence)
         try:
-            if place is not line[0] and len(self._calling) >= self._pool.overflow.spare_streams():
-                await place.is_first.wait()
-            self._calling.add(place)
+            self._move_up(line)
+            await place.may_call.wait()
             yield
         finally:
-            self._calling.discard(place)
-            line.remove(place)
-            if line:
-                line[0].is_first.set()
+            if place in line.calling:
+                line.calling.remove(place)
+                self._calling_count -= 1
             else:
+                line.parked.remove(place)
+            self._move_up(line)
+            if not line.calling:
                 del self._lines[name]
+
+    def _move_up(self, line: _Line) -> None:
+        while line.parked and (line.is_first_parked() or self._calling_count < self._pool.overflow.spare_streams()):
+            place = line.parked.pop(0)
+            line.calling.add(place)
+            self._calling_count += 1
+            place.may_call.set()
