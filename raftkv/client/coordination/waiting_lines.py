@@ -31,7 +31,8 @@ class _Place:
 @dataclass(frozen=True, slots=True)
 class _Line:
     calling: set[_Place] = field(default_factory=set)
-    parked: list[_Place] = field(default_factory=list)  # in the order of the lock's queue
+    # The parked waiters are in the order of the lock's queue.
+    parked: list[_Place] = field(default_factory=list)
 
     def is_first_parked(self) -> bool:
         """Return whether a parked waiter is ahead of all waiters that are calling."""
