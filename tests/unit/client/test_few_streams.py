@@ -81,7 +81,7 @@ def balancer(virtual):
 
 
 def logged(caplog, level):
-    return [record.getMessage() for record in caplog.records if record.levelno >= level and record.name == "raftkv"]
+    return [record.getMessage() for record in caplog.records if record.levelno >= level]
 
 
 async def line_up(locks, served):
