@@ -203,7 +203,7 @@ class ShardedTask(Wrapper):
             except asyncio.CancelledError:
                 # A thread cannot be cancelled. Ask `work` to end, and keep waiting, so that the lock is not released
                 # before `work` has ended. Repeating the cancellation would have no effect.
-                hold.end()
+                hold.end(f"shard {shard!r} is being handed over")
                 body_of(lock).stop_repeats()
         error = ended.result()
         if error is None or (hold.has_aborted and isinstance(error, LockLost)):

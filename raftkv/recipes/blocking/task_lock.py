@@ -11,6 +11,7 @@ from raftkv.client import BlockingLock, LockState, NotLeading
 from raftkv.client.for_recipes import LostEvent, as_coroutine
 
 LOG: Final = logging.getLogger("raftkv")
+STOPPED_REASON: Final = "this task was stopped"
 
 
 class _Notice(LostEvent):
@@ -35,6 +36,8 @@ class TaskLock(BlockingLock):
         # True once `check` has raised only because the task is stopping, while the real lock was still held.
         self.has_aborted = False
         self._is_stopping = is_stopping
+        # The message of `check` if the user's function must end although its task goes on.
+        self._why_ended = STOPPED_REASON
         self._notice = _Notice(lambda: is_stopping() or real.lost.is_set(), real.remaining)
         self.lost = self._notice
         self._over: asyncio.Future[None] = real._loop_thread.loop.create_future()
@@ -53,6 +56,11 @@ class TaskLock(BlockingLock):
         return super().held
 
     @property
+    def real_state(self) -> LockState:
+        """The state of the real lock. Unlike `state`, this does not become LOST because the task is stopping."""
+        return super().state
+
+    @property
     def state(self) -> LockState:
         return LockState.LOST if self.lost.is_set() else super().state
 
@@ -68,7 +76,7 @@ class TaskLock(BlockingLock):
         super().check()
         if is_over:
             self.has_aborted = True
-            raise NotLeading("this task was stopped", code="LOCK_LOST")
+            raise NotLeading(STOPPED_REASON if self._is_stopping() else self._why_ended, code="LOCK_LOST")
 
     def when_lost(self, callback: Callable[[], None]) -> None:
         def tell() -> None:
@@ -87,8 +95,12 @@ class TaskLock(BlockingLock):
         """
         self._over.add_done_callback(lambda _: callback())
 
-    def end(self) -> None:
-        """Set `lost`, and run the `when_lost` and `when_over` callbacks. Call this only in the event-loop thread."""
+    def end(self, reason: str = STOPPED_REASON) -> None:
+        """Set `lost`, and run the `when_lost` and `when_over` callbacks. Call this only in the event-loop thread.
+
+        `check` raises an error with this `reason` from now on, unless the real lock is lost or the task is stopping.
+        """
+        self._why_ended = reason
         self.lost.set()
         if not self._over.done():
             self._over.set_result(None)

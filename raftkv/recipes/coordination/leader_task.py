@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import os
 import socket
 import sys
 from collections.abc import Awaitable, Callable
 from contextvars import Context
+from dataclasses import dataclass
 from typing import Final, Generic, Self, TypeVar
 
 from raftkv.client import (
@@ -25,11 +25,12 @@ from raftkv.client import (
     Leadership,
     Lock,
     LockLost,
+    LockState,
     QuotaExceeded,
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import defers_repeats, is_shutting_down, to_bytes
+from raftkv.client.for_recipes import defers_repeats, is_closing, is_shutting_down, to_bytes
 from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled, cancellation_count
 from raftkv.common.context_variables import copy_user_context
@@ -38,7 +39,7 @@ from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
 from raftkv.recipes.coordination.job_retention import KEEP_DEFAULT_S, Retention
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
-from raftkv.recipes.support.failures import REPEAT_AFTER_S, is_outage
+from raftkv.recipes.support.failures import OutageLog, is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 
@@ -54,6 +55,27 @@ WORK_INTERRUPTED_LOG_FORMAT: Final = (
     "raftkv leader task %r: the work was interrupted, and this process campaigns again: %r"
 )
 WORK_FAILED_LOG_FORMAT: Final = "raftkv leader task %r: the work has failed, and this process campaigns again"
+RETURNED_IN_BACKGROUND_LOG_FORMAT: Final = (
+    "raftkv leader task %r: the work has returned without the leadership, and this process campaigns again"
+)
+RETURNED_FROM_RUN_LOG_FORMAT: Final = (
+    "raftkv leader task %r: the work has returned without the leadership, so `run` returns. To keep campaigning after "
+    "a loss, call `leadership.check()` before the work returns, or run the task in a `with` or `async with` block"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Returned(Generic[T]):
+    """A call of the user's function that has returned."""
+
+    result: T
+    is_after_loss: bool
+    """Whether the leadership was known to be lost by then. Closing the client does not count as a loss."""
+
+    @classmethod
+    def now(cls, result: T, client: AsyncClient, state: LockState) -> Returned[T]:
+        """Describe a call that has just returned `result`, while its leadership is in the given `state`."""
+        return cls(result, state is LockState.LOST and not is_closing(client))
 
 
 class CampaignPolicy:
@@ -73,7 +95,7 @@ class CampaignPolicy:
         self._failures = 0
         # The time at which this process was elected, or None while it is a candidate.
         self._leading_since: float | None = None
-        self._failed_at = self._reported_at = -math.inf
+        self._outages = OutageLog(f"raftkv leader task {name!r}", clock)
 
     def elected(self) -> None:
         """Note that the campaign has succeeded."""
@@ -102,18 +124,20 @@ class CampaignPolicy:
         """
         if not is_outage(error):
             return False
-        if self._leading_since is not None:
+        if self._leading_since is None:
+            self._outages.add(error)
+        else:
             LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
+        return True
+
+    def ends_after(self, returned: Returned[T], *, is_background: bool, is_stopping: bool) -> bool:
+        """Return whether the task ends now that its work has returned. Log a return that a loss may have caused."""
+        if is_stopping or not returned.is_after_loss:
             return True
-        now = self._clock()
-        text = "raftkv leader task %r: cannot reach the cluster, and runs nothing meanwhile: %s"
-        # The first failure after a minute without failures is only a warning, because its cause may be just a failover.
-        if now - self._failed_at > REPEAT_AFTER_S:
-            LOG.warning(text, self._name, error)
-        elif now - self._reported_at > REPEAT_AFTER_S:
-            self._reported_at = now
-            LOG.error(text, self._name, error)
-        self._failed_at = now
+        if is_background:
+            LOG.warning(RETURNED_IN_BACKGROUND_LOG_FORMAT, self._name)
+            return False
+        LOG.error(RETURNED_FROM_RUN_LOG_FORMAT, self._name)
         return True
 
     def next_campaign(self) -> float:
@@ -235,6 +259,7 @@ class LeaderTask(Named, Generic[T]):
 
     Await `run`, or use `async with LeaderTask(...):` to run the task in the background until the block ends, for
     example in a web framework's lifespan. In the background, an error of `work` is logged, and the task starts again.
+    It also starts again if `work` returns after the leadership was lost.
 
     This class is for asyncio. Its blocking twin is `raftkv.recipes.blocking.LeaderTask`.
 
@@ -317,7 +342,7 @@ class LeaderTask(Named, Generic[T]):
     async def _campaign_despite_errors(self) -> None:
         while True:
             try:
-                await self._campaign_until_done()
+                await self._campaign_until_done(is_background=True)
             except Exception as error:  # noqa: BLE001 - it is logged
                 if isinstance(error, Closed) and await is_closed(self._client, self._name):
                     return
@@ -340,7 +365,8 @@ class LeaderTask(Named, Generic[T]):
     async def run(self) -> T:
         """Call `work` whenever this process is the leader, until one call of `work` returns.
 
-        This process then resigns, and `run` returns the result of `work`.
+        This process then resigns, and `run` returns the result of `work`. If the leadership was lost before `work`
+        returned, an error is logged too.
 
         This process campaigns again if `work` raises LockLost or NotLeading, if `work` or a campaign cannot reach the
         cluster, or if something that `work` awaits is cancelled. Cancelling `run` cancels `work` and resigns.
@@ -376,7 +402,7 @@ class LeaderTask(Named, Generic[T]):
                     if self._retention is not None:
                         await self._retention.task_has_ended()
 
-    async def _campaign_until_done(self) -> T:
+    async def _campaign_until_done(self, *, is_background: bool = False) -> T:
         policy = CampaignPolicy(self._name, asyncio.get_running_loop().time)
         # Count only new cancellation requests. The caller's task may still carry one from a cancellation or a failed
         # TaskGroup that it has handled, and that is no request to stop.
@@ -386,8 +412,8 @@ class LeaderTask(Named, Generic[T]):
             return cancellation_count() > earlier_cancellations
 
         while True:
-            # This list is empty until `work` has returned. It is a list because the result of `work` may be None.
-            results: list[T] = []
+            # `_lead` adds to this list when `work` returns, because recording the run or resigning may still fail.
+            results: list[Returned[T]] = []
             try:
                 self._candidate = self._election.campaign(candidate_value(self._value))
                 async with self._candidate as leadership:
@@ -413,17 +439,18 @@ class LeaderTask(Named, Generic[T]):
                 LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             finally:
                 self._leadership = None
-            if results:
+            if results and policy.ends_after(results[0], is_background=is_background, is_stopping=is_cancelled()):
                 # A failure to resign is ignored, because the lease will expire anyway.
-                return results[0]
+                return results[0].result
             await asyncio.sleep(policy.next_campaign())
 
     async def _make_room(self) -> bool:
         return self._expendable is not None and await make_room(self._client, self._expendable)
 
-    async def _lead(self, leadership: Leadership, results: list[T], is_cancelled: Callable[[], bool]) -> None:
+    async def _lead(self, leadership: Leadership, results: list[Returned[T]], is_cancelled: Callable[[], bool]) -> None:
         async def work() -> None:
-            results.append(await self._work(leadership))
+            result = await self._work(leadership)
+            results.append(Returned.now(result, self._client, leadership.state))
 
         if self._keys is None or self._retention is None:
             await call_in_own_task(work, self._user_context)

@@ -333,21 +333,23 @@ class Shift:
     def _seconds_until_next(self) -> float:
         return max(0.0, (self._ledger.next(self._schedule.times_around) - now()).total_seconds())
 
-    def begin_run(self, run: ScheduledRun, stop: Callable[[], object]) -> None:
+    def begin_run(self, run: ScheduledRun, stop: Callable[[str], object]) -> None:
         """Note that the work begins, and start enforcing `max_runtime`.
 
-        From now on, the claim on the run is no longer undone. `stop` is called to end work that exceeds `max_runtime`.
+        From now on, the claim on the run is no longer undone. `stop` is called with the reason to end work that exceeds
+        `max_runtime`.
         """
         self._undo = None
         if (limit_s := self._schedule.max_runtime_s) is not None:
             self._limit = self._background.start(self._enforce_limit(run, limit_s, stop))
 
-    async def _enforce_limit(self, run: ScheduledRun, limit_s: float, stop: Callable[[], object]) -> None:
+    async def _enforce_limit(self, run: ScheduledRun, limit_s: float, stop: Callable[[str], object]) -> None:
         await asyncio.sleep(limit_s)
         self._overrun = JobFailed(f"it has exceeded its time limit of {limit_s:g} s")
         log_failure(self._overrun, WORK_FAILED_LOG_FORMAT, self._schedule.name, run.time)
+        # Give the reason first, because work in a thread may ask for it as soon as `lost` is set.
+        stop(f"this run has exceeded its time limit of {limit_s:g} s")
         run.lost.set()
-        stop()
         await asyncio.sleep(OVERRUN_GRACE_S)
         LOG.error("raftkv schedule %r: this process resigns, because its work does not end", self._schedule.name)
         with contextlib.suppress(RaftkvError):

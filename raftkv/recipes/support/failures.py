@@ -1,7 +1,7 @@
-"""Logs the exceptions of the user's code that no caller receives.
+"""Logs the failures that no caller receives: exceptions of the user's code, and outages that keep a worker idle.
 
-They are logged as errors, which are printed even if logging is not configured. An exception that a failover can explain
-is logged as a warning.
+They are logged as errors, which are printed even if logging is not configured. A failure that a failover can explain is
+logged as a warning.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import time
+from collections.abc import Callable
 from typing import Final
 
 from raftkv.client import Closed, LeaseLost, LockLost, OutcomeUnknown, Unavailable
@@ -50,3 +51,28 @@ class FailureLog:
         else:
             self._logged_at[kind] = now
             LOG.error("%s: %r", text % arguments, error, exc_info=error)
+
+
+class OutageLog:
+    """Logs that the worker with the given `title` cannot reach the cluster.
+
+    A lasting outage is logged as an error once a minute.
+    """
+
+    def __init__(self, title: str, clock: Callable[[], float]) -> None:
+        self._title = title
+        self._clock = clock
+        self._failed_at = -math.inf
+        self._reported_at = -math.inf
+
+    def add(self, error: BaseException) -> None:
+        """Note that a request has failed with `error`, and log that unless it was logged recently."""
+        now = self._clock()
+        text = "%s: cannot reach the cluster, and runs nothing meanwhile: %s"
+        # The first failure after a minute without failures is only a warning, because its cause may be just a failover.
+        if now - self._failed_at > REPEAT_AFTER_S:
+            LOG.warning(text, self._title, error)
+        elif now - self._reported_at > REPEAT_AFTER_S:
+            self._reported_at = now
+            LOG.error(text, self._title, error)
+        self._failed_at = now
