@@ -54,7 +54,8 @@ class LiveSettings(Wrapper, Generic[T]):
     be UTF-16.
 
     Blocking API:
-        The validators of `type` run in a worker thread.
+        The validators of `type` run in a worker thread. If no thread can be started, an error is logged, and the change
+        is applied later.
     """
 
     def __init__(self, client: Client, key: Text, type: type[T], *, fallback: T | None = None) -> None:

@@ -13,8 +13,10 @@ from typing import Any, Final, TypeVar
 
 from raftkv.client.for_recipes import LoopThread
 from raftkv.common.shield import shield
+from raftkv.recipes.blocking.thread_job import ThreadJob
 from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.sync_async_checks import call_synchronous
+from raftkv.recipes.support.user_code import NoThread
 
 T = TypeVar("T")
 _this_thread: Final = threading.local()
@@ -54,12 +56,15 @@ class WorkerPool:
         self._executor.shutdown(wait=False)
 
     async def run(self, function: Callable[..., T], *args: object) -> T:
-        """Call `function` in a thread, and return its result."""
+        """Call `function` in a thread, and return its result. Raise NoThread if no thread can be started."""
         context = contextvars.copy_context()
         await self._slots.acquire()
-        future = asyncio.wrap_future(
-            self._submit(partial(context.run, _call_without_exit, self._recipe, function, *args))
-        )
+        call = partial(context.run, _call_without_exit, self._recipe, function, *args)
+        try:
+            future = asyncio.wrap_future(self._submit(call))
+        except NoThread:
+            self._slots.release()
+            raise
         future.add_done_callback(self._release)
         try:
             # If the caller is cancelled, the function keeps running in its thread. Shield the future, so that the slot
@@ -73,33 +78,16 @@ class WorkerPool:
         if not future.cancelled() and (error := future.exception()) is not None:
             self._failures.add(error, "raftkv %s: %r failed after its caller had left", self._recipe, function)
 
-    def _submit(self, job: Callable[[], T]) -> Future[T]:
-        future: Future[T] = Future()
-
-        def run_job() -> None:
-            try:
-                future.set_result(job())
-            except Exception as error:  # noqa: BLE001 - the caller gets it
-                future.set_exception(error)
-
+    def _submit(self, function: Callable[[], T]) -> Future[T]:
+        job = ThreadJob(function)
         # While the interpreter exits, Python starts no more threads, but a cache must still store its buffered writes.
         # The thread that is closing the clients then runs the job.
-        if LoopThread.run_at_exit(run_job):
-            return future
-        try:
-            return self._executor.submit(job)
-        except RuntimeError as error:
-            if "interpreter shutdown" not in str(error):
-                future.set_exception(error)
-                return future
-        # Executors accept no jobs once the main thread has ended. Other threads and `atexit` functions may still use
-        # this pool, so start a plain thread.
-        try:
-            threading.Thread(target=run_job, name=f"raftkv-{self._recipe}").start()
-        except RuntimeError:
-            # Python 3.12 cannot start a thread after the main thread has ended, so run the job in this thread.
-            run_job()
-        return future
+        if LoopThread.run_at_exit(job.run):
+            return job.future
+        # Other threads and `atexit` functions may still use this pool after the main thread has ended.
+        if not (job.submit_to(self._executor) or job.start_thread(f"raftkv-{self._recipe}", daemon=True)):
+            job.run()
+        return job.future
 
     def _release(self, future: asyncio.Future[Any]) -> None:
         self._slots.release()

@@ -31,7 +31,7 @@ from raftkv.recipes.support.failures import LOG, FailureLog
 from raftkv.recipes.support.ignored_fields import ignored_fields
 from raftkv.recipes.support.names import Named, check_count
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.user_code import UserCodeCaller, call_in_loop
+from raftkv.recipes.support.user_code import NoThread, UserCodeCaller, call_in_loop
 from raftkv.recipes.support.waiting import raise_on_timeout
 
 T = TypeVar("T")
@@ -222,7 +222,7 @@ class LiveSettings(Named, Generic[T]):
                 return
             except Closed:
                 return
-            except RaftkvError as error:
+            except (RaftkvError, NoThread) as error:
                 self._error = error
                 self._has_tried.set()
                 failures.add(error, "raftkv settings: cannot read %r", self._name)
@@ -262,7 +262,7 @@ class LiveSettings(Named, Generic[T]):
             return True
 
     async def _advance(self, item: KeyValue | None, revision: int) -> None:
-        if item != self._item or not self._revision or isinstance(self._error, RaftkvError):
+        if item != self._item or not self._revision or isinstance(self._error, (RaftkvError, NoThread)):
             await self._load(item)
         self._item = item
         self._revision = revision
@@ -274,6 +274,9 @@ class LiveSettings(Named, Generic[T]):
             data = b"{}" if item is None else decode_text(item.value).encode()
             self._latest = (await self._call_user_code(self._codec.loads, data),)
             self._error = None
+        except NoThread:
+            # The value may well be valid, so `_follow` must read it again.
+            raise
         except Exception as error:  # noqa: BLE001
             # The validators of the user's type may raise any exception.
             problem = "does not exist" if item is None else f"is invalid at revision {item.mod_revision}"

@@ -8,8 +8,12 @@ from typing import Protocol, TypeVar
 T = TypeVar("T")
 
 
+class NoThread(RuntimeError):
+    """The function was not called, because the process cannot start another thread now."""
+
+
 class UserCodeCaller(Protocol):
-    """Calls a function with arguments, and returns its result."""
+    """Calls a function with arguments, and returns its result. It may raise `NoThread`."""
 
     async def __call__(self, function: Callable[..., T], *args: object) -> T: ...
 
