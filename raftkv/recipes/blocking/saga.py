@@ -13,13 +13,13 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from raftkv.client import Client, Closed, Duration, LockLost, Text
 from raftkv.client.for_recipes import Wrapper, as_coroutine, cancel_on_caller_deadline
 from raftkv.host_process import ctrl_c, sigterm
+from raftkv.recipes.blocking.step_threads import StepThreads
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background
@@ -169,20 +169,22 @@ class Saga(Wrapper):
     def work(self, *, concurrency: int = 16) -> None:
         """Run sagas that no worker owns, until `stop` is called. The steps run in up to `concurrency` new threads.
 
-        Ctrl-C ends this call like `stop`, and so does SIGTERM if the application does not handle it.
+        Ctrl-C ends this call like `stop`, and so does SIGTERM if the application does not handle it. In a daemon
+        thread, the call finishes its running steps and starts no others once the main thread has ended.
+
+        If the cluster cannot be reached, or no thread can be started, the worker logs that and keeps trying.
         """
         check_count("concurrency", concurrency, saga.CONCURRENCY_MAX)
         # This list holds the worker's task once the loop thread has created it.
         tasks: list[asyncio.Task[None]] = []
-        with sigterm.stopping_with(self.stop), ThreadPoolExecutor(concurrency, "raftkv-saga") as executor:
+        threads = StepThreads(self._wrapped._title, concurrency)
+        with sigterm.stopping_with(self.stop), contextlib.closing(threads):
 
             async def call_step(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
                 job = _Job(function, attempt)
-                try:
-                    job_future = asyncio.wrap_future(executor.submit(job.run))
-                except RuntimeError:
+                if (job_future := await threads.start(job.run)) is None:
                     # The process is exiting, which must not count as a failure of the step.
-                    raise asyncio.CancelledError from None
+                    raise asyncio.CancelledError
                 # A thread cannot be cancelled, so ignore cancellation until the step finishes. This worker then still
                 # owns the saga, and can store the step's result.
                 while not job_future.done():
