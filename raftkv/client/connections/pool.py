@@ -358,12 +358,9 @@ class Pool:
         deadline = self.loop.time() + CLOSE_WAIT_S
         try:
             while self.tasks.awaited_by_close and (left_s := deadline - self.loop.time()) > 0:
+                # Further releases may begin during the wait. For example, a lease whose grant was in flight is revoked
+                # again when the grant is answered.
                 await asyncio.wait(self.tasks.awaited_by_close, timeout=left_s)
-                # Normally it is enough to wait once for the releases of locks and leases. But after the program has
-                # cancelled all tasks, more `async with` blocks may have ended during the wait, and started further
-                # releases.
-                if not self.shutdown.is_under_way():
-                    break
         finally:
             self.shutdown.is_client_in_block = False
         await self._shut_down(grace_s)

@@ -1,0 +1,127 @@
+"""An asyncio worker carries on after a loss or an outage, or logs why not. The node is real, in virtual time."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from raftkv.recipes import LeaderTask, Saga, Step
+
+
+def logged(caplog, level):
+    return [each.getMessage() for each in caplog.records if each.levelname == level and each.name == "raftkv"]
+
+
+async def lose_all_leases(store):
+    for lease in store.leases.values():
+        await store.expire(lease)
+
+
+async def return_when_cancelled(leadership):
+    with contextlib.suppress(asyncio.CancelledError):
+        await asyncio.sleep(1000)
+    return "cleaned up"
+
+
+@pytest.mark.parametrize("record", [True, False])
+async def test_a_background_task_campaigns_again_if_its_work_returns_after_a_loss(make, store, caplog, record):
+    async with LeaderTask(make(), "reports", return_when_cancelled, record=record) as task:
+        await asyncio.sleep(1)
+
+        await lose_all_leases(store)
+        await asyncio.sleep(5)
+
+        assert task.leading
+        assert task.times_led == 2
+    assert logged(caplog, "ERROR") == []
+
+
+async def test_run_returns_and_logs_an_error_if_its_work_returns_after_a_loss(make, store, caplog):
+    running = asyncio.create_task(LeaderTask(make(), "reports", return_when_cancelled).run())
+    await asyncio.sleep(1)
+
+    await lose_all_leases(store)
+
+    assert await running == "cleaned up"
+    [error] = logged(caplog, "ERROR")
+    assert "'reports': the work has returned without the leadership" in error
+    assert "call `leadership.check()`" in error
+
+
+async def test_work_that_has_returned_before_the_loss_is_not_repeated(virtual, make, store):
+    async def finish_as_an_outage_begins(leadership):
+        virtual.network.cut(store.member.name, "clients", 20)
+
+    async with LeaderTask(make(), "migration", finish_as_an_outage_begins, ttl=2) as task:
+        await asyncio.sleep(100)
+
+    assert task.times_led == 1
+
+
+async def test_a_task_that_is_stopped_after_a_loss_neither_campaigns_nor_logs(make, store, caplog):
+    async def clean_up_slowly(leadership):
+        await return_when_cancelled(leadership)
+        await return_when_cancelled(leadership)
+
+    async with LeaderTask(make(), "reports", clean_up_slowly) as task:
+        await asyncio.sleep(1)
+        await lose_all_leases(store)
+        await asyncio.sleep(1)
+
+    assert task.times_led == 1
+    assert logged(caplog, "WARNING") == []
+    assert logged(caplog, "ERROR") == []
+
+
+async def test_closing_the_client_is_no_loss_that_run_reports(make, caplog):
+    client = make()
+    running = asyncio.create_task(LeaderTask(client, "reports", return_when_cancelled).run())
+    await asyncio.sleep(1)
+
+    await client.close()
+
+    assert await running == "cleaned up"
+    assert logged(caplog, "ERROR") == []
+
+
+@pytest.mark.parametrize("is_down_at_start", [True, False])
+async def test_a_saga_worker_logs_an_outage_once_a_minute_and_works_on_afterwards(
+    make, store, caplog, is_down_at_start
+):
+    orders = Saga(make(), "orders", [Step(lambda step: None, name="charge")])
+    worker = asyncio.create_task(orders.work())
+    if not is_down_at_start:
+        await asyncio.sleep(100)
+    assert logged(caplog, "WARNING") == []
+
+    await store.member.crash()
+    await asyncio.sleep(100)
+
+    errors = logged(caplog, "ERROR")
+    assert len(errors) == 2
+    assert "raftkv saga 'orders': cannot reach the cluster, and runs nothing meanwhile" in errors[0]
+
+    store.member.start()
+    await asyncio.sleep(15)
+    await orders.start("order-17")
+    assert (await orders.wait("order-17", timeout=10)).status == "completed"
+    worker.cancel()
+    await asyncio.wait([worker])
+
+
+async def test_a_saga_worker_that_is_cancelled_as_it_starts_leaves_no_lease_and_logs_nothing(make, store, caplog):
+    """The close must also wait for the second revocation of a lease whose grant it has overtaken."""
+    for turns in range(120):
+        client = make()
+        orders = Saga(client, f"orders-{turns}", [Step(lambda step: None, name="charge")])
+        await orders.start("order-17")
+        worker = asyncio.create_task(orders.work())
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        worker.cancel()
+        await asyncio.wait([worker])
+
+        await client.close()
+
+    assert logged(caplog, "ERROR") == []
+    assert store.leases == {}
