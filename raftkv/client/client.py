@@ -514,6 +514,11 @@ def is_closing(client: AsyncClient) -> bool:
     return keepalive_of(client._context).closing
 
 
+def known_outage(client: AsyncClient) -> str:
+    """Return why no call of `client` can succeed now, or "" if a node seems to serve. This sends no request."""
+    return client._context.pool.outages.cause()
+
+
 def is_shutting_down(client: AsyncClient) -> bool:
     """Return whether the program has recently cancelled all asyncio tasks, including those of `client`."""
     return client._context.pool.shutdown.is_under_way()

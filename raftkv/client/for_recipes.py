@@ -13,7 +13,7 @@ from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.callbacks import call_logged
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.calls.retry import retry_delay_s
-from raftkv.client.client import is_closing, is_shutting_down
+from raftkv.client.client import is_closing, is_shutting_down, known_outage
 from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
 from raftkv.client.connections.host_checks import has_green_threads
@@ -21,6 +21,7 @@ from raftkv.client.coordination import expiry
 from raftkv.client.coordination.base_lock import Acquisition, BaseLock, body_of
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.coordination.lease import check_ttl
+from raftkv.client.coordination.lease_scope import LeaseScope
 from raftkv.client.coordination.lock import lock_queue
 from raftkv.client.coordination.loss import KEY_GONE, KEY_GONE_REASON, Loss, LossCause
 from raftkv.client.coordination.nesting import Place
@@ -55,6 +56,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "KEY_GONE_REASON",
     "Acquisition",
     "BaseLock",
+    "LeaseScope",
     "Loss",
     "LossCause",
     "Place",
@@ -80,6 +82,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "Fault",
     "FaultKind",
     "call_logged",
+    "known_outage",
     "repeatable_timeout",
     "retry_delay_s",
     # Helpers for the blocking versions of the recipes.

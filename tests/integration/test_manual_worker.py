@@ -5,6 +5,7 @@ import re
 import select
 import subprocess
 import sys
+import textwrap
 
 import pytest
 
@@ -80,6 +81,27 @@ def test_worker_passes_over_a_bad_item_which_becomes_a_dead_letter_and_can_be_pu
     assert queue.dead_letters.size() == 0
     with queue.take(timeout=TIMEOUT_S) as job:
         assert (job.item.text, job.deliveries) == ("no JSON", 1)
+
+
+def test_worker_logs_a_lock_timeout_of_the_jobs_own_code(queue, tmp_path):
+    (tmp_path / "worker.py").write_text(WORKER)
+    queue.put(raftkv.Json().dumps({"to": "ada", "subject": "Welcome"}))
+    program = textwrap.dedent("""
+        import logging, sys, raftkv, worker
+
+        def send(mail):
+            worker.stop()
+            raise raftkv.LockTimeout("the mailbox is locked")
+
+        logging.basicConfig(stream=sys.stdout)
+        worker.send = send
+        worker.main()
+        """)
+
+    output = python("-c", program)
+
+    assert "an item failed" in output
+    assert "LockTimeout: the mailbox is locked" in output
 
 
 def test_worker_outlasts_an_outage_and_repeats_the_item_that_it_could_not_remove(worker, queue, cluster, log):

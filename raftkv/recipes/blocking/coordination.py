@@ -408,10 +408,11 @@ class Queue(Wrapper):
         `take` never loses items.
 
         Args:
-            timeout: seconds to wait for an item. None waits forever, and 0 only takes an item that is free now.
+            timeout: seconds to wait for an item. None waits forever, and 0 only takes an item that is free now. The
+                call may take a second longer, and always waits for the answer to a removal that it has sent.
 
         Raises:
-            DeadlineExceeded: no item became available in time. Nothing was removed.
+            DeadlineExceeded: no item became available in time (code QUEUE_EMPTY). Nothing was removed.
             OutcomeUnknown: an item may have been removed and lost.
             Unavailable: the cluster was unreachable. Nothing was removed.
         """
@@ -425,7 +426,8 @@ class Queue(Wrapper):
         Args:
             ttl: seconds after which the item of an unresponsive consumer becomes available again.
             owner: stored as the value of the claim's key, to show who has the item.
-            timeout: seconds to wait for an item before LockTimeout is raised; None waits forever.
+            timeout: seconds to wait for an item before LockTimeout is raised; None waits forever. A last look for an
+                item may take a second longer. If the claim's lease ends during the wait, the claim gets a new one.
         """
         return BlockingClaim(self._client, self._wrapped.take(ttl=ttl, owner=owner, timeout=timeout))
 

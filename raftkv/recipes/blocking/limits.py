@@ -110,7 +110,8 @@ class RateLimit(Wrapper):
         """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
 
         Raises:
-            DeadlineExceeded: the tokens did not become available within `timeout` seconds.
+            DeadlineExceeded: the tokens did not become available within `timeout` seconds. The code is RATE_LIMITED, or
+                NO_ANSWER if the cluster has answered no request meanwhile.
             ConfigError: as in `allow`.
         """
         self._loop_thread.run(self._wrapped.acquire(cost, timeout=timeout))

@@ -21,7 +21,8 @@ from raftkv.client import (
 from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, is_closing, to_bytes
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.waiting import is_delete, raise_on_timeout, wait_for_event
+from raftkv.recipes.support.timed_wait import TimedWait, within
+from raftkv.recipes.support.waiting import Deadline, is_delete, wait_for_event
 
 
 class Barrier(Named):
@@ -103,10 +104,12 @@ class Barrier(Named):
             if await self.is_closed():
                 raise DeadlineExceeded(f"barrier {self._name!r} is closed", code="BARRIER_CLOSED")
             return
-        async with raise_on_timeout(
-            timeout, DeadlineExceeded, f"barrier {self._name!r} was not opened", code="BARRIER_CLOSED"
-        ):
-            read_result = await self._client.range(self._key, keys_only=True, serializable=False)
+        subject = f"barrier {self._name!r}"
+        text = f"{subject} was not opened{within(timeout)}"
+        wait = TimedWait(self._client, Deadline(timeout), subject=subject, text=text, code="BARRIER_CLOSED")
+        async with wait.limit(check_key=self._key):
+            with wait.contact.request():
+                read_result = await self._client.range(self._key, keys_only=True, serializable=False)
             while read_result.items:
                 closed_at_revision = read_result.items[0].create_revision
                 await wait_for_event(self._client.watch(self._key, start_revision=read_result.revision + 1), is_delete)

@@ -17,7 +17,6 @@ from raftkv.client import (
     AsyncClient,
     Branches,
     ConditionFailed,
-    DeadlineExceeded,
     Duration,
     Get,
     Guards,
@@ -32,6 +31,7 @@ from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, 
 from raftkv.common import time_limits
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.timed_wait import TimedWait
 from raftkv.recipes.support.transactions import pause_after_conflict
 from raftkv.recipes.support.waiting import Deadline
 
@@ -102,8 +102,11 @@ class Counter(Named):
             timeout = check_seconds("timeout", timeout, allow_zero=True)
         amount = self._whole(amount)
         deadline = Deadline(timeout)
+        subject = f"counter {self._name!r}"
+        text = f"{subject}: timed out due to concurrent updates"
+        wait = TimedWait(self._client, deadline, subject=subject, text=text, code="CONTENDED")
         guards = guards_of(guards)
-        async with self._hold_mutex(deadline):
+        async with self._hold_mutex(wait):
             current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
             conflicts = 0
             while True:
@@ -120,7 +123,7 @@ class Counter(Named):
                 current_item = read_result.items[0] if read_result.items else None
                 conflicts += 1
                 if deadline.passed:
-                    raise self._contention_error()
+                    raise wait.plain_error()
                 await pause_after_conflict(conflicts)
                 # After repeated conflicts, the pause before a retry is longer, so read the counter again in case it has
                 # changed during the pause.
@@ -132,20 +135,17 @@ class Counter(Named):
         await self._client.put(self._key, str(self._whole(value)), guards=guards, timeout=timeout)
 
     @asynccontextmanager
-    async def _hold_mutex(self, deadline: Deadline) -> AsyncIterator[None]:
+    async def _hold_mutex(self, wait: TimedWait) -> AsyncIterator[None]:
         """Hold this instance's mutex during the block. Raise DeadlineExceeded if it is not free in time."""
         try:
-            async with time_limits.timeout(deadline.remaining()):
+            async with time_limits.timeout(wait.deadline.remaining()):
                 await self._mutex.acquire()
         except TimeoutError:
-            raise self._contention_error() from None
+            raise wait.error() from None
         try:
             yield
         finally:
             self._mutex.release()
-
-    def _contention_error(self) -> DeadlineExceeded:
-        return DeadlineExceeded(f"counter {self._name!r}: timed out due to concurrent updates", code="CONTENDED")
 
     def _whole(self, number: int) -> int:
         """Convert `number` to an int, with a warning if that cuts off a fraction.

@@ -13,7 +13,6 @@ from raftkv.client import (
     Closed,
     Compacted,
     ConfigError,
-    DeadlineExceeded,
     Duration,
     FutureRevision,
     Json,
@@ -31,8 +30,9 @@ from raftkv.recipes.support.failures import LOG, FailureLog
 from raftkv.recipes.support.ignored_fields import ignored_fields
 from raftkv.recipes.support.names import Named, check_count
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.timed_wait import TimedWait, within
 from raftkv.recipes.support.user_code import NoThread, UserCodeCaller, call_in_loop
-from raftkv.recipes.support.waiting import raise_on_timeout
+from raftkv.recipes.support.waiting import Deadline
 
 T = TypeVar("T")
 RETRY_DELAY_S: Final = 1.0
@@ -150,13 +150,18 @@ class LiveSettings(Named, Generic[T]):
         check_count("revision", revision, sys.maxsize)
         timeout_s = None if timeout is None else check_seconds("timeout", timeout)
         task = await self._ensure_started()
-        text = f"settings {self._name!r} did not reach revision {revision}"
-        async with raise_on_timeout(timeout_s, DeadlineExceeded, text, code="DEADLINE_EXCEEDED"):
-            if self._revision >= revision:
-                return
+        if self._revision >= revision:
+            return
+        subject = f"settings {self._name!r}"
+        text = f"{subject} did not reach revision {revision}"
+        wait = TimedWait(
+            self._client, Deadline(timeout_s), subject=subject, text=text + within(timeout_s), code="DEADLINE_EXCEEDED"
+        )
+        async with wait.limit():
             # The watch reports nothing for a revision that did not change the key. So read the key, to learn which
             # value to wait for.
-            read = await self._client.range(self._name, serializable=False, timeout=None)
+            with wait.contact.request():
+                read = await self._client.range(self._name, serializable=False, timeout=None)
             if read.revision < revision:
                 raise FutureRevision(f"{text}: the cluster is only at {read.revision}", code="FUTURE_REVISION")
             while self._revision < revision:

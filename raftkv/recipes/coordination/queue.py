@@ -16,8 +16,7 @@ Each `put` first reads the cluster's revision linearizably, and includes that re
 completes before put B starts, A's item therefore sorts first among equal priorities. A shared counter would give the
 same order, but all producers would contend for it.
 
-Consumers that find no unclaimed item wait in line by acquiring the *line lock*, `<name>/.queue/line`. Only the holder
-of that lock watches for items, so a new item wakes just one consumer.
+`queue_line` describes how consumers wait for an item.
 """
 
 from __future__ import annotations
@@ -26,17 +25,17 @@ import asyncio
 import contextlib
 import copy
 import logging
-import math
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Self, TypeVar
 
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
     Branches,
-    DeadlineExceeded,
+    Closed,
     Delete,
     Duration,
     Event,
@@ -44,13 +43,10 @@ from raftkv.client import (
     InvalidRequest,
     Key,
     KeyValue,
-    Lock,
     LockLost,
-    LockTimeout,
     Op,
     OutcomeUnknown,
     Put,
-    QuotaExceeded,
     RaftkvError,
     RangeResult,
     Text,
@@ -59,9 +55,11 @@ from raftkv.client import (
 )
 from raftkv.client.for_recipes import (
     Decoder,
+    LeaseScope,
     SharedLease,
     cancel_on_caller_deadline,
     check_seconds,
+    is_closing,
     is_shutting_down,
     keep_while_blocked,
     must_use,
@@ -70,29 +68,25 @@ from raftkv.client.for_recipes import (
 from raftkv.common import time_limits
 from raftkv.common.prefixes import prefix_end
 from raftkv.common.shield import shield
+from raftkv.recipes.coordination.queue_line import RELEASE_TIMEOUT_S, ItemWait, request_limit_s
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.timed_wait import TimedWait
 from raftkv.recipes.support.transactions import keep_room, write_timeout
-from raftkv.recipes.support.waiting import Deadline, wait_for_event
+from raftkv.recipes.support.waiting import Deadline
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 PUT_BACK_PAUSE_S: Final = 0.5
 # The longest time that `client.close` waits for an interrupted `get` to put its item back.
 PUT_BACK_WAIT_S: Final = 5.0
-LINE_LOCK_TTL_S: Final = 10.0
 # The initial page size in the search for an unclaimed item.
 INITIAL_PAGE_SIZE: Final = 32
-# The timeout for releasing the lock that orders the waiting consumers, and for releasing a claim after a cancellation.
-RELEASE_TIMEOUT_S: Final = 2.0
 # The size of the value of the spare key, which reserves space in a quota for a claim. This size is enough for a claim
 # whose `owner` has 200 bytes.
 SPARE_BYTES: Final = 256
-# A consumer polls a full quota at this interval, because space may be freed by keys that the queue does not watch.
-QUOTA_POLL_S: Final = 0.25
-QUOTA_WARNING_AFTER_S: Final = 10.0
 DELAY_SLACK: Final = 0.02
 # `Claim.done` also updates the key that reserves quota for a claim, unless the caller passes more than this many
 # operations. The transaction might then exceed the limit on operations.
@@ -170,8 +164,6 @@ class Queue(Named):
         self._key_prefix = recipe_key_prefix(name, kind=self._key_kind)
         self._spare_key = self._key_prefix + b"spare"
         self._use_keys(b"all/", b"line")
-        # Strong references to the tasks that release the lock on which consumers wait in line.
-        self._release_tasks: set[asyncio.Task[None]] = set()
 
     def _use_keys(self, part: bytes, line: bytes) -> None:
         # This prefix covers both items and claims, so that one watch sees both.
@@ -231,10 +223,11 @@ class Queue(Named):
         `take` never loses items.
 
         Args:
-            timeout: seconds to wait for an item. None waits forever, and 0 only takes an item that is free now.
+            timeout: seconds to wait for an item. None waits forever, and 0 only takes an item that is free now. The
+                call may take a second longer, and always waits for the answer to a removal that it has sent.
 
         Raises:
-            DeadlineExceeded: no item became available in time. Nothing was removed.
+            DeadlineExceeded: no item became available in time (code QUEUE_EMPTY). Nothing was removed.
             OutcomeUnknown: an item may have been removed and lost.
             Unavailable: the cluster was unreachable. Nothing was removed.
         """
@@ -292,7 +285,8 @@ class Queue(Named):
         Args:
             ttl: seconds after which the item of an unresponsive consumer becomes available again.
             owner: stored as the value of the claim's key, to show who has the item.
-            timeout: seconds to wait for an item before LockTimeout is raised; None waits forever.
+            timeout: seconds to wait for an item before LockTimeout is raised; None waits forever. A last look for an
+                item may take a second longer. If the claim's lease ends during the wait, the claim gets a new one.
         """
         return must_use(Claim(self._client, self, self._name, ttl, owner, timeout))
 
@@ -304,115 +298,29 @@ class Queue(Named):
         """Return the key of the claim on an item."""
         return self._claims_prefix + key.removeprefix(self._items_prefix)
 
-    # --- waiting in line --------------------------------------------------------------------------------------------
-
     async def obtain(
         self,
         attempt: Callable[[KeyValue], Awaitable[T | None]],
         deadline: Deadline,
         place: RecipeAcquisition | None = None,
     ) -> T:
-        """Wait for a free item, call `attempt` with it, and return the result of `attempt`.
+        """Wait for a free item as `get` does, call `attempt` with it, and return the result of `attempt`.
 
         Args:
             attempt: tries to take the item. If it returns None, another consumer was faster, and the wait continues.
             deadline: the timeout of the wait.
-            place: for `take`, the *acquisition* (the lease and key) of the `Claim` that is waiting for an item. If that
-                lease is lost, `obtain` raises LockLost. `get` passes None.
+            place: an acquisition whose loss ends the wait with LockLost.
         """
-        if deadline.may_wait and (place is None or place.may_wait):
-            with contextlib.suppress(QuotaExceeded):
-                return await self._obtain_in_line(attempt, deadline, place)
-            # A quota is full, so wait without the lock that orders the waiting consumers. Waiting for that lock needs a
-            # key too, which would take the space that a claim needs.
-            is_full = True
-        else:
-            # A caller that does not wait needs no place in the line.
-            is_full = False
-        result = await self._obtain_holding_line_lock(attempt, deadline, place, asyncio.Event(), is_full=is_full)
-        assert result is not None, "there is no line lock to lose"
-        return result
+        subject = f"an item from queue {self._name!r}"
+        text = f"timed out waiting for {subject}"
+        wait = TimedWait(self._client, deadline, subject=subject, text=text, code="QUEUE_EMPTY")
 
-    async def _obtain_in_line(
-        self, attempt: Callable[[KeyValue], Awaitable[T | None]], deadline: Deadline, place: RecipeAcquisition | None
-    ) -> T:
-        item, _ = await self._first_free_item()
-        attempt_result = await attempt(item) if item is not None else None
-        while attempt_result is None:
-            # The line lock only orders the waiting consumers. Claims on items stay valid if it is lost.
-            line_lock = self._client.lock(self._line_lock_name, ttl=LINE_LOCK_TTL_S, owner=b"")
-            try:
-                await line_lock.acquire(timeout=deadline.remaining())
-            except LockLost:
-                if place is not None:
-                    place.raise_if_lost()
-                # Queue up again, at the end of the line.
-                continue
-            except LockTimeout:
-                raise self._no_item_error() from None
-            try:
-                attempt_result = await self._obtain_holding_line_lock(attempt, deadline, place, line_lock.lost)
-            finally:
-                # Other consumers wait for `line_lock`, so a cancellation must not interrupt its release.
-                release_task = asyncio.create_task(_release_line_lock(line_lock), name="raftkv queue line")
-                self._release_tasks.add(release_task)
-                release_task.add_done_callback(self._release_tasks.discard)
-                await shield(release_task)
-        return attempt_result
+        def look() -> Awaitable[tuple[KeyValue | None, int]]:
+            limits_s = filter(None, (request_limit_s(deadline), self._client.default_timeout.total))
+            return self._first_free_item(min(limits_s, default=None))
 
-    async def _obtain_holding_line_lock(
-        self,
-        attempt: Callable[[KeyValue], Awaitable[T | None]],
-        deadline: Deadline,
-        acquisition: RecipeAcquisition | None,
-        line_lost: asyncio.Event,
-        *,
-        is_full: bool = False,
-    ) -> T | None:
-        """Do the work of `obtain`, either as the first consumer in line or without waiting in line.
-
-        Return None if the search for an item stops because `line_lost` is set.
-
-        Args:
-            acquisition: the `place` argument of `obtain`.
-            line_lost: set when we lose the lock that orders the waiting consumers.
-            is_full: whether a quota has already rejected a key. If so, wait for space instead of raising QuotaExceeded.
-        """
-        warn_at = asyncio.get_running_loop().time() + QUOTA_WARNING_AFTER_S
-        while not line_lost.is_set():
-            item, revision = await self._first_free_item()
-            if item is not None:
-                try:
-                    attempt_result = await attempt(item)
-                except QuotaExceeded as error:
-                    if not is_full:
-                        raise
-                    if asyncio.get_running_loop().time() > warn_at:
-                        warn_at = math.inf
-                        LOG.warning("raftkv queue %r: waiting for room to claim an item: %s", self._name, error)
-                    await asyncio.sleep(QUOTA_POLL_S)
-                    continue
-                if attempt_result is not None:
-                    return attempt_result
-                continue
-            if not deadline.may_wait:
-                raise self._no_item_error()
-            try:
-                async with time_limits.timeout(deadline.remaining()):
-                    if acquisition is not None:
-                        # This wait raises LockLost if the claim's lease is lost.
-                        await acquisition.wait_for_key_event(
-                            self._watch_prefix, self._may_free_item, after_revision=revision, prefix=True
-                        )
-                    else:
-                        watch = self._client.watch(self._watch_prefix, prefix=True, start_revision=revision + 1)
-                        await wait_for_event(watch, self._may_free_item)
-            except TimeoutError as error:
-                # A `RaftkvError` means that a call to the cluster timed out, and not the wait for an item.
-                if isinstance(error, RaftkvError):
-                    raise
-                raise self._no_item_error() from None
-        return None
+        with contextlib.nullcontext() if place is None else LeaseScope(place):
+            return await ItemWait(self, wait, look, attempt).run()
 
     def _may_free_item(self, event: Event) -> bool:
         """Return whether there may be a free item after this event: an item was put, or a claim deleted."""
@@ -421,16 +329,13 @@ class Queue(Named):
             return event.item.version == 1 and event.key.startswith(self._items_prefix)
         return event.key.startswith(self._claims_prefix)
 
-    def _no_item_error(self) -> DeadlineExceeded:
-        return DeadlineExceeded(f"timed out waiting for an item from queue {self._name!r}", code="QUEUE_EMPTY")
-
-    async def _first_free_item(self) -> tuple[KeyValue | None, int]:
+    async def _first_free_item(self, timeout: TimeoutArg = DEFAULT) -> tuple[KeyValue | None, int]:
         """Return the first item without a claim, and the revision of the read. The item comes without its value."""
         limit = INITIAL_PAGE_SIZE
         while True:
             get_claims = Get(self._claims_prefix, prefix=True, keys_only=True)
             get_items = Get(self._items_prefix, prefix=True, keys_only=True, limit=limit)
-            result = await self._client.commit(Branches(then=(get_claims, get_items)))
+            result = await self._client.commit(Branches(then=(get_claims, get_items)), timeout=timeout)
             claims_result, items_result = result.results
             assert isinstance(claims_result, RangeResult), "a Get must return a RangeResult"
             assert isinstance(items_result, RangeResult), "a Get must return a RangeResult"
@@ -441,18 +346,16 @@ class Queue(Named):
             limit = max(limit * 2, len(claim_keys) + 1)
 
 
-async def _release_line_lock(line_lock: Lock) -> None:
-    try:
-        await line_lock.release(timeout=RELEASE_TIMEOUT_S)
-    except RaftkvError:
-        # Either the lock was already lost, or the client releases it in the background.
-        return
+class _LeaseEnded(Exception):
+    """The lease of a claim has ended during the wait for an item, although its consumer still wants one."""
 
 
 class _ClaimAcquisition(RecipeAcquisition):
     """The lease and key of a claim. Releasing it means that the item was not processed."""
 
     end_claim: Callable[[_ClaimAcquisition, bool, TimeoutArg], Awaitable[None]]
+    # The consumer's wait for an item, which may have begun under an earlier acquisition.
+    wait: TimedWait
 
     async def _give_up(self, timeout: TimeoutArg) -> None:
         await self._end(has_failed=True, timeout=timeout)
@@ -544,14 +447,46 @@ class Claim(RecipeLock):
         acquisition.end_claim = self._end_claim
         return acquisition
 
+    async def _acquire_within(self, timeout_s: float | None) -> None:
+        """Wait for an item and claim it. A consumer that holds no item yet loses nothing with its lease."""
+        wait = self._begin_wait(timeout_s)
+        grant_timeout_s = timeout_s
+        while True:
+            with contextlib.suppress(_LeaseEnded):
+                return await self._acquire(partial(self._take, wait=wait, grant_timeout_s=grant_timeout_s))
+            grant_timeout_s = request_limit_s(wait.deadline)
+
+    async def _take(self, acquisition: RecipeAcquisition, wait: TimedWait, grant_timeout_s: float | None) -> None:
+        """Get a lease for `acquisition`, and claim an item under it."""
+        assert isinstance(acquisition, _ClaimAcquisition), "`_new_acquisition` has created it"
+        acquisition.wait = wait
+        is_last_try = wait.deadline.passed
+        try:
+            with LeaseScope(acquisition):
+                await self._grant_lease(acquisition, wait, grant_timeout_s)
+                await self._wait_until_acquired(acquisition)
+            acquisition.mark_held()
+        except LockLost:
+            is_released = self._acquisition is not acquisition
+            if not (is_released or is_closing(self._client) or is_last_try):
+                raise _LeaseEnded from None
+            if is_closing(self._client) and not acquisition.lease.id:
+                raise Closed("this client is closed") from None
+            text = f"the wait for {self._subject} has ended, because its lease is lost: {acquisition.why_lost}"
+            raise LockLost(text, code="LOCK_LOST") from None
+
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Wait for a free item and claim it. `acquisition` holds the claim's lease and key."""
+        assert isinstance(acquisition, _ClaimAcquisition), "`_new_acquisition` has created it"
+        wait = acquisition.wait
+
+        def look() -> Awaitable[tuple[KeyValue | None, int]]:
+            return _answer_in_time(wait, self._queue._first_free_item())
 
         async def claim(item: KeyValue) -> RecipeAcquisition | None:
-            return acquisition if await self._claim(acquisition, item) else None
+            return acquisition if await _answer_in_time(wait, self._claim(acquisition, item)) else None
 
-        # The base class enforces the timeout around this method.
-        await self._queue.obtain(claim, Deadline(timeout_s=None), acquisition)
+        await ItemWait(self._queue, wait, look, claim, self._ttl_s).run()
 
     async def _claim(self, acquisition: RecipeAcquisition, item: KeyValue) -> bool:
         acquisition.raise_if_lost()
@@ -687,3 +622,15 @@ class Claim(RecipeLock):
         if is_lease_valid and await self._client.get(self._item_key, serializable=False) is None:
             return
         raise unknown_outcome
+
+
+async def _answer_in_time(wait: TimedWait, request: Awaitable[T]) -> T:
+    """Await a request of a waiting claim, and raise the error of `wait` if it takes longer than `request_limit_s`."""
+    try:
+        with wait.contact.request():
+            async with time_limits.timeout(request_limit_s(wait.deadline)):
+                return await request
+    except TimeoutError as error:
+        if isinstance(error, RaftkvError):
+            raise
+        raise wait.error() from None

@@ -25,16 +25,29 @@ from raftkv.client import (
     LockTimeout,
     OutcomeUnknown,
     Put,
+    RaftkvError,
     RangeResult,
     Text,
     TxnResult,
     Watch,
 )
-from raftkv.client.for_recipes import KEY_GONE, Acquisition, BaseLock, Default, Loss, LossCause, Place, check_seconds
+from raftkv.client.for_recipes import (
+    KEY_GONE,
+    Acquisition,
+    BaseLock,
+    Default,
+    Loss,
+    LossCause,
+    Place,
+    check_seconds,
+    to_bytes,
+)
+from raftkv.common import time_limits
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.timed_wait import TimedWait, within
 from raftkv.recipes.support.transactions import write_timeout
-from raftkv.recipes.support.waiting import is_delete, raise_on_timeout, wait_for_event
+from raftkv.recipes.support.waiting import Deadline, is_delete, wait_for_event
 
 
 class _WouldWait(Exception):
@@ -222,9 +235,11 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
             Unavailable: the cluster did not respond in time.
         """
         timeout_s = self._timeout_s if isinstance(timeout, Default) else _check_timeout(timeout)
-        # The base class calls `_new_acquisition`, and then `_enter`.
-        await self._acquire(timeout_s)
+        await self._acquire_within(timeout_s)
         return self
+
+    async def _acquire_within(self, timeout_s: float | None) -> None:
+        await self._acquire(lambda acquisition: self._enter(acquisition, timeout_s))
 
     def _place_at(self, prefix: bytes, holders_max: float = 1) -> Place:
         return Place(self._client.endpoints, self._client.namespace + prefix, holders_max)
@@ -238,27 +253,48 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
 
     async def _enter(self, acquisition: RecipeAcquisition, timeout_s: float | None) -> None:
         """Get a lease, put our key, and wait until the lock is held."""
-        # An example of the description is "semaphore 'database'".
-        description = f"{self._noun_in_errors} {self._name!r}"
-        acquisition.may_wait = timeout_s != 0
-        timeout_text = f"{description} {self._timed_out_in_errors}"
+        wait = self._begin_wait(timeout_s)
+        acquisition.may_wait = wait.deadline.may_wait
+        await self._grant_lease(acquisition, wait, timeout_s)
         try:
-            async with raise_on_timeout(timeout_s or None, LockTimeout, timeout_text, "LOCK_TIMEOUT"):
-                await acquisition.grant_lease()
+            async with wait.limit(check_key=to_bytes(self._name, "name") + b"/."):
                 await self._wait_until_acquired(acquisition)
         except _WouldWait:
-            raise LockTimeout(f"{description} {self._busy_in_errors}", code="LOCK_TIMEOUT") from None
-        except LockTimeout:
-            # The lease id is 0 until the lease is granted.
-            if acquisition.lease.id:
-                raise
-            # The lease grant itself timed out, so it is unknown whether the lock is free.
-            text = f"{description} was not acquired within {timeout_s:g} s: the cluster did not answer"
-            raise DeadlineExceeded(text, code="NO_ANSWER") from None
+            raise wait.plain_error() from None
         # Allow waits from now on, even with a timeout of 0, because a party also waits when it leaves a double barrier.
         acquisition.may_wait = True
         # This call also starts monitoring the lease and the key.
         acquisition.mark_held()
+
+    @property
+    def _subject(self) -> str:
+        """The name for this lock in messages, such as "semaphore 'database'"."""
+        return f"{self._noun_in_errors} {self._name!r}"
+
+    def _begin_wait(self, timeout_s: float | None) -> TimedWait:
+        state = self._timed_out_in_errors if timeout_s else self._busy_in_errors
+        text = f"{self._subject} {state}{within(timeout_s)}"
+        return TimedWait(
+            self._client,
+            Deadline(timeout_s),
+            subject=self._subject,
+            text=text,
+            code="LOCK_TIMEOUT",
+            error_class=LockTimeout,
+        )
+
+    async def _grant_lease(self, acquisition: RecipeAcquisition, wait: TimedWait, timeout_s: float | None) -> None:
+        """Get the lease of `acquisition` within `timeout_s`, or within the client's timeout if that is None or 0."""
+        try:
+            async with time_limits.timeout(timeout_s or None):
+                await acquisition.grant_lease()
+        except TimeoutError as error:
+            if isinstance(error, RaftkvError):
+                raise
+            # This is no LockTimeout, because it is unknown whether the lock is free.
+            text = f"{self._subject} was not acquired{within(timeout_s)}: the cluster did not answer"
+            raise DeadlineExceeded(text, code="NO_ANSWER") from None
+        wait.contact.note_answer()
 
 
 def _check_timeout(timeout: Duration | None) -> float | None:

@@ -37,7 +37,6 @@ from raftkv.client import (
     AsyncClient,
     ConditionFailed,
     ConfigError,
-    DeadlineExceeded,
     Duration,
     InvalidRequest,
     LeaseNotFound,
@@ -53,7 +52,8 @@ from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.names import Named, check_count, quoted, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RETENTION_SLACK_FRACTION, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.waiting import raise_on_timeout
+from raftkv.recipes.support.timed_wait import Contact, TimedWait, within
+from raftkv.recipes.support.waiting import Deadline
 
 LOG: Final = logging.getLogger("raftkv")
 # Floats represent integers of this size exactly.
@@ -266,6 +266,7 @@ class RateLimit(Named):
         # The latest task that has run `_exchange_loop`.
         self._exchange_task: asyncio.Task[None] | None = None
         self._is_unreachable = False
+        self._contact = Contact()
         # This lock protects the fields below, which the wrapper in `raftkv.recipes.blocking` uses from other threads.
         self._lock = threading.Lock()
         # The tokens that this process has borrowed from the bucket and not spent yet.
@@ -299,18 +300,23 @@ class RateLimit(Named):
         """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
 
         Raises:
-            DeadlineExceeded: the tokens did not become available within `timeout` seconds.
+            DeadlineExceeded: the tokens did not become available within `timeout` seconds. The code is RATE_LIMITED, or
+                NO_ANSWER if the cluster has answered no request meanwhile.
             ConfigError: as in `allow`.
         """
         check_count("cost", cost, self._burst)
         if timeout is not None:
             timeout = check_seconds("timeout", timeout, allow_zero=True)
-        message = f"the rate limit {self._name!r} did not allow the call"
+        subject = f"the rate limit {self._name!r}"
+        text = f"{subject} did not allow the call{within(timeout)}"
+        wait = TimedWait(
+            self._client, Deadline(timeout), subject=subject, text=text, code="RATE_LIMITED", contact=self._contact
+        )
         if timeout == 0:
             if not await self.allow(cost):
-                raise DeadlineExceeded(message, code="RATE_LIMITED")
+                raise wait.error()
             return
-        async with raise_on_timeout(timeout, DeadlineExceeded, message, code="RATE_LIMITED"), self._acquire_mutex:
+        async with wait.limit(), self._acquire_mutex:
             # Poll, because tokens accrue with time, and no event announces them.
             while not await self.allow(cost):  # noqa: ASYNC110
                 await asyncio.sleep(min(max(self.retry_after(cost), 0.001), BATCH_TTL_S))
@@ -435,7 +441,8 @@ class RateLimit(Named):
             self._keep_at_least(max(stored.keep, stored.burst / max(stored.rate, self._rate) + BATCH_TTL_S))
             try:
                 exchange = partial(self._exchange, holder_id, unused_tokens, requested_tokens)
-                batch_size = await self._leases.write(exchange, self._timeout_s)
+                with self._contact.request():
+                    batch_size = await self._leases.write(exchange, self._timeout_s)
             except ConditionFailed as conflict:
                 self._is_unreachable = False
                 item = conflict.current

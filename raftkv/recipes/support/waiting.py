@@ -3,37 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 
-from raftkv.client import DEFAULT, Compacted, DeadlineExceeded, Event, RaftkvError, TimeoutArg, Watch
-from raftkv.common import time_limits
-
-
-@asynccontextmanager
-async def raise_on_timeout(
-    timeout_s: float | None, error_class: type[DeadlineExceeded], text: str, code: str
-) -> AsyncIterator[None]:
-    """If the block takes longer than `timeout_s`, raise `error_class` with a message that begins with `text`.
-
-    `text` says what did not happen in time. `code` becomes the error's machine-readable `code` attribute.
-
-    An SDK call inside the block may raise a timeout error of its own (a `RaftkvError`). That error propagates
-    unchanged.
-    """
-    try:
-        async with time_limits.timeout(timeout_s):
-            yield
-    except TimeoutError as timeout:
-        if timeout_s is None or isinstance(timeout, RaftkvError):
-            raise
-        raise error_class(f"{text} within {timeout_s:g} s", code=code) from None
+from raftkv.client import DEFAULT, Compacted, Event, TimeoutArg, Watch
 
 
 class Deadline:
     """The time `timeout_s` seconds from now. If `timeout_s` is None, the deadline never passes."""
 
     def __init__(self, timeout_s: float | None) -> None:
+        self.timeout_s = timeout_s
         # With a timeout of 0, a call does not wait. It makes one attempt, within the client's own timeout.
         self.may_wait = timeout_s != 0
         self._expires_at = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s

@@ -49,7 +49,8 @@ from raftkv.recipes.support.names import id_as_text, recipe_key_prefix
 from raftkv.recipes.support.ownership import Ownership, try_to_own
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
-from raftkv.recipes.support.waiting import raise_on_timeout
+from raftkv.recipes.support.timed_wait import TimedWait, within
+from raftkv.recipes.support.waiting import Deadline
 from raftkv.recipes.workflows.answers import annotated_codec, warn_of_unfit_codec
 from raftkv.recipes.workflows.attempt import Attempt
 
@@ -242,10 +243,18 @@ class Request:
         owner_key = config.prefix + b"owners/" + id
         record_key = config.prefix + b"answers/" + id
         has_waited = False
+        subject = f"request {self._id!r}"
+        text = f"{subject} did not finish{within(config.timeout_s)}"
+        wait = TimedWait(
+            config.client,
+            Deadline(config.timeout_s),
+            subject=subject,
+            text=text,
+            code="LOCK_TIMEOUT",
+            error_class=LockTimeout,
+        )
         try:
-            async with raise_on_timeout(
-                config.timeout_s or None, LockTimeout, f"request {self._id!r} did not finish", code="LOCK_TIMEOUT"
-            ):
+            async with wait.limit(check_key=owner_key):
                 while True:
                     # Claiming the request id succeeds only if no worker owns it and no answer is stored for it.
                     claim = await try_to_own(config.client, owner_key, record_key, config.ttl_s, only_if_new=True)
@@ -256,6 +265,7 @@ class Request:
                         # Another call with this id has already finished.
                         return claim.record.value
                     has_waited = True
+                    wait.contact.note_answer()
                     if config.timeout_s == 0:
                         raise LockTimeout(f"request {self._id!r} is running in another call", code="LOCK_TIMEOUT")
                     await claim.wait_for_release(config.client)

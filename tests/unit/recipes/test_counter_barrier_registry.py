@@ -17,6 +17,7 @@ from raftkv.client import (
     DeadlineExceeded,
     InvalidRequest,
     LockLost,
+    LockState,
     OutcomeUnknown,
     Put,
     TxnResult,
@@ -370,6 +371,7 @@ class Campaign:
     """Leads at once. `entering` fails the campaign, `leaving` the resignation."""
 
     held = True
+    state = LockState.HELD
 
     def __init__(self, entering: Exception | None, leaving: Exception | None) -> None:
         self.entering = entering
@@ -396,6 +398,8 @@ class Campaign:
 
 class Campaigns:
     """A client whose elections have the given campaigns, one after the other."""
+
+    async_client = None
 
     def __init__(self, *campaigns: Campaign) -> None:
         self.left = list(campaigns)

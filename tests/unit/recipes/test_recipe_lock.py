@@ -412,9 +412,8 @@ async def test_a_cancellation_takes_precedence_over_a_loss_at_the_same_time(make
     assert leftovers(store) == []
 
 
-@pytest.mark.parametrize("kind", EXCLUSIVE)
+@pytest.mark.parametrize("kind", ["permit", "write"])
 async def test_a_waiter_whose_lease_ends_raises_and_the_queue_moves_on(kind: str, make: Make, store: Store) -> None:
-    await prepare(make(), kind)
     holder = await KINDS[kind](make()).acquire()
     before = set(store.leases)
     waiter = asyncio.create_task(KINDS[kind](make()).acquire())

@@ -63,8 +63,9 @@ from raftkv.recipes.support.names import Named, check_count, id_as_text
 from raftkv.recipes.support.ownership import RETRY_DELAY_S, NotOwned, try_to_own
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.timed_wait import TimedWait, within
 from raftkv.recipes.support.transactions import Repeater, commit_with_retries, items_from_gets, keep_room
-from raftkv.recipes.support.waiting import raise_on_timeout
+from raftkv.recipes.support.waiting import Deadline
 from raftkv.recipes.workflows.saga import state as saga_state
 from raftkv.recipes.workflows.saga.execution import LOG, Execution, Sleep, StepCaller
 from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
@@ -311,12 +312,14 @@ class Saga(Named):
             if (current := await self.state(id)) is None or current.open:
                 raise DeadlineExceeded(f"saga {id!r} has not finished", code="DEADLINE_EXCEEDED")
             return current
-        async with (
-            raise_on_timeout(timeout, DeadlineExceeded, f"saga {id!r} did not finish", code="DEADLINE_EXCEEDED"),
-            contextlib.aclosing(follow(self._client, self._state_key(id), prefix=False)) as changes,
-        ):
+        key = self._state_key(id)
+        text = f"saga {id!r} did not finish{within(timeout)}"
+        wait = TimedWait(self._client, Deadline(timeout), subject=f"saga {id!r}", text=text, code="DEADLINE_EXCEEDED")
+        async with wait.limit(check_key=key), contextlib.aclosing(follow(self._client, key, prefix=False)) as changes:
+            wait.contact.note_request()
             # `follow` reports the key's current value, and then each change.
             async for update in changes:
+                wait.contact.note_answer()
                 if update.changed and not (state := saga_state.from_json(update.changed[0].value)).open:
                     return state
         raise Closed("the client was closed")

@@ -1,0 +1,184 @@
+"""`ItemWait`: how a consumer of a `Queue` waits for an item.
+
+Consumers that find no free item wait in line by acquiring the *line lock*. Only the holder of that lock watches for
+items, so a new item wakes just one consumer. The lock only orders the consumers, so claims stay valid if it is lost.
+
+A dead consumer keeps its place in line until its lease expires, and free items may wait meanwhile. So a consumer whose
+time is over looks for an item once more, whatever its place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
+
+from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, QuotaExceeded, RaftkvError, Unavailable
+from raftkv.common import time_limits
+from raftkv.common.shield import shield
+from raftkv.recipes.support.failures import LOG
+from raftkv.recipes.support.shared_leases import in_background
+from raftkv.recipes.support.timed_wait import TimedWait
+from raftkv.recipes.support.waiting import Deadline, wait_for_event
+
+if TYPE_CHECKING:
+    from raftkv.recipes.coordination.queue import Queue
+
+T = TypeVar("T")
+LINE_LOCK_TTL_S: Final = 10.0
+# A request gets this long even if less time is left, and the last look for an item gets no longer.
+LOOK_S: Final = 1.0
+# The timeout for releasing the line lock, and for releasing a claim after a cancellation.
+RELEASE_TIMEOUT_S: Final = 2.0
+# A consumer polls a full quota at this interval, because space may be freed by keys that the queue does not watch.
+QUOTA_POLL_S: Final = 0.25
+QUOTA_WARNING_AFTER_S: Final = 10.0
+
+
+class _TimeIsOver(Exception):
+    """The consumer's timeout has passed."""
+
+
+def request_limit_s(deadline: Deadline) -> float | None:
+    """Return how long a consumer waits for the answer to one request. None leaves that to the client's timeout."""
+    remaining_s = deadline.remaining()
+    return max(remaining_s, LOOK_S) if remaining_s is not None and deadline.may_wait else None
+
+
+class ItemWait(Generic[T]):
+    """One consumer's wait for an item."""
+
+    def __init__(
+        self,
+        queue: Queue,
+        wait: TimedWait,
+        look: Callable[[], Awaitable[tuple[KeyValue | None, int]]],
+        attempt: Callable[[KeyValue], Awaitable[T | None]],
+        ttl_s: float = LINE_LOCK_TTL_S,
+    ) -> None:
+        """
+        Args:
+            look: returns the first free item and the revision of the read, within `request_limit_s`.
+            attempt: tries to take an item. It returns None if another consumer was faster.
+            ttl_s: the TTL of the place in line, up to `LINE_LOCK_TTL_S`.
+        """
+        self._queue = queue
+        self._wait = wait
+        self._look = look
+        self._attempt = attempt
+        self._ttl_s = min(ttl_s, LINE_LOCK_TTL_S)
+        self._is_behind_others = False
+
+    async def run(self) -> T:
+        """Wait for a free item, and return the result of the attempt that has taken it."""
+        if not self._wait.deadline.may_wait:
+            return await self._take_without_waiting()
+        with contextlib.suppress(_TimeIsOver):
+            with contextlib.suppress(QuotaExceeded):
+                return await self._wait_in_line()
+            return await self._wait_for_room()
+        return await self._look_once_more()
+
+    async def _take_without_waiting(self) -> T:
+        while (item := (await self._look())[0]) is not None:
+            if (result := await self._attempt(item)) is not None:
+                return result
+        raise self._wait.plain_error()
+
+    async def _wait_in_line(self) -> T:
+        item, _ = await self._look()
+        self._wait.contact.note_answer()
+        result = None if item is None else await self._attempt(item)
+        while result is None:
+            line_lock = self._queue._client.lock(self._queue._line_lock_name, ttl=self._ttl_s, owner=b"")
+            self._is_behind_others = True
+            try:
+                async with self._until_deadline():
+                    await line_lock.acquire()
+            except LockLost:
+                # Queue up again, at the end of the line.
+                continue
+            self._is_behind_others = False
+            try:
+                while result is None and not line_lock.lost.is_set():
+                    result = await self._take_or_watch()
+            finally:
+                await self._leave_line(line_lock)
+        return result
+
+    async def _leave_line(self, line_lock: Lock) -> None:
+        # Other consumers wait for `line_lock`, so a cancellation must not interrupt its release. If the release fails,
+        # either the lock was already lost, or the client repeats the release in the background.
+        if self._wait.deadline.passed:
+            line_lock.abandon()
+        else:
+            with contextlib.suppress(RaftkvError):
+                await shield(in_background(line_lock.release(timeout=RELEASE_TIMEOUT_S)))
+
+    async def _wait_for_room(self) -> T:
+        """Wait for an item under a full quota, without a place in line, whose key would take the space of a claim."""
+        clock = asyncio.get_running_loop().time
+        warn_at = clock() + QUOTA_WARNING_AFTER_S
+        while True:
+            try:
+                if (result := await self._take_or_watch()) is not None:
+                    return result
+            except QuotaExceeded as error:
+                if clock() > warn_at:
+                    warn_at = math.inf
+                    LOG.warning("raftkv queue %r: waiting for room to claim an item: %s", self._queue._name, error)
+                async with self._until_deadline():
+                    await asyncio.sleep(QUOTA_POLL_S)
+
+    async def _take_or_watch(self) -> T | None:
+        """Try to take the first free item. If there is none, wait until there may be one, and return None."""
+        if self._wait.deadline.passed:
+            raise _TimeIsOver
+        queue = self._queue
+        item, revision = await self._look()
+        if item is not None:
+            return await self._attempt(item)
+        async with self._until_deadline():
+            watch = queue._client.watch(queue._watch_prefix, prefix=True, start_revision=revision + 1)
+            await wait_for_event(watch, queue._may_free_item)
+        return None
+
+    async def _look_once_more(self) -> T:
+        last_look = Deadline(LOOK_S)
+        while not last_look.passed:
+            try:
+                with self._wait.contact.request():
+                    async with time_limits.timeout(last_look.remaining()):
+                        item, _ = await self._look()
+            except (TimeoutError, Unavailable) as error:
+                raise self._outage_error() from error
+            if item is None:
+                break
+            try:
+                if (result := await self._attempt(item)) is not None:
+                    return result
+            except QuotaExceeded:
+                break
+        raise self._wait.plain_error()
+
+    def _outage_error(self) -> DeadlineExceeded:
+        error = self._wait.error()
+        # A `get` that waits for the line lock reports an outage with the same code as any other wait for a lock.
+        if self._is_behind_others and self._wait.contact.is_silent and error.code == "QUEUE_EMPTY":
+            error.code = "NO_ANSWER"
+        return error
+
+    @contextlib.asynccontextmanager
+    async def _until_deadline(self) -> AsyncIterator[None]:
+        if self._wait.deadline.passed:
+            raise _TimeIsOver
+        try:
+            async with time_limits.timeout(self._wait.deadline.remaining()):
+                yield
+        except TimeoutError as error:
+            # A `RaftkvError` means that a call to the cluster timed out, and not the wait for an item.
+            if isinstance(error, RaftkvError):
+                raise
+            raise _TimeIsOver from None
