@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import threading
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from types import TracebackType
 from typing import Any, Final, ParamSpec, Self, TypeVar
 
@@ -36,6 +36,7 @@ from raftkv.client.coordination.decorating import check_function, check_result
 from raftkv.client.coordination.election import Election, Leadership
 from raftkv.client.coordination.lease import Lease, LeaseGrant, LeaseInfo, LeaseState
 from raftkv.client.coordination.lock import Lock
+from raftkv.client.coordination.open_blocks import Caller, OpenBlock, still_open
 from raftkv.client.coordination.watch import Filter, Watch
 from raftkv.client.deadline_scope import TimeIsUp
 from raftkv.client.keys import LeaseArg, Text
@@ -299,6 +300,8 @@ class BlockingBaseLock(Block):
         self._loop_thread = call
         # Recipes may replace this hook. It runs in the loop thread, and can abort an acquisition by raising an error.
         self._before_acquire: Callable[[], object] = lambda: None
+        # The `with` blocks of this object, some of which may have ended. Only the loop thread replaces this tuple.
+        self._blocks: tuple[OpenBlock, ...] = ()
         self.lost: threading.Event = ctrl_c.Event()
         """Set when the lock is lost; each acquisition has its own event."""
 
@@ -359,13 +362,18 @@ class BlockingBaseLock(Block):
         """
         self._loop_thread.run(as_coroutine(lambda: self._wrapped.when_lost(callback)))
 
-    def _acquire(self, acquire: Callable[[], Awaitable[object]]) -> None:
-        """Run `acquire` in the loop thread, then create a new `lost` event for this acquisition."""
+    def _acquire(self, acquire: Callable[[], Awaitable[object]], block: OpenBlock | None = None) -> None:
+        """Run `acquire` in the loop thread, then create a new `lost` event for this acquisition, and begin `block`."""
+        caller = Caller.current()
 
         async def acquire_and_track_loss() -> None:
             self._before_acquire()
+            self._wrapped._refuse_if_excluded(caller, self._blocks)
             await acquire()
             acquisition = self._wrapped._current_acquisition()
+            if block is not None:
+                block.acquisition = acquisition
+                self._blocks = (*still_open(self._blocks), block)
             self.lost = lost = lost_event_of(acquisition)
             self._wrapped.when_lost(lost.set)
 
@@ -417,7 +425,7 @@ class BlockingBaseLock(Block):
     def __enter__(self) -> Self:
         self._release_if_dropped(self._wrapped, self._wrapped.abandon, is_open=self._wrapped.remaining)
         self._warn_if_nested()
-        self._acquire(self._wrapped.acquire)
+        self._acquire(self._wrapped.acquire, OpenBlock())
         try:
             self._wrapped._note_block(threading.current_thread())
         except BaseException as error:
@@ -429,7 +437,19 @@ class BlockingBaseLock(Block):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self._exit(lambda: self._wrapped.__aexit__(kind, error, traceback), self._wrapped.abandon)
+        ending: tuple[OpenBlock, ...] = ()
+
+        def leave() -> Coroutine[Any, Any, None]:
+            nonlocal ending
+            # Choose the block before the release, after which another thread may enter one.
+            ending = still_open(self._blocks)[-1:]
+            return self._wrapped.__aexit__(kind, error, traceback)
+
+        try:
+            self._exit(leave, self._wrapped.abandon)
+        finally:
+            for block in ending:
+                block.end()
         if error is None and self._loop_thread.is_inherited and self._wrapped.state is LockState.LOST:
             # Raise LockLost, because the block has run in a forked child, which does not hold the lock.
             self._wrapped.check()
@@ -456,7 +476,8 @@ class BlockingLock(BlockingBaseLock):
     assert not lock.held
     ```
 
-    After a release or a loss, the same object can be acquired again, with a new fencing token.
+    After a release or a loss, the same object can be acquired again, with a new fencing token. While a block that has
+    lost the lock is still open, any other task or thread gets ConfigError instead.
     """
 
     def __init__(self, twin: Lock, call: LoopThread) -> None:

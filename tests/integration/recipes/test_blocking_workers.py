@@ -1,0 +1,239 @@
+"""A blocking worker carries on, or logs why not: after a loss, after its main thread's end, and at a thread limit."""
+
+import dataclasses
+import subprocess
+import sys
+import textwrap
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import pytest
+
+from raftkv import Client, ConfigError, LockLost
+from raftkv.recipes.blocking import Cache, LeaderTask, LiveSettings, Saga, ScheduledTask, Step
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+
+def errors(caplog):
+    return [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
+
+
+@pytest.fixture
+def take_away(endpoints, monkeypatch):
+    """Deletes the key of a lock's guard, as an operator would. The holder notices that at once, and not after 2 s."""
+    monkeypatch.setattr("raftkv.client.coordination.base_lock.WATCH_DELAY_MAX_S", 0)
+    with Client(endpoints, timeout=30) as operator:
+        yield lambda guard: operator.delete(guard.key)
+
+
+def thread_limit():
+    return mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread"))
+
+
+@pytest.fixture
+def start(endpoints, raftkv_namespace):
+    """Starts a program that has a `client` and the blocking recipes."""
+    prelude = f"""
+        import threading, time, raftkv
+        from raftkv.recipes.blocking import *
+        client = raftkv.Client({list(endpoints)}, namespace={raftkv_namespace!r}, timeout=30)
+        """
+    processes = []
+
+    def start(program):
+        command = [sys.executable, "-u", "-c", textwrap.dedent(prelude) + textwrap.dedent(program)]
+        processes.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True))
+        return processes[-1]
+
+    yield start
+    for process in processes:
+        with process:
+            process.kill()
+
+
+def test_a_background_task_campaigns_again_if_its_work_returns_after_a_loss(blocking_client, take_away, caplog):
+    def lose_once(leadership):
+        if task.times_led == 1:
+            take_away(leadership.guard())
+        leadership.lost.wait()
+
+    task = LeaderTask(blocking_client, "reports", lose_once, pause_s=0)
+    with task:
+        until(lambda: task.times_led == 2)
+
+    assert errors(caplog) == []
+
+
+def test_run_returns_and_logs_an_error_if_its_work_returns_after_a_loss(blocking_client, take_away, caplog):
+    def lose(leadership):
+        take_away(leadership.guard())
+        leadership.lost.wait()
+        return "result"
+
+    assert LeaderTask(blocking_client, "reports", lose).run() == "result"
+
+    [error] = errors(caplog)
+    assert "'reports': the work has returned without the leadership" in error
+
+
+def test_run_logs_no_error_if_the_task_was_also_stopped(blocking_client, take_away, caplog):
+    def lose_and_stop(leadership):
+        take_away(leadership.guard())
+        leadership.lost.wait()
+        task.stop()
+
+    task = LeaderTask(blocking_client, "reports", lose_and_stop)
+    task.run()
+
+    assert errors(caplog) == []
+
+
+@pytest.mark.parametrize("kind", ["leader", "scheduled"])
+def test_work_that_ignores_a_loss_is_logged(blocking_client, take_away, caplog, kind):
+    def ignore_loss(argument):
+        take_away(argument.guard() if kind == "leader" else argument.guard)
+        until(lambda: errors(caplog))
+        task.stop()
+
+    if kind == "leader":
+        task = LeaderTask(blocking_client, "reports", ignore_loss, ttl=2)
+    else:
+        task = ScheduledTask(blocking_client, "reports", ignore_loss, every=0.1, ttl=2)
+    task.run()
+
+    [error] = errors(caplog)
+    assert "'reports': the work" in error
+    assert "goes on without its leadership, which was lost 2 s ago" in error
+
+
+def test_check_names_the_time_limit_after_max_runtime(blocking_client):
+    messages = []
+
+    def overrun(run):
+        run.lost.wait()
+        try:
+            run.check()
+        except LockLost as error:
+            messages.append(str(error))
+        task.stop()
+
+    task = ScheduledTask(blocking_client, "reports", overrun, every=0.1, max_runtime=0.1)
+    task.run()
+
+    assert messages == ["this run has exceeded its time limit of 0.1 s"]
+
+
+def test_another_thread_cannot_acquire_a_lock_object_until_its_lost_block_has_ended(blocking_client, take_away):
+    lock = blocking_client.lock("report")
+    with ThreadPoolExecutor(1) as other_thread:
+        with pytest.raises(LockLost), lock:  # noqa: PT012
+            take_away(lock.guard())
+            lock.lost.wait()
+
+            with pytest.raises(ConfigError, match="'report' is already held or being acquired by this object"):
+                other_thread.submit(lock.acquire).result()
+
+        other_thread.submit(lock.acquire).result()
+
+    assert lock.held
+    lock.release()
+
+
+def test_a_lost_block_can_acquire_its_own_object_again(blocking_client, take_away):
+    with blocking_client.lock("report") as lock:
+        take_away(lock.guard())
+        lock.lost.wait()
+
+        lock.acquire()
+
+        assert lock.held
+
+
+def test_a_saga_worker_works_on_in_a_thread_that_outlives_the_main_thread(start, blocking_client):
+    worker = start("""
+        def work():
+            threading.main_thread().join()
+            print("the main thread has ended")
+            Saga(client, "orders", [Step(lambda step: "paid", name="charge")]).work()
+
+        client.put("warm", "up")
+        threading.Thread(target=work).start()
+        """)
+    assert worker.stdout.readline() == "the main thread has ended\n"
+    orders = Saga(blocking_client, "orders", [Step(print, name="charge")])
+
+    orders.start("order-17")
+
+    assert orders.wait("order-17", timeout=60).results == {"charge": "paid"}
+
+
+def test_a_saga_worker_in_a_daemon_thread_finishes_its_step_and_lets_the_process_exit(start):
+    worker = start("""
+        is_running = threading.Event()
+
+        def reserve(step):
+            is_running.set()
+            time.sleep(1)
+            print("reserved")
+
+        orders = Saga(client, "orders", [Step(reserve), Step(lambda step: print("charged"), name="charge")])
+        orders.start("order-17")
+        threading.Thread(target=orders.work, daemon=True).start()
+        is_running.wait()
+        """)
+
+    printed, complaints = worker.communicate(timeout=100)
+
+    assert printed == "reserved\n"
+    assert complaints == ""
+    assert worker.returncode == 0
+
+
+def test_a_saga_worker_waits_for_a_thread_and_runs_its_step_once(blocking_client, caplog):
+    calls = []
+    orders = Saga(blocking_client, "orders", [Step(lambda step: calls.append(step.saga_id), name="charge")])
+    worker = threading.Thread(target=orders.work)
+    worker.start()
+    try:
+        with thread_limit():
+            orders.start("order-17")
+            until(lambda: errors(caplog))
+
+        assert orders.wait("order-17", timeout=60).status == "completed"
+    finally:
+        orders.stop()
+        worker.join()
+
+    assert calls == ["order-17"]
+    assert "'orders': a step has to wait for a thread" in errors(caplog)[0]
+
+
+def test_settings_that_change_at_the_thread_limit_arrive_afterwards(blocking_client):
+    @dataclasses.dataclass
+    class Limits:
+        workers: int = 500
+
+    settings = LiveSettings(blocking_client, "limits", Limits)
+    assert settings.get().workers == 500
+
+    with thread_limit():
+        blocking_client.put_json("limits", {"workers": 20})
+        until(lambda: settings.error)
+        assert "can't start new thread" in str(settings.error)
+
+    until(lambda: settings.get().workers == 20)
+    until(lambda: settings.error is None)
+
+
+def test_a_loader_that_has_got_no_thread_does_not_run_later(blocking_client):
+    loaded = []
+    with Cache(blocking_client, "users", lambda key: loaded.append(key) or key) as users:
+        with thread_limit(), pytest.raises(RuntimeError, match="can't start new thread"):
+            users.get("ada")
+
+        assert users.get("bob") == "bob"
+
+    assert loaded == ["bob"]
