@@ -10,6 +10,7 @@ Compacted. A slow reader only fills its own queue and does not affect other watc
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import weakref
 from collections.abc import AsyncIterator, Collection, Sequence
@@ -183,6 +184,8 @@ class Watch:
         self._start()
         pool = self._pool_slot.pool
         queue = self._queue
+        if queue.stream is not None and self._create_timeout_s is not None:
+            queue.stream.ready_by = asyncio.get_running_loop().time() + self._create_timeout_s
         try:
             async with pool.shutdown, time_limits.timeout(self._create_timeout_s):
                 # Wait until a node has created the watch, or the watch has ended.

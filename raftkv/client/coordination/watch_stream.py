@@ -15,6 +15,9 @@ resumes on its own stream, and rejoins the shared stream once it has caught up.
 
     own stream --caught up--> shared stream --queue full--> no stream --queue drained--> own stream
 
+A node creates a watch at its own revision, which may be behind writes that the leader has already acknowledged. So a
+new stream without a start revision then reads the cluster's revision, and drops the events up to it; see `_find_start`.
+
 Invariants:
 - A queue has received exactly the events before its `next_revision`.
 - A stream will deliver all events from its own `next_revision` on.
@@ -27,6 +30,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Literal
@@ -48,7 +52,7 @@ from raftkv.client.connections.endpoint import REQUIRE_LEADER, Endpoint
 from raftkv.client.connections.node import ServerKind
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tasks import is_background
-from raftkv.client.coordination.silence import SilenceTimer
+from raftkv.client.coordination.silence import SilenceTimer, hedged
 from raftkv.client.coordination.watch_probes import WatchProbes
 from raftkv.client.errors import Closed, Compacted, InvalidRequest, PermissionDenied, RaftkvError, Unavailable
 from raftkv.client.keys import Namespace
@@ -72,6 +76,8 @@ WATCH_CLOSED_MESSAGE: Final = "the watch was closed"
 PROGRESS_INTERVAL_S: Final = 1.0
 # The most progress requests per second to one etcd node. With more watches than this, the interval becomes longer.
 PROGRESS_REQUESTS_PER_S_MAX: Final = 100
+# The longest time for which a new watch waits to learn the cluster's revision. It is enough for a change of leader.
+START_READ_MAX_S: Final = 2.5
 AUTH_FAULT_KINDS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
 
 
@@ -255,6 +261,7 @@ class WatchStream:
             the watch.
         address: the address of the node that serves the stream now; "" while there is none.
         failure: why the stream ended.
+        ready_by: the `loop.time()` at which the program stops waiting for the watch to be created.
     """
 
     # `start` sets `_pool` and `_retries`, because the client may replace its pool before a watch begins.
@@ -275,6 +282,7 @@ class WatchStream:
         self.key: Final = request.key.removeprefix(namespace.prefix)
         self.address = ""
         self.failure: RaftkvError | None = None
+        self.ready_by = math.inf
         self._pool_slot = pool_slot
         self._namespace = namespace
         self._request = request
@@ -565,9 +573,10 @@ class WatchStream:
         if response.created:
             if not await self._is_same_history(response):
                 return False
+            revision = response.header.revision if self.next_revision else await self._find_start(response)
             self._retries.reset()
             self.address = address
-            self._on_created(response.header.revision)
+            self._on_created(revision)
             return True
         self.known_revision = max(self.known_revision, response.header.revision)
         if response.events:
@@ -601,19 +610,10 @@ class WatchStream:
         if not are_named and revision < self.known_revision:
             # etcd reports no lineage id, so compare revisions. A linearizable read shows whether this node merely lags,
             # or the revision of the whole cluster has gone back.
-            request = kv_pb2.RangeRequest(key=self._request.key, count_only=True)
             try:
-                read = await invoke(
-                    self._pool,
-                    RANGE,
-                    request,
-                    purpose=RoutingPurpose.READ,
-                    timeout=Timeout(),
-                    retry=self._retry,
-                )
+                revision = await self._read_revision(self._retry)
             except Unavailable:
                 return False
-            revision = read.header.revision
             is_replaced = revision < self.known_revision
         if is_replaced:
             self._pool.view.on_history_replaced(revision)
@@ -624,8 +624,45 @@ class WatchStream:
         self.history, self.known_revision = created.history or self.history, max(self.known_revision, revision)
         return True
 
+    async def _find_start(self, created: watch_pb2.WatchResponse) -> int:
+        """Return the revision after which a new watch without a start revision reports events.
+
+        On raftkv, this is the revision of a linearizable read, which covers every write that was acknowledged earlier.
+        The watch is not ready before the read has ended, so the read covers no write from inside the watch's block.
+
+        If the read fails or takes too long, or if the cluster has no quorum, return the revision at which the node has
+        created the watch. The watch may then report earlier writes, but it misses none.
+        """
+        pool = self._pool
+        # The client may not know the kind of cluster yet, but only raftkv's nodes report a lineage.
+        is_raftkv = pool.view.is_raftkv or (created.history and not pool.view.is_etcd)
+        if not is_raftkv or pool.view.lacks_quorum:
+            return created.header.revision
+        # The read gets only half of the remaining time, so that it never makes the creation of the watch time out.
+        limit_s = min(START_READ_MAX_S, (self.ready_by - asyncio.get_running_loop().time()) / 2)
+        # The highest revision that the client has seen cannot replace this read. It lacks the writes of other clients,
+        # and it may come from a cluster that has since been replaced, in which case the watch would miss events.
+        read = asyncio.create_task(hedged(pool, lambda: self._read_revision(Retry())), name="raftkv watch start")
+        outage = asyncio.create_task(pool.wait_until(lambda: pool.view.lacks_quorum, limit_s), name=read.get_name())
+        try:
+            await asyncio.wait([read, outage], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            read.cancel()
+            outage.cancel()
+            await asyncio.gather(read, outage, return_exceptions=True)
+        if not read.cancelled():
+            with contextlib.suppress(RaftkvError):
+                self.known_revision = max(self.known_revision, read.result())
+        return self.known_revision
+
+    async def _read_revision(self, retry: Retry | None) -> int:
+        """Return the cluster's current revision, from a linearizable read of the watch's first key."""
+        request = kv_pb2.RangeRequest(key=self._request.key, count_only=True)
+        read = await invoke(self._pool, RANGE, request, purpose=RoutingPurpose.READ, timeout=Timeout(), retry=retry)
+        return read.header.revision
+
     def _on_created(self, store_revision: int) -> None:
-        """Handle a node's confirmation that it created the watch at `store_revision`."""
+        """Handle a node's confirmation that it created the watch, when the cluster had reached `store_revision`."""
         self._catch_up_revision = store_revision
         if not self.next_revision:
             self.next_revision = store_revision + 1
