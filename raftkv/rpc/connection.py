@@ -173,6 +173,8 @@ class Connection(asyncio.Protocol):
         """Why the connection failed or was dropped; empty after a clean shutdown."""
         self.closed_to_new_calls = asyncio.Event()
         """Set when this end can no longer start new calls. Calls in flight may continue."""
+        self.closed = asyncio.Event()
+        """Set when the connection is closed, which ends all calls."""
         # `Http2` is a subclass of h2's `H2Connection`.
         self._h2 = Http2(limits, is_client=on_call is None)
         # The sender interleaves the outgoing messages of the calls.
@@ -929,6 +931,7 @@ class Connection(asyncio.Protocol):
         self._close_status = self._close_status or CallStatus("UNAVAILABLE", reason)
         self.handshake_ended.set()
         self.closed_to_new_calls.set()
+        self.closed.set()
         for call in list(self._calls.values()):
             self._end_call(call, self._close_status)
 

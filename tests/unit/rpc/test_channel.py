@@ -341,6 +341,26 @@ async def test_calls_get_time_to_end_when_the_channel_is_closed(peer: Peer, open
     await closing
 
 
+@pytest.mark.parametrize("goes_away_first", [True, False])
+async def test_a_servers_goaway_does_not_end_the_grace(peer: Peer, open_channel: Any, goes_away_first: bool) -> None:
+    """A server that stops gracefully sends a GOAWAY, and still answers the calls that it has accepted."""
+    channel = open_channel(peer.address)
+    holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
+    await eventually(lambda: peer.running == 1)
+    stopping = asyncio.create_task(peer.server.stop(30))
+    if goes_away_first:
+        await eventually(lambda: channel.get_state() is not READY)
+    closing = asyncio.create_task(channel.close(30))
+    await eventually(lambda: channel.get_state() is not READY)
+    await asyncio.wait([closing], timeout=0.05)
+    assert not closing.done()
+
+    peer.release.set()
+    assert await holding == b"hold"
+    await closing
+    await stopping
+
+
 def test_an_event_loop_may_end_with_an_open_channel(recwarn: pytest.WarningsRecorder) -> None:
     async def main() -> None:
         peer = Peer()
