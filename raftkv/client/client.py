@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from dataclasses import asdict, fields, replace
 from functools import partial
 from importlib import import_module
@@ -34,6 +34,7 @@ from raftkv.client.connections.addresses import has_endpoint_variable, is_url, p
 from raftkv.client.connections.breaker import BreakerConfig
 from raftkv.client.connections.credentials import credentials_from, user_and_password_from_environment
 from raftkv.client.connections.events import Hook, Hooks
+from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.connections.local_cluster import find_local_nodes
 from raftkv.client.connections.pool import ClientStats, ConnectionState, Pool
 from raftkv.client.connections.pool_slot import PoolSlot
@@ -51,7 +52,7 @@ from raftkv.client.history import HistoryCalls
 from raftkv.client.keys import Namespace, Text, to_bytes
 from raftkv.client.kv import KV
 from raftkv.client.maintenance import Maintenance
-from raftkv.client.methods import Method, RequestT, ResponseT
+from raftkv.client.methods import LOCK, Method, RequestT, ResponseT
 from raftkv.client.options import (
     CONSISTENCIES,
     DEFAULT,
@@ -431,7 +432,8 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
             RaftkvError: the call failed.
         """
         self._context.pool.shared(Holds).note(request)
-        return await self._context.call(method, request, purpose, timeout)
+        with requests_as(Role.LOCK_WAIT) if method.path == LOCK.path else nullcontext():
+            return await self._context.call(method, request, purpose, timeout)
 
     async def stream(
         self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout: TimeoutArg = None
@@ -453,12 +455,16 @@ class AsyncClient(HistoryCalls, KV, LeaseCalls, WatchCalls, LockCalls, ElectionC
         Later calls raise Closed.
 
         Args:
-            grace_s: how long to wait for calls in flight. Calls that take longer raise Closed.
+            grace_s: how long to wait for calls in flight, before the locks are released. Calls that take longer raise
+                Closed. Watches and waits for a lock are not waited for.
         """
         if self._root is not None:
             return
         try:
             await self._run_before_close()
+            if grace_s:
+                # Let the tasks that the program has just created begin their calls, even on an unused client.
+                await asyncio.sleep(0)
             if self._context.pool.loop is asyncio.get_running_loop():
                 # A task that was just cancelled may call `delay_close` as it cleans up. Let such tasks run first.
                 await asyncio.sleep(0)

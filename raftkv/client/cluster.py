@@ -9,6 +9,7 @@ from raftkv._pb import cluster_pb2, maintenance_pb2
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.one_node import call_endpoint
 from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.grace import as_one_call
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import InvalidRequest, RaftkvError
 from raftkv.client.methods import (
@@ -91,6 +92,7 @@ class Cluster:
         response = await self._context.call(MEMBER_ADD, request, RoutingPurpose.WRITE, timeout)
         return _members_from_pb([response.member])[0]
 
+    @as_one_call
     async def remove(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
         """Remove a member, given by id or name. Returns the remaining members. Raises the same errors as `add`.
 
@@ -101,6 +103,7 @@ class Cluster:
             (await self._context.call(MEMBER_REMOVE, request, RoutingPurpose.WRITE, timeout)).members
         )
 
+    @as_one_call
     async def update(
         self, member: int | str, peer: str | Sequence[str], *, timeout: TimeoutArg = DEFAULT
     ) -> tuple[Member, ...]:
@@ -115,6 +118,7 @@ class Cluster:
             (await self._context.call(MEMBER_UPDATE, request, RoutingPurpose.WRITE, timeout)).members
         )
 
+    @as_one_call
     async def promote(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
         """Turn a learner that has caught up into a voter. Raises the same errors as `add`.
 
@@ -125,6 +129,7 @@ class Cluster:
             (await self._context.call(MEMBER_PROMOTE, request, RoutingPurpose.WRITE, timeout)).members
         )
 
+    @as_one_call
     async def replace(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
         """Readmit a member whose disk was lost or replaced. Raises the same errors as `add`.
 
@@ -136,6 +141,7 @@ class Cluster:
             (await self._context.call(MEMBER_REPLACE, request, RoutingPurpose.WRITE, timeout)).members
         )
 
+    @as_one_call
     async def status(self, *, endpoint: str | None = None, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
         """Return the status of the node behind each endpoint, in the order of the endpoints. No quorum is needed.
 
@@ -172,6 +178,7 @@ class Cluster:
         )
         return EndpointStatus(endpoint.address, status)
 
+    @as_one_call
     async def move_leader(self, target: int | str, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Transfer leadership to another member.
 

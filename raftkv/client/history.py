@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from raftkv._pb import common_pb2, watch_pb2
+from raftkv.client.connections.grace import as_one_call
 from raftkv.client.coordination.watch import WATCH_ID, Watch, WatchCalls
 from raftkv.client.coordination.watch_stream import WatchStream
 from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, FutureRevision, InvalidRequest, PermissionDenied
@@ -38,6 +39,7 @@ PROGRESS_INTERVAL_S: Final = 0.02
 class HistoryCalls(KV, WatchCalls):
     """The `history` method of `AsyncClient`."""
 
+    @as_one_call
     async def history(
         self,
         key: Text,

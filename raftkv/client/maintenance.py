@@ -12,6 +12,7 @@ from pathlib import Path
 from raftkv._pb import maintenance_pb2
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.one_node import call_endpoint, prepare_stream
+from raftkv.client.connections.grace import as_one_call
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import RaftkvError
 from raftkv.client.keys import encoding_error
@@ -109,6 +110,7 @@ class Maintenance:
         """
         await self._change_alarm("ACTIVATE", alarm, timeout)
 
+    @as_one_call
     async def disarm(
         self, alarms: Iterable[Alarm] | None = None, *, timeout: TimeoutArg = DEFAULT
     ) -> tuple[Alarm, ...]:
@@ -175,6 +177,7 @@ class Maintenance:
         if fault := check.fault():
             raise SnapshotDamaged(f"the snapshot {fault}", endpoint=stream.endpoint.address, attempts=1)
 
+    @as_one_call
     async def save_snapshot(
         self,
         path: str | os.PathLike[str],

@@ -14,6 +14,7 @@ from typing import Final, Protocol
 
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.key_mutex import KeyMutex
+from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.errors import ConditionFailed
 from raftkv.client.keys import Text, to_bytes
@@ -81,6 +82,7 @@ class Update:
 
     async def begin(self, *, takes_mutex: bool = True) -> None:
         """Read the key into `current`. If `takes_mutex` is True, first wait for the client's earlier updates of it."""
+        self._context.pool.grace.begin(self)
         if takes_mutex:
             mutex = self._context.key_mutexes.setdefault(self._full_key, KeyMutex())
             await mutex.acquire(self._timeout_s, f"an update of {self.key!r}")
@@ -99,11 +101,12 @@ class Update:
         """
         expected_revision = self.current.mod_revision if self.current is not None else 0
         write = partial(self._put_and_get, to_bytes(value, "the value returned by change()"), expected_revision)
-        if self._ttl_s is None:
-            has_lease = self.current is not None and self.current.lease != 0
-            result = await write(ignore_lease=has_lease, timeout=self._timeout)
-        else:
-            result = await self._client._put_expiring(self._ttl_s, write, self._timeout)
+        with requests_as(Role.FOLLOW_UP):
+            if self._ttl_s is None:
+                has_lease = self.current is not None and self.current.lease != 0
+                result = await write(ignore_lease=has_lease, timeout=self._timeout)
+            else:
+                result = await self._client._put_expiring(self._ttl_s, write, self._timeout)
         read_result = result.results[-1] if result.results else None
         self.current = read_result.items[0] if isinstance(read_result, RangeResult) and read_result.items else None
         if result.succeeded and self.current is not None:
@@ -119,13 +122,15 @@ class Update:
         return None
 
     def end(self, *, has_succeeded: bool = False) -> None:
-        """Let the client's next update of the key begin. Do nothing unless this update holds the key's mutex."""
+        """End the call, and let the client's next update of the key begin. Do nothing if it has ended already."""
+        self._context.pool.grace.end(self)
         mutex, self._mutex = self._mutex, None
         if mutex is not None:
             mutex.release(has_succeeded=has_succeeded)
 
     async def _read(self) -> None:
-        self.current = await self._client.get(self.key, serializable=False, timeout=self._timeout)
+        with requests_as(Role.FOLLOW_UP):
+            self.current = await self._client.get(self.key, serializable=False, timeout=self._timeout)
 
     async def _put_and_get(
         self, value: bytes, if_revision: int, *, lease: int = 0, ignore_lease: bool = False, timeout: TimeoutArg

@@ -10,6 +10,7 @@ from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_rpc_error
 from raftkv.client.calls.retry import Action, Decision, Retries
 from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.timing import ADAPTIVE_TIMEOUT_MAX_S
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, next_within_deadline
@@ -72,6 +73,9 @@ class NodeCall:
     ) -> AsyncGenerator[ResponseT, None]:
         """Call a server-streaming method. After the first response, the call is never retried."""
         has_response = False
+        # `prepare_stream` has already begun this call.
+        with requests_as(Role.FOLLOW_UP):
+            self._context.pool.grace.begin(self)
         try:
             await self._context.pool.shutdown.add_stream(self)
             while True:
@@ -90,6 +94,7 @@ class NodeCall:
                     finally:
                         call.cancel()
         finally:
+            self._context.pool.grace.end(self)
             await self._context.pool.shutdown.remove_stream(self)
 
     async def _next_response(self, responses: AsyncIterator[ResponseT]) -> ResponseT | None:
@@ -111,13 +116,14 @@ async def prepare_stream(context: ClientContext, endpoint: Endpoint | None, time
     timeouts = timeout_from(timeout, context.timeout)
     setup_limit_s = context.timeout.total if timeouts.total is None else timeouts.total
     setup_deadline = None if setup_limit_s is None else started_at + setup_limit_s
-    async with context.pool.shutdown:
-        await context.pool.login.ensure_logged_in(setup_deadline)
-        if endpoint is None:
-            # Any node can serve the stream, so route it like a serializable (possibly stale) read.
-            endpoint = await context.pool.pick(
-                RoutingPurpose.STALE_READ, deadline=setup_deadline, connect_s=timeouts.connect
-            )
+    with context.pool.grace.one_call():
+        async with context.pool.shutdown:
+            await context.pool.login.ensure_logged_in(setup_deadline)
+            if endpoint is None:
+                # Any node can serve the stream, so route it like a serializable (possibly stale) read.
+                endpoint = await context.pool.pick(
+                    RoutingPurpose.STALE_READ, deadline=setup_deadline, connect_s=timeouts.connect
+                )
     # If the stream has a timeout, the setup and the stream share one deadline.
     return NodeCall(context, endpoint, None if timeouts.total is None else setup_deadline)
 
@@ -136,6 +142,7 @@ async def call_endpoint(
     total_s = timeout_from(timeout, context.timeout).total
     deadline = None if total_s is None else asyncio.get_running_loop().time() + total_s
     call = NodeCall(context, endpoint, deadline)
+    pool.grace.begin(call)
     pool.counters.calls += 1
     try:
         async with pool.shutdown:
@@ -170,3 +177,5 @@ async def call_endpoint(
     except RaftkvError as error:
         count_failure(pool, error, limit_s=None)
         raise
+    finally:
+        pool.grace.end(call)

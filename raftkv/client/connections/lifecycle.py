@@ -93,7 +93,7 @@ class Access(enum.Enum):
     """Whether the client accepts calls."""
 
     OPEN = enum.auto()
-    """Calls are accepted, even while `Pool.close` is waiting for locks and leases to be released."""
+    """Calls are accepted, even while `Pool.close` is waiting for releases, unless a grace period rejects them."""
     FAILED = enum.auto()
     """A background task has failed. Calls raise an error with that cause, and the connections are not closed yet."""
     CLOSED = enum.auto()

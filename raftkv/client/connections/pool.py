@@ -12,6 +12,8 @@ changes the `Access`, which says whether calls are accepted:
     OPEN or FAILED --`close` before the first call, or in a forked child--> CLOSED
     OPEN or FAILED --`give_up`--> GIVEN_UP
 
+While the pool is still OPEN, its `grace` may already reject the program's new calls, as the first step of `close`.
+
 What the client knows about the cluster is in the pool's `view`, which the `monitor` keeps up to date.
 
 The client's `ConnectionState` changes as follows:
@@ -38,6 +40,7 @@ from raftkv.client.connections.addresses import proxy_for
 from raftkv.client.connections.breaker import BreakerState
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
+from raftkv.client.connections.grace import Grace
 from raftkv.client.connections.host_checks import check_asyncio, check_grpcio
 from raftkv.client.connections.lifecycle import Access, Lifecycle
 from raftkv.client.connections.login import Login
@@ -135,6 +138,7 @@ class Pool:
         self.state = ConnectionState.LOST
         self._lifecycle: Final = Lifecycle()
         self.counters: Final = Counters()
+        self.grace: Final = Grace()
         self._authenticate: Final = authenticate
         self.server_names: dict[str, str] = {}
         """Overrides `tls.server_name` for single endpoints, by address. Set this before the pool opens."""
@@ -294,9 +298,9 @@ class Pool:
         """Disconnect, and stop the background tasks. Leases, sessions and waiting calls resume after `start_tasks`."""
         self.tasks.stop(then=self._close_channels)
 
-    async def _close_channels(self, grace_s: float | None = None) -> None:
+    async def _close_channels(self) -> None:
         for endpoint in self.endpoints:
-            await endpoint.channel.close(grace_s)
+            await endpoint.channel.close()
 
     def replace_channels(self) -> None:
         """Give each endpoint a new channel, after `stop_tasks` has closed the old ones."""
@@ -343,7 +347,7 @@ class Pool:
     async def close(self, grace_s: float = 0.0) -> None:
         """Wait for the `spawn_awaited_by_close` tasks, then reject new calls, cancel all tasks, and disconnect.
 
-        Calls in flight get `grace_s` to finish before their connections are closed.
+        With `grace_s`, first reject the program's new calls, and give its calls in flight that long to finish.
         """
         if self.closed:
             await self.shutdown.settle()
@@ -353,17 +357,25 @@ class Pool:
             return
         if self.loop is not asyncio.get_running_loop():
             raise ConfigError("event loop", "a client must be closed in the event loop where it was used")
+        try:
+            if grace_s:
+                await self.grace.wait(grace_s)
+        finally:
+            # Close even if the grace period is cancelled, or the client would reject calls and still hold its locks.
+            await self._release_and_shut_down(self.loop)
+
+    async def _release_and_shut_down(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._lifecycle.access is Access.OPEN:
             self.begin_close()
-        deadline = self.loop.time() + CLOSE_WAIT_S
+        deadline = loop.time() + CLOSE_WAIT_S
         try:
-            while self.tasks.awaited_by_close and (left_s := deadline - self.loop.time()) > 0:
+            while self.tasks.awaited_by_close and (left_s := deadline - loop.time()) > 0:
                 # Further releases may begin during the wait. For example, a lease whose grant was in flight is revoked
                 # again when the grant is answered.
                 await asyncio.wait(self.tasks.awaited_by_close, timeout=left_s)
         finally:
             self.shutdown.is_client_in_block = False
-        await self._shut_down(grace_s)
+        await self._shut_down()
 
     def unopened_copy(self) -> Pool:
         """Return a new pool with the same settings and current addresses as this one, but none of its other state."""
@@ -371,7 +383,7 @@ class Pool:
             self.addresses, self.settings, hooks=self.hooks, authenticate=self._authenticate, is_default=self.is_default
         )
 
-    async def _shut_down(self, grace_s: float) -> None:
+    async def _shut_down(self) -> None:
         # Another task or `give_up` may have closed the pool while `close` was waiting.
         if self.closed:
             await self.shutdown.settle()
@@ -383,7 +395,7 @@ class Pool:
         finally:
             self._close_tasks()
         await self.shutdown.close()
-        await self._close_channels(grace_s or None)
+        await self._close_channels()
         self._set_state(ConnectionState.LOST)
 
     # --- for calls --------------------------------------------------------------------------------------------------
@@ -441,6 +453,7 @@ class Pool:
         """Wait until any endpoint is connected, and log in. Raise DeadlineExceeded on timeout."""
         now = self.ensure_open().time()
         deadline = None if timeout_s is None else now + timeout_s
+        self.grace.check_open()
         async with self.shutdown:
             await self.pick(RoutingPurpose.STALE_READ, deadline=deadline)
             await self.login.ensure_logged_in(deadline)

@@ -35,6 +35,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv._pb import lease_pb2
 from raftkv.client import clock
+from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.holds import Holds
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
@@ -183,8 +184,8 @@ class RevocationDuty:
         budget = TimeoutBudget(timeout_from(timeout, self.context.timeout), extended_total_s)
         request = lease_pb2.LeaseRevokeRequest(ID=self.lease_id)
         try:
-            # This is cleanup, so it must run even if an enclosing deadline has passed.
-            with no_deadline():
+            # This is cleanup, so it must run even if an enclosing deadline has passed or the client is closing.
+            with no_deadline(), requests_as(Role.FOLLOW_UP):
                 await call_repeatable(self.context, LEASE_REVOKE, request, RoutingPurpose.WRITE, budget)
         except LeaseNotFound:
             may_be_own_doing = budget.has_repeated or self._state is DutyState.DELEGATED

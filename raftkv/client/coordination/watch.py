@@ -166,6 +166,7 @@ class Watch:
     def _start(self) -> None:
         if not self._started:
             loop = self._pool_slot.pool.ensure_open()
+            self._pool_slot.pool.grace.check_open()
             queue = self._queue
             self._started = True
             queue.begin()
