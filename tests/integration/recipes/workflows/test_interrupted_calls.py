@@ -112,8 +112,8 @@ async def test_a_cancelled_get_puts_its_item_back(client: AsyncClient, other: As
     queue, commit = Queue(other, "q"), client.commit
     ids = [await queue.put("first"), await queue.put("second")]
 
-    async def cancel_after_removal(branches: Any) -> object:
-        result = await commit(branches)
+    async def cancel_after_removal(branches: Any, **options: Any) -> object:
+        result = await commit(branches, **options)
         if branches.writes():
             getting.cancel()
             await asyncio.sleep(0.01)
@@ -148,8 +148,8 @@ async def test_close_right_after_cancelling_a_get_keeps_the_item(client: AsyncCl
     item_removed, deliver_response = asyncio.Event(), asyncio.Event()
     await queue.put("job")
 
-    async def delay_response(branches: Any) -> object:
-        result = await commit(branches)
+    async def delay_response(branches: Any, **options: Any) -> object:
+        result = await commit(branches, **options)
         if branches.writes():
             item_removed.set()
             await deliver_response.wait()
