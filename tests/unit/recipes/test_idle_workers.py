@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from raftkv import LeaseLost
 from raftkv.recipes import LeaderTask, Saga, Step
 
 
@@ -109,19 +110,16 @@ async def test_a_saga_worker_logs_an_outage_once_a_minute_and_works_on_afterward
     await asyncio.wait([worker])
 
 
-async def test_a_saga_worker_that_is_cancelled_as_it_starts_leaves_no_lease_and_logs_nothing(make, store, caplog):
-    """The close must also wait for the second revocation of a lease whose grant it has overtaken."""
-    for turns in range(120):
-        client = make()
-        orders = Saga(client, f"orders-{turns}", [Step(lambda step: None, name="charge")])
-        await orders.start("order-17")
-        worker = asyncio.create_task(orders.work())
-        for _ in range(turns):
-            await asyncio.sleep(0)
-        worker.cancel()
-        await asyncio.wait([worker])
+async def test_closing_a_client_during_a_grant_leaves_no_lease_and_logs_nothing(make, store, caplog):
+    """A saga worker that was cancelled just after its start leaves such a grant in flight."""
+    client = make()
+    await client.put("warm", "up")
+    granting = asyncio.create_task(client.lease(10).grant())
+    await asyncio.sleep(0)
 
-        await client.close()
+    await client.close()
 
+    with pytest.raises(LeaseLost):
+        await granting
     assert logged(caplog, "ERROR") == []
     assert store.leases == {}
