@@ -18,7 +18,7 @@ from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
 from raftkv.client.connections.host_checks import has_green_threads
 from raftkv.client.coordination import expiry
-from raftkv.client.coordination.base_lock import Acquisition, BaseLock, body_of
+from raftkv.client.coordination.base_lock import Acquisition, BaseLock, body_of, is_known_lost
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lease_scope import LeaseScope
@@ -66,6 +66,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "defers_repeats",
     "expiry",
     "is_closing",
+    "is_known_lost",
     "is_shutting_down",
     "keep_while_blocked",
     "lock_queue",

@@ -1,6 +1,7 @@
 """`Holds` records when a client deletes the key or revokes the lease of one of its own locks.
 
-The lock can then distinguish this from being taken away by another client.
+The lock can then distinguish this from being taken away by another client. `Holds` also records when the cluster rejects
+a write that such a lock guards, because the program then knows of the loss before the lock does.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftkv._pb.kv_pb2 import DeleteRangeRequest, TxnRequest
+from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseRevokeRequest
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ class Hold:
     lease_id: int = 0
     deletes_key: bool = False
     revokes_lease: bool = False
+    # Whether the cluster has rejected a write because of this lock's guard. Only the response sets this flag.
+    was_refused: bool = False
 
 
 class Holds:
@@ -47,6 +50,12 @@ class Holds:
             del self._by_key[hold.key]
         if self._by_lease.get(hold.lease_id) is hold:
             del self._by_lease[hold.lease_id]
+
+    def note_refusal(self, request: PutRequest | DeleteRangeRequest | TxnRequest) -> None:
+        """Set `was_refused` on the lock that guards `request`. With several locks, it is unknown which one is lost."""
+        keys = {guard.key for guard in request.guards}
+        if len(keys) == 1 and (hold := self._by_key.get(keys.pop())):
+            hold.was_refused = True
 
     def note(self, request: object) -> None:
         """Set `deletes_key` or `revokes_lease` on each held lock whose key or lease `request` may remove."""

@@ -56,11 +56,6 @@ class TaskLock(BlockingLock):
         return super().held
 
     @property
-    def real_state(self) -> LockState:
-        """The state of the real lock. Unlike `state`, this does not become LOST because the task is stopping."""
-        return super().state
-
-    @property
     def state(self) -> LockState:
         return LockState.LOST if self.lost.is_set() else super().state
 

@@ -341,7 +341,7 @@ class LeaderTask(Named, Wrapper, Generic[T]):
     def _call_work(self, leadership: _TaskLeadership) -> Returned[T]:
         with leadership.running(self._work_title):
             result = self._user_context.copy().run(call_synchronous, self._work, leadership)
-        return Returned.now(result, self._client.async_client, leadership.real_state)
+        return Returned.now(result, self._client.async_client, leadership._lock)
 
     def _lead(self, leadership: _TaskLeadership, results: list[Returned[T]]) -> None:
         if self._keys is None or self._retention is None:

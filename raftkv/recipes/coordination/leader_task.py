@@ -25,12 +25,11 @@ from raftkv.client import (
     Leadership,
     Lock,
     LockLost,
-    LockState,
     QuotaExceeded,
     RaftkvError,
     Text,
 )
-from raftkv.client.for_recipes import defers_repeats, is_closing, is_shutting_down, to_bytes
+from raftkv.client.for_recipes import defers_repeats, is_closing, is_known_lost, is_shutting_down, to_bytes
 from raftkv.common.backoff import Backoff
 from raftkv.common.cancelling import being_cancelled, cancellation_count
 from raftkv.common.context_variables import copy_user_context
@@ -73,9 +72,9 @@ class Returned(Generic[T]):
     """Whether the leadership was known to be lost by then. Closing the client does not count as a loss."""
 
     @classmethod
-    def now(cls, result: T, client: AsyncClient, state: LockState) -> Returned[T]:
-        """Describe a call that has just returned `result`, while its leadership is in the given `state`."""
-        return cls(result, state is LockState.LOST and not is_closing(client))
+    def now(cls, result: T, client: AsyncClient, leadership: Lock) -> Returned[T]:
+        """Describe a call that has just returned `result` under `leadership`."""
+        return cls(result, is_known_lost(leadership) and not is_closing(client))
 
 
 class CampaignPolicy:
@@ -450,7 +449,7 @@ class LeaderTask(Named, Generic[T]):
     async def _lead(self, leadership: Leadership, results: list[Returned[T]], is_cancelled: Callable[[], bool]) -> None:
         async def work() -> None:
             result = await self._work(leadership)
-            results.append(Returned.now(result, self._client, leadership.state))
+            results.append(Returned.now(result, self._client, leadership))
 
         if self._keys is None or self._retention is None:
             await call_in_own_task(work, self._user_context)

@@ -17,7 +17,6 @@ from raftkv.client import (
     DeadlineExceeded,
     InvalidRequest,
     LockLost,
-    LockState,
     OutcomeUnknown,
     Put,
     TxnResult,
@@ -371,7 +370,7 @@ class Campaign:
     """Leads at once. `entering` fails the campaign, `leaving` the resignation."""
 
     held = True
-    state = LockState.HELD
+    _acquisition = None
 
     def __init__(self, entering: Exception | None, leaving: Exception | None) -> None:
         self.entering = entering
@@ -414,7 +413,8 @@ class Campaigns:
 async def run_leader_task(kind: str, client: Campaigns) -> object:
     if kind == "blocking":
         task = blocking.LeaderTask(client, "boss", lambda leadership: "done", pause_s=0.01, record=False)  # type: ignore[arg-type]
-        with mock.patch("raftkv.recipes.blocking.tasks._TaskLeadership"):  # it would need a real leadership
+        with mock.patch("raftkv.recipes.blocking.tasks._TaskLeadership") as wrapper:  # it needs a real leadership
+            wrapper.return_value._lock = Campaign(None, None)
             return await asyncio.to_thread(task.run)
 
     async def work(leadership: object) -> str:

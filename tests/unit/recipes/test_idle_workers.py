@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from raftkv import LeaseLost
+from raftkv import LeaseLost, LockLost
 from raftkv.recipes import LeaderTask, Saga, Step
 
 
@@ -35,6 +35,25 @@ async def test_a_background_task_campaigns_again_if_its_work_returns_after_a_los
         assert task.leading
         assert task.times_led == 2
     assert logged(caplog, "ERROR") == []
+
+
+@pytest.mark.parametrize(("guarded_by", "times_led"), [("its leadership", 2), ("another lock", 1)])
+async def test_a_rejected_write_reveals_the_loss_of_the_lock_that_guards_it(make, guarded_by, times_led):
+    """The work learns of the loss from the cluster's answer, before its lock has noticed anything."""
+    client = make()
+    operator = make()
+
+    async def write_once(leadership):
+        if task.times_led == 1:
+            lock = leadership if guarded_by == "its leadership" else await client.lock("other").acquire()
+            await operator.delete(lock.key)
+            with pytest.raises(LockLost):
+                await client.put("report", "done", guards=[lock])
+
+    async with LeaderTask(client, "reports", write_once) as task:
+        await asyncio.sleep(30)
+
+    assert task.times_led == times_led
 
 
 async def test_run_returns_and_logs_an_error_if_its_work_returns_after_a_loss(make, store, caplog):
