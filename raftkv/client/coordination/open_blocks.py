@@ -56,12 +56,14 @@ class OpenBlock:
         self.acquisition = None
 
     def excludes(self, caller: Caller) -> bool:
-        """Return whether this block has lost its lock, and belongs to a live task or thread other than `caller`."""
+        """Return whether this block has lost its lock, and was entered by a live task or thread, but not by `caller`."""
         runner = self._runner()
         acquisition = self.acquisition
         if acquisition is None or not acquisition.is_lost:
             return False
-        if runner is caller.runner or self in caller.blocks:
+        # The context identifies the block's own code, because a server's pooled thread may enter a block for one
+        # request and then serve another. The runner counts only if the context may have forgotten the block.
+        if self in caller.blocks or (runner is caller.runner and len(caller.blocks) > BLOCKS_MAX):
             return False
         # A block whose runner has ended was entered on behalf of an unknown one, as through `asyncio.wait_for`.
         return runner.is_alive() if isinstance(runner, threading.Thread) else runner is not None and not runner.done()

@@ -1,5 +1,7 @@
 """A blocking worker carries on, or logs why not: after a loss, after its main thread's end, and at a thread limit."""
 
+import contextlib
+import contextvars
 import dataclasses
 import subprocess
 import sys
@@ -140,6 +142,29 @@ def test_another_thread_cannot_acquire_a_lock_object_until_its_lost_block_has_en
 
     assert lock.held
     lock.release()
+
+
+def test_another_request_in_the_same_thread_cannot_acquire_the_object_of_a_lost_block(blocking_client, take_away):
+    """FastAPI enters a dependency's block in a pooled thread, which then serves other requests in other contexts."""
+    lock = blocking_client.lock("report")
+    with pytest.raises(LockLost), contextlib.ExitStack() as first_request:  # noqa: PT012
+        contextvars.copy_context().run(first_request.enter_context, lock)
+        take_away(lock.guard())
+        lock.lost.wait()
+
+        with pytest.raises(ConfigError, match="'report' is already held or being acquired by this object"):
+            contextvars.copy_context().run(lock.acquire)
+
+
+def test_the_outermost_of_many_blocks_can_acquire_its_own_object_again(blocking_client, take_away):
+    with contextlib.ExitStack() as stack:
+        locks = [stack.enter_context(blocking_client.lock(f"rows/{number}", ttl=60)) for number in range(40)]
+        take_away(locks[0].guard())
+        locks[0].lost.wait()
+
+        locks[0].acquire()
+
+        assert locks[0].held
 
 
 def test_a_lost_block_can_acquire_its_own_object_again(blocking_client, take_away):
