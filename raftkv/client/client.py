@@ -26,6 +26,7 @@ from typing import Any, Final, Self, TypeVar
 from raftkv.client.auth import Auth
 from raftkv.client.calls.authenticate import authenticate
 from raftkv.client.calls.context import ClientContext
+from raftkv.client.calls.holds import Holds
 from raftkv.client.calls.one_node import prepare_stream
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.tracing import CallTracer
@@ -42,7 +43,6 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.settings import PoolSettings
 from raftkv.client.connections.tls import TLS, tls_from_environment
 from raftkv.client.coordination.election import ElectionCalls
-from raftkv.client.coordination.holds import Holds
 from raftkv.client.coordination.lease import LeaseCalls, keepalive_of
 from raftkv.client.coordination.lock import LockCalls
 from raftkv.client.coordination.watch import WatchCalls

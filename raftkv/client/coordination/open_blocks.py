@@ -56,7 +56,7 @@ class OpenBlock:
         self.acquisition = None
 
     def excludes(self, caller: Caller) -> bool:
-        """Return whether this block has lost its lock, and was entered by a live task or thread, but not by `caller`."""
+        """Return whether this block has lost its lock, and belongs to a live task or thread other than `caller`."""
         runner = self._runner()
         acquisition = self.acquisition
         if acquisition is None or not acquisition.is_lost:

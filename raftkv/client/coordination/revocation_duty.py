@@ -35,9 +35,9 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv._pb import lease_pb2
 from raftkv.client import clock
+from raftkv.client.calls.holds import Holds
 from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.coordination.holds import Holds
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.revoker import Revoker
 from raftkv.client.deadline_scope import no_deadline

@@ -17,7 +17,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from raftkv.client import Client, Closed, Duration, LockLost, Text
-from raftkv.client.for_recipes import Wrapper, as_coroutine, cancel_on_caller_deadline
+from raftkv.client.for_recipes import Wrapper, as_coroutine, cancel_on_caller_deadline, is_closing
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.blocking.step_threads import StepThreads
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
@@ -172,7 +172,8 @@ class Saga(Wrapper):
         Ctrl-C ends this call like `stop`, and so does SIGTERM if the application does not handle it. In a daemon
         thread, the call finishes its running steps and starts no others once the main thread has ended.
 
-        If the cluster cannot be reached, or no thread can be started, the worker logs that and keeps trying.
+        If the cluster cannot be reached, or no thread can be started, the worker logs that and keeps trying. After 3 s
+        without any thread, it leaves its sagas to other workers until it gets one.
         """
         check_count("concurrency", concurrency, saga.CONCURRENCY_MAX)
         # This list holds the worker's task once the loop thread has created it.
@@ -183,7 +184,8 @@ class Saga(Wrapper):
             async def call_step(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
                 job = _Job(function, attempt)
                 if (job_future := await threads.start(job.run)) is None:
-                    # The process is exiting, which must not count as a failure of the step.
+                    # The process is exiting or has no thread, which must not count as a failure of the step. The
+                    # cancellation ends `_work`, which releases all sagas.
                     raise asyncio.CancelledError
                 # A thread cannot be cancelled, so ignore cancellation until the step finishes. This worker then still
                 # owns the saga, and can store the step's result.
@@ -197,8 +199,14 @@ class Saga(Wrapper):
                     raise RuntimeError(f"the step raised {error!r}") from error
                 return await job.outcome()
 
+            async def work() -> None:
+                await self._wrapped._work(concurrency, call_step)
+                while threads.is_starved and not is_closing(self._wrapped._client):
+                    if await threads.probe():
+                        await self._wrapped._work(concurrency, call_step)
+
             try:
-                self._loop_thread.run(self._until_stopped(lambda: self._wrapped._work(concurrency, call_step), tasks))
+                self._loop_thread.run(self._until_stopped(work, tasks))
             finally:
                 if tasks:
                     with contextlib.suppress(Closed):

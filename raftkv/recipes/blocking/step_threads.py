@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
+import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from raftkv.recipes.blocking.thread_job import ThreadJob
-from raftkv.recipes.support.failures import LOG, FailureLog
+from raftkv.recipes.blocking.thread_job import ThreadJob, Threads
+from raftkv.recipes.support.failures import LOG, REPEAT_AFTER_S
 from raftkv.recipes.support.user_code import NoThread
 
 THREAD_NAME: Final = "raftkv-saga"
 # The pause before another attempt to start a thread.
 RETRY_DELAY_S: Final = 0.5
+# After this many attempts in a row without a thread, while no other step runs either, the worker gives up its sagas.
+ATTEMPTS_MAX: Final = 6
+DAEMON_LOG_FORMAT: Final = "%s: `work` ends, because it runs in a daemon thread and the main thread has ended"
 
 
 class StepThreads:
@@ -22,36 +26,58 @@ class StepThreads:
 
     Python keeps a process running after its main thread has ended, until all threads but daemon threads have ended too.
     A worker in a daemon thread then starts no more steps, and any other worker carries on.
+
+    Attributes:
+        is_starved: whether `start` has given up for lack of threads since the last `probe`.
     """
 
     def __init__(self, title: str, concurrency: int) -> None:
         self._title = title
         self._is_daemon = threading.current_thread().daemon
-        self._executor = ThreadPoolExecutor(concurrency, THREAD_NAME)
-        self._failures = FailureLog()
+        self._threads = Threads(concurrency, THREAD_NAME)
+        self._running: set[asyncio.Future[object]] = set()
+        self._logged_at = -math.inf
+        self.is_starved = False
 
     def close(self) -> None:
-        """Wait for the executor's threads to end."""
-        self._executor.shutdown()
+        """Wait for the pool's threads to end."""
+        self._threads.close(wait=True)
 
     async def start(self, step: Callable[[], object]) -> asyncio.Future[object] | None:
-        """Call `step` in a thread as soon as one can be had, and return its future, or None if the worker must end."""
-        while True:
-            job = ThreadJob(step)
+        """Call `step` in a thread, and return its future. Return None if the worker must give up its sagas instead."""
+        attempts = 0
+        while attempts < ATTEMPTS_MAX:
             try:
-                is_started = job.submit_to(self._executor) or self._start_after_main_thread(job)
+                return self._try_to_start(ThreadJob(step))
             except NoThread as error:
-                self._failures.add(error, "%s: a step has to wait for a thread", self._title)
-                await asyncio.sleep(RETRY_DELAY_S)
-            else:
-                return asyncio.wrap_future(job.future) if is_started else None
+                if time.monotonic() > self._logged_at + REPEAT_AFTER_S:
+                    self._logged_at = time.monotonic()
+                    LOG.error("%s: a step has to wait for a thread: %s", self._title, error)
+            # Keep waiting while other steps run. They will free their threads, and a saga that is given up too often
+            # becomes stuck.
+            attempts = 0 if self._running else attempts + 1
+            await asyncio.sleep(RETRY_DELAY_S)
+        self.is_starved = True
+        return None
+
+    async def probe(self) -> bool:
+        """Wait for a thread as `start` does, and return whether one can be had."""
+        self.is_starved = False
+        return await self.start(lambda: None) is not None
+
+    def _try_to_start(self, job: ThreadJob[object]) -> asyncio.Future[object] | None:
+        if not (self._threads.submit(job) or self._start_after_main_thread(job)):
+            return None
+        future = asyncio.wrap_future(job.future)
+        self._running.add(future)
+        future.add_done_callback(self._running.remove)
+        return future
 
     def _start_after_main_thread(self, job: ThreadJob[object]) -> bool:
         if self._is_daemon:
+            # Log nothing at an ordinary exit, but only if another thread keeps the process running.
             if any(not each.daemon for each in threading.enumerate() if each is not threading.main_thread()):
-                LOG.warning(
-                    "%s: `work` ends, because it runs in a daemon thread and the main thread has ended", self._title
-                )
+                LOG.warning(DAEMON_LOG_FORMAT, self._title)
             return False
         is_started = job.start_thread(THREAD_NAME, daemon=False)
         if not is_started:

@@ -230,7 +230,7 @@ class LiveSettings(Named, Generic[T]):
             except (RaftkvError, NoThread) as error:
                 self._error = error
                 self._has_tried.set()
-                failures.add(error, "raftkv settings: cannot read %r", self._name)
+                failures.add(error, "raftkv settings: cannot load %r", self._name)
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def _follow_from(self, read: RangeResult) -> bool:

@@ -177,15 +177,21 @@ def test_a_lost_block_can_acquire_its_own_object_again(blocking_client, take_awa
         assert lock.held
 
 
-def test_a_saga_worker_works_on_in_a_thread_that_outlives_the_main_thread(start, blocking_client):
-    worker = start("""
-        def work():
+@pytest.mark.parametrize("has_worked", [False, True])
+def test_a_saga_worker_works_on_in_a_thread_that_outlives_the_main_thread(start, blocking_client, has_worked):
+    """Python refuses new jobs with another message if the executor had already started a thread."""
+    worker = start(f"""
+        def report():
             threading.main_thread().join()
             print("the main thread has ended")
-            Saga(client, "orders", [Step(lambda step: "paid", name="charge")]).work()
 
+        orders = Saga(client, "orders", [Step(lambda step: "paid", name="charge")])
         client.put("warm", "up")
-        threading.Thread(target=work).start()
+        threading.Thread(target=orders.work).start()
+        threading.Thread(target=report).start()
+        if {has_worked}:
+            orders.start("order-16")
+            orders.wait("order-16")
         """)
     assert worker.stdout.readline() == "the main thread has ended\n"
     orders = Saga(blocking_client, "orders", [Step(print, name="charge")])
@@ -193,6 +199,20 @@ def test_a_saga_worker_works_on_in_a_thread_that_outlives_the_main_thread(start,
     orders.start("order-17")
 
     assert orders.wait("order-17", timeout=60).results == {"charge": "paid"}
+
+
+def test_a_cache_that_was_in_use_stores_its_writes_in_an_atexit_function(start):
+    printed, complaints = start("""
+        import atexit
+
+        users = Cache(client, "users", str, store=lambda key, value: print("stored", value), write_behind=600)
+        atexit.register(users.close)
+        users.get("ada")
+        users.put("ada", "Lovelace")
+        """).communicate(timeout=100)
+
+    assert printed == "stored Lovelace\n"
+    assert complaints == ""
 
 
 def test_a_saga_worker_in_a_daemon_thread_finishes_its_step_and_lets_the_process_exit(start):
@@ -220,6 +240,8 @@ def test_a_saga_worker_in_a_daemon_thread_finishes_its_step_and_lets_the_process
 def test_a_saga_worker_waits_for_a_thread_and_runs_its_step_once(blocking_client, caplog):
     calls = []
     orders = Saga(blocking_client, "orders", [Step(lambda step: calls.append(step.saga_id), name="charge")])
+    # The first call starts the client's own thread.
+    blocking_client.put("warm", "up")
     worker = threading.Thread(target=orders.work)
     worker.start()
     try:
@@ -234,6 +256,34 @@ def test_a_saga_worker_waits_for_a_thread_and_runs_its_step_once(blocking_client
 
     assert calls == ["order-17"]
     assert "'orders': a step has to wait for a thread" in errors(caplog)[0]
+
+
+def test_a_saga_worker_without_threads_leaves_its_saga_to_others_and_later_works_at_full_concurrency(
+    blocking_client, caplog, monkeypatch
+):
+    monkeypatch.setattr("raftkv.recipes.blocking.step_threads.RETRY_DELAY_S", 0.01)
+    all_four_run = threading.Barrier(4, timeout=60)
+    orders = Saga(blocking_client, "orders", [Step(lambda step: all_four_run.wait(), name="charge")], ttl=600)
+    other_worker = Saga(blocking_client, "orders", [Step(lambda step: "by the other", name="charge")])
+    # The first call starts the client's own thread.
+    blocking_client.put("warm", "up")
+    worker = threading.Thread(target=orders.work)
+    worker.start()
+    try:
+        with thread_limit():
+            orders.start("first")
+            until(lambda: errors(caplog))
+
+            assert other_worker.run("first").results == {"charge": "by the other"}
+
+        for number in range(4):
+            orders.start(number)
+        assert [orders.wait(number, timeout=60).status for number in range(4)] == ["completed"] * 4
+    finally:
+        orders.stop()
+        worker.join()
+
+    assert len(errors(caplog)) == 1
 
 
 def test_settings_that_change_at_the_thread_limit_arrive_afterwards(blocking_client):
@@ -255,6 +305,8 @@ def test_settings_that_change_at_the_thread_limit_arrive_afterwards(blocking_cli
 
 def test_a_loader_that_has_got_no_thread_does_not_run_later(blocking_client):
     loaded = []
+    # The first call starts the client's own thread.
+    blocking_client.put("warm", "up")
     with Cache(blocking_client, "users", lambda key: loaded.append(key) or key) as users:
         with thread_limit(), pytest.raises(RuntimeError, match="can't start new thread"):
             users.get("ada")

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv import Delete, LockLost, LockState, LockTimeout, OutcomeUnknown, Unavailable
 from raftkv.client.calls.caller import RpcCaller
-from raftkv.client.coordination.holds import Holds
+from raftkv.client.calls.holds import Holds
 from raftkv.client.coordination.lease import Lease
 from raftkv.client.methods import LEASE_REVOKE
 from raftkv.recipes import DoubleBarrier, Queue, ReadWriteLock, Semaphore, deadline

@@ -1,7 +1,7 @@
 """`Holds` records when a client deletes the key or revokes the lease of one of its own locks.
 
-The lock can then distinguish this from being taken away by another client. `Holds` also records when the cluster rejects
-a write that such a lock guards, because the program then knows of the loss before the lock does.
+The lock can then distinguish this from being taken away by another client. `Holds` also records when the cluster
+rejects a write that such a lock guards, because the program then knows of the loss before the lock does.
 """
 
 from __future__ import annotations
