@@ -88,7 +88,7 @@ class BlockingHolding(BlockingBaseLock):
 
         Raises:
             LockTimeout: the lock was not free in time. This caller's place in the queue is given up.
-            LockLost: the lease expired during the wait.
+            LockLost: the lease expired during the wait. A queue's claim gets a new lease instead.
             Unavailable: the cluster did not respond in time.
         """
         self._warn_if_nested(timeout)

@@ -31,7 +31,7 @@ from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, 
 from raftkv.common import time_limits
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.timed_wait import TimedWait
+from raftkv.recipes.support.timed_wait import Contact, TimedWait
 from raftkv.recipes.support.transactions import pause_after_conflict
 from raftkv.recipes.support.waiting import Deadline
 
@@ -61,6 +61,7 @@ class Counter(Named):
         self._client = client
         self._name = name
         self._key = recipe_key_prefix(name, kind="counter") + b"value"
+        self._contact = Contact()
         self._mutex = asyncio.Lock()
 
     async def value(self, *, timeout: TimeoutArg = DEFAULT) -> int:
@@ -104,10 +105,10 @@ class Counter(Named):
         deadline = Deadline(timeout)
         subject = f"counter {self._name!r}"
         text = f"{subject}: timed out due to concurrent updates"
-        wait = TimedWait(self._client, deadline, subject=subject, text=text, code="CONTENDED")
+        wait = TimedWait(self._client, deadline, subject=subject, text=text, code="CONTENDED", contact=self._contact)
         guards = guards_of(guards)
         async with self._hold_mutex(wait):
-            current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
+            current_item = await self._read(deadline)
             conflicts = 0
             while True:
                 number = self._parse_number(current_item) + amount
@@ -115,7 +116,8 @@ class Counter(Named):
                 # This `==` builds a transaction condition, not a bool.
                 unchanged = Key(self._key).mod_revision == (0 if current_item is None else current_item.mod_revision)
                 branches = Branches(when=(unchanged,), then=(Put(self._key, str(number)),), otherwise=(Get(self._key),))
-                result = await self._client.commit(branches, guards=guards, timeout=deadline.for_request())
+                with self._contact.request():
+                    result = await self._client.commit(branches, guards=guards, timeout=deadline.for_request())
                 if result.succeeded:
                     return number
                 read_result = result.results[0]
@@ -128,11 +130,15 @@ class Counter(Named):
                 # After repeated conflicts, the pause before a retry is longer, so read the counter again in case it has
                 # changed during the pause.
                 if conflicts > 1:
-                    current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
+                    current_item = await self._read(deadline)
 
     async def set(self, value: int, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> None:
         """Set the number unconditionally. It raises the same errors as `AsyncClient.put`."""
         await self._client.put(self._key, str(self._whole(value)), guards=guards, timeout=timeout)
+
+    async def _read(self, deadline: Deadline) -> KeyValue | None:
+        with self._contact.request():
+            return await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
 
     @asynccontextmanager
     async def _hold_mutex(self, wait: TimedWait) -> AsyncIterator[None]:

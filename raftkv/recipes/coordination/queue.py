@@ -65,7 +65,6 @@ from raftkv.client.for_recipes import (
     must_use,
     no_deadline,
 )
-from raftkv.common import time_limits
 from raftkv.common.prefixes import prefix_end
 from raftkv.common.shield import shield
 from raftkv.recipes.coordination.queue_line import RELEASE_TIMEOUT_S, ItemWait, request_limit_s
@@ -73,7 +72,7 @@ from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLoc
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.timed_wait import TimedWait
+from raftkv.recipes.support.timed_wait import TimedWait, raise_after
 from raftkv.recipes.support.transactions import keep_room, write_timeout
 from raftkv.recipes.support.waiting import Deadline
 
@@ -450,30 +449,46 @@ class Claim(RecipeLock):
     async def _acquire_within(self, timeout_s: float | None) -> None:
         """Wait for an item and claim it. A consumer that holds no item yet loses nothing with its lease."""
         wait = self._begin_wait(timeout_s)
-        grant_timeout_s = timeout_s
+        grant = self._grant_lease
         while True:
             with contextlib.suppress(_LeaseEnded):
-                return await self._acquire(partial(self._take, wait=wait, grant_timeout_s=grant_timeout_s))
-            grant_timeout_s = request_limit_s(wait.deadline)
+                return await self._acquire(partial(self._take, wait=wait, grant=grant))
+            grant = self._grant_new_lease
 
-    async def _take(self, acquisition: RecipeAcquisition, wait: TimedWait, grant_timeout_s: float | None) -> None:
-        """Get a lease for `acquisition`, and claim an item under it."""
+    async def _grant_new_lease(self, acquisition: RecipeAcquisition, wait: TimedWait) -> None:
+        """Get a lease in the middle of `wait`, whose end is still reported as LockTimeout."""
+        try:
+            await _answer_in_time(wait, acquisition.grant_lease())
+        except OutcomeUnknown as error:
+            # The client revokes a lease that may have been granted, so nothing was done.
+            raise Unavailable(f"{self._subject}: no new lease was granted: {error}", code=error.code) from error
+
+    async def _take(
+        self,
+        acquisition: RecipeAcquisition,
+        wait: TimedWait,
+        grant: Callable[[RecipeAcquisition, TimedWait], Awaitable[None]],
+    ) -> None:
+        """Get a lease for `acquisition` with `grant`, and claim an item under it."""
         assert isinstance(acquisition, _ClaimAcquisition), "`_new_acquisition` has created it"
         acquisition.wait = wait
         is_last_try = wait.deadline.passed
         try:
             with LeaseScope(acquisition):
-                await self._grant_lease(acquisition, wait, grant_timeout_s)
+                await grant(acquisition, wait)
                 await self._wait_until_acquired(acquisition)
             acquisition.mark_held()
         except LockLost:
-            is_released = self._acquisition is not acquisition
-            if not (is_released or is_closing(self._client) or is_last_try):
-                raise _LeaseEnded from None
             if is_closing(self._client) and not acquisition.lease.id:
                 raise Closed("this client is closed") from None
-            text = f"the wait for {self._subject} has ended, because its lease is lost: {acquisition.why_lost}"
-            raise LockLost(text, code="LOCK_LOST") from None
+            is_released = self._acquisition is not acquisition
+            if is_released or is_closing(self._client) or is_last_try:
+                text = f"the wait for {self._subject} has ended, because its lease is lost: {acquisition.why_lost}"
+                raise LockLost(text, code="LOCK_LOST") from None
+            if wait.deadline.passed and wait.contact.is_silent:
+                # The last look for an item has already gone unanswered.
+                raise wait.error() from None
+            raise _LeaseEnded from None
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Wait for a free item and claim it. `acquisition` holds the claim's lease and key."""
@@ -626,11 +641,6 @@ class Claim(RecipeLock):
 
 async def _answer_in_time(wait: TimedWait, request: Awaitable[T]) -> T:
     """Await a request of a waiting claim, and raise the error of `wait` if it takes longer than `request_limit_s`."""
-    try:
+    async with raise_after(request_limit_s(wait.deadline), wait.error):
         with wait.contact.request():
-            async with time_limits.timeout(request_limit_s(wait.deadline)):
-                return await request
-    except TimeoutError as error:
-        if isinstance(error, RaftkvError):
-            raise
-        raise wait.error() from None
+            return await request

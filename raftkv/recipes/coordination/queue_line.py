@@ -12,15 +12,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
-from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, QuotaExceeded, RaftkvError, Unavailable
+from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, QuotaExceeded, Unavailable
 from raftkv.common import time_limits
-from raftkv.common.shield import shield
 from raftkv.recipes.support.failures import LOG
 from raftkv.recipes.support.shared_leases import in_background
-from raftkv.recipes.support.timed_wait import TimedWait
+from raftkv.recipes.support.timed_wait import TimedWait, raise_after
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
 
 if TYPE_CHECKING:
@@ -109,13 +108,10 @@ class ItemWait(Generic[T]):
         return result
 
     async def _leave_line(self, line_lock: Lock) -> None:
-        # Other consumers wait for `line_lock`, so a cancellation must not interrupt its release. If the release fails,
-        # either the lock was already lost, or the client repeats the release in the background.
-        if self._wait.deadline.passed:
-            line_lock.abandon()
-        else:
-            with contextlib.suppress(RaftkvError):
-                await shield(in_background(line_lock.release(timeout=RELEASE_TIMEOUT_S)))
+        # Other consumers wait for `line_lock`, so neither a cancellation nor the deadline may interrupt its release. If
+        # the release fails, the client repeats it in the background, even if the lock was lost.
+        release = in_background(line_lock.release(timeout=RELEASE_TIMEOUT_S))
+        await asyncio.wait([release], timeout=self._wait.deadline.remaining())
 
     async def _wait_for_room(self) -> T:
         """Wait for an item under a full quota, without a place in line, whose key would take the space of a claim."""
@@ -146,21 +142,16 @@ class ItemWait(Generic[T]):
         return None
 
     async def _look_once_more(self) -> T:
-        last_look = Deadline(LOOK_S)
-        while not last_look.passed:
-            try:
-                with self._wait.contact.request():
-                    async with time_limits.timeout(last_look.remaining()):
-                        item, _ = await self._look()
-            except (TimeoutError, Unavailable) as error:
-                raise self._outage_error() from error
-            if item is None:
-                break
-            try:
-                if (result := await self._attempt(item)) is not None:
-                    return result
-            except QuotaExceeded:
-                break
+        try:
+            with self._wait.contact.request():
+                async with time_limits.timeout(LOOK_S):
+                    item, _ = await self._look()
+        except (TimeoutError, Unavailable) as error:
+            raise self._outage_error() from error
+        # Make only one attempt. Consumers that kept competing outside the line would slow down a busy queue.
+        with contextlib.suppress(QuotaExceeded):
+            if item is not None and (result := await self._attempt(item)) is not None:
+                return result
         raise self._wait.plain_error()
 
     def _outage_error(self) -> DeadlineExceeded:
@@ -170,15 +161,7 @@ class ItemWait(Generic[T]):
             error.code = "NO_ANSWER"
         return error
 
-    @contextlib.asynccontextmanager
-    async def _until_deadline(self) -> AsyncIterator[None]:
+    def _until_deadline(self) -> contextlib.AbstractAsyncContextManager[None]:
         if self._wait.deadline.passed:
             raise _TimeIsOver
-        try:
-            async with time_limits.timeout(self._wait.deadline.remaining()):
-                yield
-        except TimeoutError as error:
-            # A `RaftkvError` means that a call to the cluster timed out, and not the wait for an item.
-            if isinstance(error, RaftkvError):
-                raise
-            raise _TimeIsOver from None
+        return raise_after(self._wait.deadline.remaining(), _TimeIsOver)

@@ -25,7 +25,6 @@ from raftkv.client import (
     LockTimeout,
     OutcomeUnknown,
     Put,
-    RaftkvError,
     RangeResult,
     Text,
     TxnResult,
@@ -42,10 +41,9 @@ from raftkv.client.for_recipes import (
     check_seconds,
     to_bytes,
 )
-from raftkv.common import time_limits
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.timed_wait import TimedWait, within
+from raftkv.recipes.support.timed_wait import TimedWait, raise_after, within
 from raftkv.recipes.support.transactions import write_timeout
 from raftkv.recipes.support.waiting import Deadline, is_delete, wait_for_event
 
@@ -231,7 +229,7 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
 
         Raises:
             LockTimeout: the lock was not free in time. This caller's place in the queue is given up.
-            LockLost: the lease expired during the wait.
+            LockLost: the lease expired during the wait. A queue's claim gets a new lease instead.
             Unavailable: the cluster did not respond in time.
         """
         timeout_s = self._timeout_s if isinstance(timeout, Default) else _check_timeout(timeout)
@@ -255,7 +253,7 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         """Get a lease, put our key, and wait until the lock is held."""
         wait = self._begin_wait(timeout_s)
         acquisition.may_wait = wait.deadline.may_wait
-        await self._grant_lease(acquisition, wait, timeout_s)
+        await self._grant_lease(acquisition, wait)
         try:
             async with wait.limit(check_key=to_bytes(self._name, "name") + b"/."):
                 await self._wait_until_acquired(acquisition)
@@ -283,17 +281,13 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
             error_class=LockTimeout,
         )
 
-    async def _grant_lease(self, acquisition: RecipeAcquisition, wait: TimedWait, timeout_s: float | None) -> None:
-        """Get the lease of `acquisition` within `timeout_s`, or within the client's timeout if that is None or 0."""
-        try:
-            async with time_limits.timeout(timeout_s or None):
-                await acquisition.grant_lease()
-        except TimeoutError as error:
-            if isinstance(error, RaftkvError):
-                raise
-            # This is no LockTimeout, because it is unknown whether the lock is free.
-            text = f"{self._subject} was not acquired{within(timeout_s)}: the cluster did not answer"
-            raise DeadlineExceeded(text, code="NO_ANSWER") from None
+    async def _grant_lease(self, acquisition: RecipeAcquisition, wait: TimedWait) -> None:
+        """Get the lease of `acquisition` at the start of `wait`. With a timeout of 0, the client's timeout applies."""
+        timeout_s = wait.deadline.timeout_s
+        # The error is no LockTimeout, because it is unknown whether the lock is free.
+        text = f"{self._subject} was not acquired{within(timeout_s)}: the cluster did not answer"
+        async with raise_after(timeout_s or None, lambda: DeadlineExceeded(text, code="NO_ANSWER")):
+            await acquisition.grant_lease()
         wait.contact.note_answer()
 
 

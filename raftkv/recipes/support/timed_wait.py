@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final
 
 from raftkv.client import AsyncClient, DeadlineExceeded, RaftkvError, Text
@@ -117,8 +117,6 @@ class TimedWait:
     async def limit(self, *, check_key: Text | None = None) -> AsyncIterator[None]:
         """Cancel the block at the deadline, and raise `error()`. A timeout of 0 sets no limit.
 
-        A timeout of an SDK call inside the block propagates unchanged.
-
         Args:
             check_key: a key to read shortly before the deadline, to learn whether the cluster still answers.
         """
@@ -126,18 +124,25 @@ class TimedWait:
         with contextlib.ExitStack() as stack:
             if check_key is not None and remaining_s is not None and remaining_s > CHECK_BEFORE_TIMEOUT_S:
                 stack.callback(in_background(self._check(check_key, remaining_s - CHECK_BEFORE_TIMEOUT_S)).cancel)
-            try:
-                async with time_limits.timeout(remaining_s):
-                    yield
-            except TimeoutError as timeout:
-                if remaining_s is None or isinstance(timeout, RaftkvError):
-                    raise
-                raise self.error() from None
+            async with raise_after(remaining_s, self.error):
+                yield
 
     async def _check(self, key: Text, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
         with contextlib.suppress(RaftkvError), self.contact.request():
             await self._client.get(key, serializable=False)
+
+
+@contextlib.asynccontextmanager
+async def raise_after(timeout_s: float | None, make_error: Callable[[], Exception]) -> AsyncIterator[None]:
+    """Cancel the block after `timeout_s`, and raise `make_error()`. A timeout of an SDK call propagates unchanged."""
+    try:
+        async with time_limits.timeout(timeout_s):
+            yield
+    except TimeoutError as timeout:
+        if timeout_s is None or isinstance(timeout, RaftkvError):
+            raise
+        raise make_error() from None
 
 
 def within(timeout_s: float | None) -> str:

@@ -78,6 +78,53 @@ async def test_a_waiting_take_raises_unavailable_if_it_gets_no_new_lease(make, s
     assert not isinstance(raised.value, LockTimeout)
 
 
+@pytest.mark.parametrize("timeout", [9, 9.5, 10, 10.5, 11])
+async def test_a_take_whose_lease_and_timeout_end_in_an_outage_raises_lock_timeout(make, store, timeout):
+    began_at = now()
+    taking = await waiting(Queue(make(), "mails").take(ttl=10, timeout=timeout).acquire())
+
+    store.cluster.network.cut(store.member.name, "clients", 100)
+
+    with pytest.raises(LockTimeout, match=f"within {timeout} s, and the cluster is not responding"):
+        await taking
+    assert now() - began_at < timeout + 1.1
+
+
+async def test_a_get_that_times_out_in_an_outage_gives_up_its_lost_place(make, store):
+    getting = await waiting(Queue(make(), "mails").get(timeout=12))
+    await store.member.stop()
+    with pytest.raises(DeadlineExceeded):
+        await getting
+
+    # The restart gives every lease its full TTL again.
+    store.member.start()
+    await asyncio.sleep(5)
+
+    assert (await make().range(LINE, prefix=True)).count == 0
+
+
+async def test_the_last_look_makes_only_one_attempt(make, monkeypatch):
+    """Consumers that kept competing for the first item after their timeouts would slow down a busy queue."""
+    client = make()
+    other_queue = Queue(make(), "mails")
+    dead_consumer = await client.grant_lease(10)
+    await client.put(LINE + b"%x" % dead_consumer.id, "", lease=dead_consumer.id)
+    getting = await waiting(Queue(client, "mails").get(timeout=1))
+    for number in range(5):
+        await other_queue.put(str(number))
+
+    async def lose_each_race(send, *, writes):
+        if writes:
+            await other_queue.get(timeout=0)
+        return await send()
+
+    monkeypatch.setattr(client, "request", lose_each_race)
+
+    with pytest.raises(DeadlineExceeded):
+        await getting
+    assert await other_queue.size() == 4
+
+
 @pytest.mark.parametrize("place", [0, 1])
 async def test_a_release_ends_the_wait_at_any_place_in_line(make, store, place):
     queue = Queue(make(), "mails")

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv import DeadlineExceeded, LockTimeout
-from raftkv.recipes import Barrier, DoubleBarrier, Queue, RateLimit, ReadWriteLock, Saga, Semaphore, once
+from raftkv.recipes import Barrier, Counter, DoubleBarrier, Queue, RateLimit, ReadWriteLock, Saga, Semaphore, once
 
 OUTAGE = "the cluster is not responding"
 
@@ -141,6 +141,19 @@ async def test_a_get_that_is_second_in_line_reports_an_outage_as_a_lock_does(vir
     assert raised.value.code == "NO_ANSWER"
     first.cancel()
     await asyncio.wait([first])
+
+
+async def test_a_counter_does_not_blame_contention_while_an_earlier_add_gets_no_answer(virtual, client):
+    stock = Counter(client, "stock")
+    await fall_silent(virtual)
+    first = asyncio.create_task(stock.add(1, timeout=3))
+    await asyncio.sleep(0)
+
+    with pytest.raises(DeadlineExceeded, match=OUTAGE):
+        await stock.add(1, timeout=0.5)
+
+    with pytest.raises(DeadlineExceeded):
+        await first
 
 
 @pytest.mark.parametrize("timeout", [0, 0.0001, 3])
