@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import aclosing, nullcontext
+from contextlib import AbstractContextManager, aclosing, nullcontext
 from dataclasses import asdict, fields, replace
 from functools import partial
 from importlib import import_module
@@ -523,6 +523,11 @@ def is_closing(client: AsyncClient) -> bool:
 def known_outage(client: AsyncClient) -> str:
     """Return why no call of `client` can succeed now, or "" if a node seems to serve. This sends no request."""
     return client._context.pool.outages.cause()
+
+
+def one_call(client: AsyncClient) -> AbstractContextManager[None]:
+    """Return a block whose requests count as one call, which the grace period of `close` lets finish."""
+    return client._context.pool.grace.one_call()
 
 
 def is_shutting_down(client: AsyncClient) -> bool:

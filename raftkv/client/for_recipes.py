@@ -13,9 +13,10 @@ from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.callbacks import call_logged
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.calls.retry import retry_delay_s
-from raftkv.client.client import is_closing, is_shutting_down, known_outage
+from raftkv.client.client import is_closing, is_shutting_down, known_outage, one_call
 from raftkv.client.codecs import Decoder, to_plain
 from raftkv.client.connections.breaker import Breaker
+from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.connections.host_checks import has_green_threads
 from raftkv.client.coordination import expiry
 from raftkv.client.coordination.base_lock import Acquisition, BaseLock, body_of, is_known_lost
@@ -78,6 +79,10 @@ __all__ = [  # noqa: RUF022 - by subject
     "deadline_error",
     "enforce_deadline",
     "no_deadline",
+    # Helpers that let work finish during the grace period of `close`.
+    "Role",
+    "one_call",
+    "requests_as",
     # Helpers for retries, circuit breakers and their listeners.
     "Breaker",
     "Fault",

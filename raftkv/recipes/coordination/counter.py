@@ -27,11 +27,10 @@ from raftkv.client import (
     Text,
     TimeoutArg,
 )
-from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, guards_of
-from raftkv.common import time_limits
+from raftkv.client.for_recipes import cancel_on_caller_deadline, check_seconds, guards_of, one_call
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.timed_wait import Contact, TimedWait
+from raftkv.recipes.support.timed_wait import Contact, TimedWait, raise_after
 from raftkv.recipes.support.transactions import pause_after_conflict
 from raftkv.recipes.support.waiting import Deadline
 
@@ -142,16 +141,14 @@ class Counter(Named):
 
     @asynccontextmanager
     async def _hold_mutex(self, wait: TimedWait) -> AsyncIterator[None]:
-        """Hold this instance's mutex during the block. Raise DeadlineExceeded if it is not free in time."""
-        try:
-            async with time_limits.timeout(wait.deadline.remaining()):
+        """Run the block as one call, and under this instance's mutex. Raise DeadlineExceeded if that comes too late."""
+        with one_call(self._client):
+            async with raise_after(wait.deadline.remaining(), wait.error):
                 await self._mutex.acquire()
-        except TimeoutError:
-            raise wait.error() from None
-        try:
-            yield
-        finally:
-            self._mutex.release()
+            try:
+                yield
+            finally:
+                self._mutex.release()
 
     def _whole(self, number: int) -> int:
         """Convert `number` to an int, with a warning if that cuts off a fraction.

@@ -56,6 +56,7 @@ from raftkv.client import (
 from raftkv.client.for_recipes import (
     Decoder,
     LeaseScope,
+    Role,
     SharedLease,
     cancel_on_caller_deadline,
     check_seconds,
@@ -64,6 +65,8 @@ from raftkv.client.for_recipes import (
     keep_while_blocked,
     must_use,
     no_deadline,
+    one_call,
+    requests_as,
 )
 from raftkv.common.prefixes import prefix_end
 from raftkv.common.shield import shield
@@ -195,15 +198,18 @@ class Queue(Named):
 
     async def _put(self, priority: bytes, value: Text, delay: Duration, timeout: TimeoutArg) -> bytes:
         delay_s = check_seconds("delay", delay, allow_zero=True)
-        read_result = await self._client.range(self._items_prefix, count_only=True, serializable=False, timeout=timeout)
-        id = b"%s/%016x%s" % (priority, read_result.revision, secrets.token_hex(8).encode())
-        ops = (Put(self._items_prefix + id, value), keep_room(self._spare_key, SPARE_BYTES))
+        with one_call(self._client):
+            read_result = await self._client.range(
+                self._items_prefix, count_only=True, serializable=False, timeout=timeout
+            )
+            id = b"%s/%016x%s" % (priority, read_result.revision, secrets.token_hex(8).encode())
+            ops = (Put(self._items_prefix + id, value), keep_room(self._spare_key, SPARE_BYTES))
 
-        async def write(lease: SharedLease) -> None:
-            delaying = (Put(self._claims_prefix + id, lease=lease.id),) if lease.id else ()
-            await self._client.commit(Branches(then=(*ops, *delaying)), timeout=timeout)
+            async def write(lease: SharedLease) -> None:
+                delaying = (Put(self._claims_prefix + id, lease=lease.id),) if lease.id else ()
+                await self._client.commit(Branches(then=(*ops, *delaying)), timeout=timeout)
 
-        await RetentionLeases(self._client, delay_s or None, DELAY_SLACK).write(write)
+            await RetentionLeases(self._client, delay_s or None, DELAY_SLACK).write(write)
         return id
 
     async def size(self, *, timeout: TimeoutArg = DEFAULT) -> int:
@@ -376,7 +382,7 @@ class _ClaimAcquisition(RecipeAcquisition):
     async def _end(self, has_failed: bool, timeout: TimeoutArg) -> None:
         try:
             # Ignore a failure to end the claim, because revoking the lease below frees the item too.
-            with no_deadline(), contextlib.suppress(RaftkvError):
+            with no_deadline(), requests_as(Role.FOLLOW_UP), contextlib.suppress(RaftkvError):
                 await self.end_claim(self, has_failed, timeout)
         except BaseException:
             self.lease.abandon()
@@ -597,9 +603,9 @@ class Claim(RecipeLock):
     async def _finish(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
         # This call raises LockLost unless the claim is certainly held.
         acquisition.check()
-        # Ignore the caller's deadline: the item has been processed, and would be processed again if it stayed queued.
+        # Ignore the caller's deadline and the grace period of `close`, because the item would be processed again.
         # Also stop watching the claim's key, so that deleting the key is not reported as a lost claim.
-        with no_deadline(), acquisition.key_watch_suspended():
+        with no_deadline(), requests_as(Role.FOLLOW_UP), acquisition.key_watch_suspended():
             await self._remove(acquisition, ops)
 
     async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:

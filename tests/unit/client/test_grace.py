@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from raftkv.client import AsyncClient, Closed, LockLost, Retry
-from raftkv.recipes import Semaphore
+from raftkv.recipes import Counter, Queue, Semaphore
 from tests.support.virtual.cluster import Cluster
 
 NODES = ["n1", "n2", "n3"]
@@ -38,6 +38,8 @@ CALLS: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "update": lambda client: client.update("key", lambda _: "new"),
     "get_many": lambda client: client.get_many(f"key{number}" for number in range(300)),
     "history": lambda client: client.history("key"),
+    "queue put": lambda client: Queue(client, "mails").put("ada"),
+    "counter add": lambda client: Counter(client, "stock").add(1),
 }
 
 
@@ -105,6 +107,22 @@ async def test_a_guarded_write_finishes_before_its_lock_is_released(virtual: Clu
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
     async with virtual.client() as other, other.lock("lock", timeout=0):
         assert (await other.get("key")).text == "new"
+
+
+async def test_a_job_that_ends_during_the_grace_period_removes_its_item(virtual: Cluster) -> None:
+    await virtual.start(3)
+    client = virtual.client()
+    await Queue(client, "mails").put("ada")
+
+    async with Queue(client, "mails").take():
+        interrupt_network(virtual, 0.1)
+        put = asyncio.create_task(client.put("key", "new"))
+        closing = asyncio.create_task(client.close(grace_s=ENDLESS_S))
+        await asyncio.sleep(0.05)
+    await asyncio.gather(put, closing)
+
+    async with virtual.client() as other:
+        assert await Queue(other, "mails").size() == 0
 
 
 async def test_new_calls_are_rejected_during_the_grace_period(virtual: Cluster) -> None:
