@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import weakref
 from collections.abc import AsyncIterator, Collection, Sequence
 from types import TracebackType
@@ -185,8 +186,9 @@ class Watch:
         self._start()
         pool = self._pool_slot.pool
         queue = self._queue
-        if queue.stream is not None and self._create_timeout_s is not None:
-            queue.stream.ready_by = asyncio.get_running_loop().time() + self._create_timeout_s
+        if queue.stream is not None:
+            timeout_s = math.inf if self._create_timeout_s is None else self._create_timeout_s
+            queue.stream.ready_by = asyncio.get_running_loop().time() + timeout_s
         try:
             async with pool.shutdown, time_limits.timeout(self._create_timeout_s):
                 # Wait until a node has created the watch, or the watch has ended.

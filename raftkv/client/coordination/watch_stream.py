@@ -78,6 +78,9 @@ PROGRESS_INTERVAL_S: Final = 1.0
 PROGRESS_REQUESTS_PER_S_MAX: Final = 100
 # The longest time for which a new watch waits to learn the cluster's revision. It is enough for a change of leader.
 START_READ_MAX_S: Final = 2.5
+# A program that reads a watch without a block cannot tell when the watch is ready, and may soon write. Such a watch
+# must be ready after this long, because it would miss the writes that its read of the revision covers.
+READY_WITHOUT_BLOCK_S: Final = 0.1
 AUTH_FAULT_KINDS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
 
 
@@ -326,7 +329,7 @@ class WatchStream:
         """
         self._pool = self._pool_slot.pool
         self._retries = Retries(self._pool, self._retry)
-        self._pool.ensure_open()
+        self.ready_by = self._pool.ensure_open().time() + READY_WITHOUT_BLOCK_S
         if not is_background.get():
             self._pool.shutdown.streams.add(self)
         self._pool.shutdown.review()

@@ -59,6 +59,21 @@ async def test_a_watch_that_is_read_without_a_block_does_not_report_an_earlier_p
         assert (await first_event).text == "done"
 
 
+async def test_a_watch_without_a_block_does_not_drop_a_put_while_its_read_is_slow(virtual: Cluster) -> None:
+    """Nothing tells the program when such a watch is ready, so it just writes a moment later."""
+    leader, follower, _ = await start_three(virtual)
+    async with virtual.client(leader) as writer, virtual.client(follower) as reader:
+        await reader.get("job")
+        virtual.network.drop([leader.name], [follower.name])
+        asyncio.get_running_loop().call_later(0.3, virtual.network.dropped.clear)
+        first_event = asyncio.ensure_future(anext(reader.watch("job")))
+        await asyncio.sleep(0.1)
+
+        await writer.put("job", "done")
+
+        assert (await asyncio.wait_for(first_event, 10)).text == "done"
+
+
 async def test_a_watch_at_a_follower_that_is_cut_off_does_not_report_an_earlier_put(virtual: Cluster) -> None:
     """The watch keeps its start when it moves to a node that has the earlier put."""
     leader, follower, other = await start_three(virtual)
