@@ -178,7 +178,7 @@ class Saga(Wrapper):
         check_count("concurrency", concurrency, saga.CONCURRENCY_MAX)
         # This list holds the worker's task once the loop thread has created it.
         tasks: list[asyncio.Task[None]] = []
-        threads = StepThreads(self._wrapped._title, concurrency)
+        threads = StepThreads(self._wrapped._title)
         with sigterm.stopping_with(self.stop), contextlib.closing(threads):
 
             async def call_step(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:

@@ -7,16 +7,17 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
-from raftkv.recipes.blocking.thread_job import ThreadJob, Threads
+from raftkv.recipes.blocking.thread_job import ThreadJob
 from raftkv.recipes.support.failures import LOG, REPEAT_AFTER_S
 from raftkv.recipes.support.user_code import NoThread
 
 THREAD_NAME: Final = "raftkv-saga"
 # The pause before another attempt to start a thread.
 RETRY_DELAY_S: Final = 0.5
-# After this many attempts in a row without a thread, while no other step runs either, the worker gives up its sagas.
+# After this many failed attempts while no other step runs either, the worker gives up its sagas.
 ATTEMPTS_MAX: Final = 6
 DAEMON_LOG_FORMAT: Final = "%s: `work` ends, because it runs in a daemon thread and the main thread has ended"
 
@@ -31,17 +32,21 @@ class StepThreads:
         is_starved: whether `start` has given up for lack of threads since the last `probe`.
     """
 
-    def __init__(self, title: str, concurrency: int) -> None:
+    def __init__(self, title: str) -> None:
         self._title = title
         self._is_daemon = threading.current_thread().daemon
-        self._threads = Threads(concurrency, THREAD_NAME)
+        # Each thread has its own executor. On Python 3.11, a shared executor would count an idle thread for each failed
+        # attempt to start one, and would then run too few steps at a time for good.
+        self._executors: list[ThreadPoolExecutor] = []
+        self._idle: list[ThreadPoolExecutor] = []
         self._running: set[asyncio.Future[object]] = set()
         self._logged_at = -math.inf
         self.is_starved = False
 
     def close(self) -> None:
-        """Wait for the pool's threads to end."""
-        self._threads.close(wait=True)
+        """Wait for the executors' threads to end."""
+        for executor in self._executors:
+            executor.shutdown()
 
     async def start(self, step: Callable[[], object]) -> asyncio.Future[object] | None:
         """Call `step` in a thread, and return its future. Return None if the worker must give up its sagas instead."""
@@ -53,10 +58,12 @@ class StepThreads:
                 if time.monotonic() > self._logged_at + REPEAT_AFTER_S:
                     self._logged_at = time.monotonic()
                     LOG.error("%s: a step has to wait for a thread: %s", self._title, error)
-            # Keep waiting while other steps run. They will free their threads, and a saga that is given up too often
-            # becomes stuck.
-            attempts = 0 if self._running else attempts + 1
-            await asyncio.sleep(RETRY_DELAY_S)
+            if self._running:
+                # Keep waiting, because these steps will free their threads. A saga that is often given up gets stuck.
+                await asyncio.wait(self._running, timeout=RETRY_DELAY_S, return_when=asyncio.FIRST_COMPLETED)
+            else:
+                attempts += 1
+                await asyncio.sleep(RETRY_DELAY_S)
         self.is_starved = True
         return None
 
@@ -66,12 +73,22 @@ class StepThreads:
         return await self.start(lambda: None) is not None
 
     def _try_to_start(self, job: ThreadJob[object]) -> asyncio.Future[object] | None:
-        if not (self._threads.submit(job) or self._start_after_main_thread(job)):
+        if not (self._submit(job) or self._start_after_main_thread(job)):
             return None
         future = asyncio.wrap_future(job.future)
         self._running.add(future)
         future.add_done_callback(self._running.remove)
         return future
+
+    def _submit(self, job: ThreadJob[object]) -> bool:
+        executor = self._idle.pop() if self._idle else ThreadPoolExecutor(1, THREAD_NAME)
+        if not job.submit_to(executor):
+            return False
+        if executor not in self._executors:
+            self._executors.append(executor)
+        # This callback runs before the event loop learns that the step has ended, so the next step reuses the thread.
+        job.future.add_done_callback(lambda _: self._idle.append(executor))
+        return True
 
     def _start_after_main_thread(self, job: ThreadJob[object]) -> bool:
         if self._is_daemon:

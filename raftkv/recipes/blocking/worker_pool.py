@@ -7,13 +7,13 @@ import contextvars
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv.client.for_recipes import LoopThread
 from raftkv.common.shield import shield
-from raftkv.recipes.blocking.thread_job import ThreadJob, Threads
+from raftkv.recipes.blocking.thread_job import ThreadJob
 from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.sync_async_checks import call_synchronous
 from raftkv.recipes.support.user_code import NoThread
@@ -43,7 +43,7 @@ class WorkerPool:
         note_pool = partial(setattr, _this_thread, "pool", weakref.ref(self))
         # Allow more threads than slots, because a function that waits in `without_slot` frees its slot but keeps its
         # thread.
-        self._threads = Threads(slots**2, f"raftkv-{recipe}", note_pool)
+        self._executor = ThreadPoolExecutor(slots**2, f"raftkv-{recipe}", note_pool)
 
     @staticmethod
     def current() -> WorkerPool | None:
@@ -53,7 +53,7 @@ class WorkerPool:
 
     def close(self) -> None:
         """Let the threads end once their functions have returned."""
-        self._threads.close(wait=False)
+        self._executor.shutdown(wait=False)
 
     async def run(self, function: Callable[..., T], *args: object) -> T:
         """Call `function` in a thread, and return its result. Raise NoThread if no thread can be started."""
@@ -85,7 +85,7 @@ class WorkerPool:
         if LoopThread.run_at_exit(job.run):
             return job.future
         # Other threads and `atexit` functions may still use this pool after the main thread has ended.
-        if not (self._threads.submit(job) or job.start_thread(f"raftkv-{self._recipe}", daemon=True)):
+        if not (job.submit_to(self._executor) or job.start_thread(f"raftkv-{self._recipe}", daemon=True)):
             job.run()
         return job.future
 

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -284,6 +285,31 @@ def test_a_saga_worker_without_threads_leaves_its_saga_to_others_and_later_works
         worker.join()
 
     assert len(errors(caplog)) == 1
+
+
+def test_a_saga_worker_at_the_thread_limit_runs_all_sagas_in_the_thread_that_it_has(blocking_client):
+    threads = set()
+
+    def charge(step):
+        threads.add(threading.current_thread())
+        time.sleep(0.01)
+
+    orders = Saga(blocking_client, "orders", [Step(charge)])
+    worker = threading.Thread(target=orders.work)
+    worker.start()
+    try:
+        orders.start("warm-up")
+        orders.wait("warm-up", timeout=60)
+        with thread_limit():
+            for number in range(20):
+                orders.start(number)
+
+            assert [orders.wait(number, timeout=60).status for number in range(20)] == ["completed"] * 20
+    finally:
+        orders.stop()
+        worker.join()
+
+    assert len(threads) == 1
 
 
 def test_settings_that_change_at_the_thread_limit_arrive_afterwards(blocking_client):
