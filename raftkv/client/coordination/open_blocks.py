@@ -47,6 +47,7 @@ class OpenBlock:
     def __init__(self) -> None:
         caller = Caller.current()
         self._runner: Final = weakref.ref(caller.runner)
+        self._is_in_thread: Final = isinstance(caller.runner, threading.Thread)
         # The acquisition with which the block has begun. It is None before that, and after the block has ended.
         self.acquisition: Acquisition | None = None
         _entered.set((*still_open(caller.blocks[-BLOCKS_MAX:]), self))
@@ -56,7 +57,7 @@ class OpenBlock:
         self.acquisition = None
 
     def excludes(self, caller: Caller) -> bool:
-        """Return whether this block has lost its lock, and belongs to a live task or thread other than `caller`."""
+        """Return whether this block has lost its lock, and belongs to a task or thread other than `caller`."""
         runner = self._runner()
         acquisition = self.acquisition
         if acquisition is None or not acquisition.is_lost:
@@ -65,8 +66,9 @@ class OpenBlock:
         # request and then serve another. The runner counts only if the context may have forgotten the block.
         if self in caller.blocks or (runner is caller.runner and len(caller.blocks) > BLOCKS_MAX):
             return False
-        # A block whose runner has ended was entered on behalf of an unknown one, as through `asyncio.wait_for`.
-        return runner.is_alive() if isinstance(runner, threading.Thread) else runner is not None and not runner.done()
+        # A task that has ended entered the block on behalf of an unknown one, as `asyncio.wait_for` does. A pooled
+        # thread, however, may end while the request that has entered the block goes on.
+        return self._is_in_thread or (isinstance(runner, asyncio.Task) and not runner.done())
 
 
 def still_open(blocks: tuple[OpenBlock, ...]) -> tuple[OpenBlock, ...]:

@@ -157,6 +157,19 @@ def test_another_request_in_the_same_thread_cannot_acquire_the_object_of_a_lost_
             contextvars.copy_context().run(lock.acquire)
 
 
+def test_a_lost_block_excludes_others_although_the_thread_that_entered_it_has_ended(blocking_client, take_away):
+    """FastAPI's pool ends an idle thread after 10 s, even if that thread has entered a dependency's block."""
+    lock = blocking_client.lock("report")
+    with pytest.raises(LockLost), contextlib.ExitStack() as request:  # noqa: PT012
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(request.enter_context, lock).result()
+        take_away(lock.guard())
+        lock.lost.wait()
+
+        with pytest.raises(ConfigError, match="'report' is already held or being acquired by this object"):
+            lock.acquire()
+
+
 def test_the_outermost_of_many_blocks_can_acquire_its_own_object_again(blocking_client, take_away):
     with contextlib.ExitStack() as stack:
         locks = [stack.enter_context(blocking_client.lock(f"rows/{number}", ttl=60)) for number in range(40)]
