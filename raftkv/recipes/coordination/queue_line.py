@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, QuotaExceeded, Unavailable
 from raftkv.common import time_limits
+from raftkv.common.randomness import RANDOM
 from raftkv.recipes.support.failures import LOG
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.timed_wait import TimedWait, raise_after
@@ -26,9 +27,12 @@ if TYPE_CHECKING:
     from raftkv.recipes.coordination.queue import Queue
 
 T = TypeVar("T")
+R = TypeVar("R")
 LINE_LOCK_TTL_S: Final = 10.0
 # A request gets this long even if less time is left, and the last look for an item gets no longer.
 LOOK_S: Final = 1.0
+# The range of the pause after the last look has found an item that another consumer has then taken.
+RACE_PAUSE_S: Final = (0.05, 0.2)
 # The timeout for releasing the line lock, and for releasing a claim after a cancellation.
 RELEASE_TIMEOUT_S: Final = 2.0
 # A consumer polls a full quota at this interval, because space may be freed by keys that the queue does not watch.
@@ -91,7 +95,7 @@ class ItemWait(Generic[T]):
         self._wait.contact.note_answer()
         result = None if item is None else await self._attempt(item)
         while result is None:
-            line_lock = self._queue._client.lock(self._queue._line_lock_name, ttl=self._ttl_s, owner=b"")
+            line_lock = self._line_lock()
             self._is_behind_others = True
             try:
                 async with self._until_deadline():
@@ -142,17 +146,36 @@ class ItemWait(Generic[T]):
         return None
 
     async def _look_once_more(self) -> T:
+        last_look = Deadline(LOOK_S)
+        with contextlib.suppress(QuotaExceeded):
+            while (item := (await self._read_until(last_look, self._look()))[0]) is not None:
+                if (result := await self._attempt(item)) is not None:
+                    return result
+                # Another consumer was faster. Competing outside a line that moves would slow down a busy queue.
+                if not await self._is_line_stuck(last_look):
+                    break
+        raise self._wait.plain_error()
+
+    async def _is_line_stuck(self, deadline: Deadline) -> bool:
+        """Return whether the same consumer stays first in line for a moment, or False if `deadline` is too near."""
+        pause_s = RANDOM.uniform(*RACE_PAUSE_S)
+        if pause_s >= (deadline.remaining() or 0):
+            return False
+        line_lock = self._line_lock()
+        first = await self._read_until(deadline, line_lock.holder())
+        await asyncio.sleep(pause_s)
+        return await self._read_until(deadline, line_lock.holder()) == first
+
+    async def _read_until(self, deadline: Deadline, read: Awaitable[R]) -> R:
         try:
             with self._wait.contact.request():
-                async with time_limits.timeout(LOOK_S):
-                    item, _ = await self._look()
+                async with time_limits.timeout(deadline.remaining()):
+                    return await read
         except (TimeoutError, Unavailable) as error:
             raise self._outage_error() from error
-        # Make only one attempt. Consumers that kept competing outside the line would slow down a busy queue.
-        with contextlib.suppress(QuotaExceeded):
-            if item is not None and (result := await self._attempt(item)) is not None:
-                return result
-        raise self._wait.plain_error()
+
+    def _line_lock(self) -> Lock:
+        return self._queue._client.lock(self._queue._line_lock_name, ttl=self._ttl_s, owner=b"")
 
     def _outage_error(self) -> DeadlineExceeded:
         error = self._wait.error()

@@ -103,12 +103,11 @@ async def test_a_get_that_times_out_in_an_outage_gives_up_its_lost_place(make, s
     assert (await make().range(LINE, prefix=True)).count == 0
 
 
-async def test_the_last_look_makes_only_one_attempt(make, monkeypatch):
+async def test_the_last_look_makes_only_one_attempt_if_the_line_moves(make, monkeypatch):
     """Consumers that kept competing for the first item after their timeouts would slow down a busy queue."""
     client = make()
     other_queue = Queue(make(), "mails")
-    dead_consumer = await client.grant_lease(10)
-    await client.put(LINE + b"%x" % dead_consumer.id, "", lease=dead_consumer.id)
+    first_in_line = await client.lock(LINE.rstrip(b"/")).acquire()
     getting = await waiting(Queue(client, "mails").get(timeout=1))
     for number in range(5):
         await other_queue.put(str(number))
@@ -116,6 +115,7 @@ async def test_the_last_look_makes_only_one_attempt(make, monkeypatch):
     async def lose_each_race(send, *, writes):
         if writes:
             await other_queue.get(timeout=0)
+            asyncio.get_running_loop().call_later(0.01, first_in_line.abandon)
         return await send()
 
     monkeypatch.setattr(client, "request", lose_each_race)
@@ -123,6 +123,19 @@ async def test_the_last_look_makes_only_one_attempt(make, monkeypatch):
     with pytest.raises(DeadlineExceeded):
         await getting
     assert await other_queue.size() == 4
+
+
+async def test_consumers_that_time_out_together_behind_a_dead_one_all_get_items(make):
+    client = make()
+    dead_consumer = await client.grant_lease(10)
+    await client.put(LINE + b"%x" % dead_consumer.id, "", lease=dead_consumer.id)
+    consumers = asyncio.gather(*(Queue(make(), "mails").get(timeout=2) for _ in range(5)))
+    await asyncio.sleep(1)
+
+    for number in range(5):
+        await Queue(client, "mails").put(str(number))
+
+    assert sorted(item.text for item in await consumers) == ["0", "1", "2", "3", "4"]
 
 
 @pytest.mark.parametrize("place", [0, 1])
