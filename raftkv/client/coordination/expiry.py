@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from raftkv.client import clock
+from raftkv.client.connections.grace import Role, requests_as
 from raftkv.client.coordination.lease import LeaseGrant
 from raftkv.client.errors import DeadlineExceeded, LeaseNotFound, OutcomeUnknown, PermissionDenied, Unavailable
 
@@ -94,7 +95,9 @@ class ExpiryLeases:
 
     async def _grant(self, grant: Grant, now: float) -> SharedLease:
         try:
-            return SharedLease((await grant(self._ttl_s + self._slack_s)).id, now)
+            # The grant is part of a write, which the grace period of `close` must let finish.
+            with requests_as(Role.FOLLOW_UP):
+                return SharedLease((await grant(self._ttl_s + self._slack_s)).id, now)
         except OutcomeUnknown as error:
             # Only the outcome of the grant is unknown. The caller's write was certainly not executed, so raise
             # Unavailable.

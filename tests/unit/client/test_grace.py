@@ -39,6 +39,7 @@ CALLS: dict[str, Callable[[AsyncClient], Awaitable[object]]] = {
     "get_many": lambda client: client.get_many(f"key{number}" for number in range(300)),
     "history": lambda client: client.history("key"),
     "queue put": lambda client: Queue(client, "mails").put("ada"),
+    "delayed queue put": lambda client: Queue(client, "mails").put("ada", delay=60),
     "counter add": lambda client: Counter(client, "stock").add(1),
 }
 
