@@ -10,6 +10,7 @@ import asyncio
 import warnings
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import cached_property
 from numbers import Number
 
 from raftkv.client import (
@@ -60,7 +61,6 @@ class Counter(Named):
         self._client = client
         self._name = name
         self._key = recipe_key_prefix(name, kind="counter") + b"value"
-        self._contact = Contact()
         self._mutex = asyncio.Lock()
 
     async def value(self, *, timeout: TimeoutArg = DEFAULT) -> int:
@@ -134,6 +134,11 @@ class Counter(Named):
     async def set(self, value: int, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> None:
         """Set the number unconditionally. It raises the same errors as `AsyncClient.put`."""
         await self._client.put(self._key, str(self._whole(value)), guards=guards, timeout=timeout)
+
+    # This is no attribute from `__init__`, because a counter that an earlier release has pickled would lack it.
+    @cached_property
+    def _contact(self) -> Contact:
+        return Contact()
 
     async def _read(self, deadline: Deadline) -> KeyValue | None:
         with self._contact.request():

@@ -59,7 +59,7 @@ RETURNED_IN_BACKGROUND_LOG_FORMAT: Final = (
 )
 RETURNED_FROM_RUN_LOG_FORMAT: Final = (
     "raftkv leader task %r: the work has returned without the leadership, so `run` returns. To keep campaigning after "
-    "a loss, call `leadership.check()` before the work returns, or run the task in a `with` or `async with` block"
+    "a loss, call `leadership.check()` before the work returns, or run the task in the background, in a block"
 )
 
 

@@ -236,7 +236,6 @@ class Saga(Named):
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
-        self._title = f"raftkv saga {name!r}"
         self._keys = SagaKeys(name)
         self._ttl_s = ttl
         # These leases delete finished sagas after `keep`.
@@ -399,6 +398,10 @@ class Saga(Named):
             return self._retention_leases
         item = await self._client.get(self._keys.stuck_prefix + state.id.encode(), serializable=False)
         return RetentionLeases(self._client, float(item.value) if item and item.value else None)
+
+    @property
+    def _title(self) -> str:
+        return f"raftkv saga {self._name!r}"
 
     def _state_key(self, id: SagaId) -> bytes:
         return self._keys.states_prefix + id_as_text(id, parameter="id").encode()
