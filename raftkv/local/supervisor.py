@@ -227,7 +227,8 @@ class AsyncLocalCluster:
             try:
                 for process in self._processes.values():
                     process.start()
-                await self.wait_healthy(timeout_s=timeout_s)
+                # Wait for all nodes, so that one which has exited already is reported too.
+                await self._wait_healthy(list(self._processes.values()), timeout_s)
                 return
             except BaseException as error:
                 has_port_conflict = is_new_cluster and isinstance(error, NodeExited) and self._has_port_conflict()
@@ -330,7 +331,9 @@ class AsyncLocalCluster:
         active_processes = [process for process in self._processes.values() if process.alive and not process.paused]
         if not active_processes:
             raise LocalClusterError("no node is running")
+        await self._wait_healthy(active_processes, timeout_s)
 
+    async def _wait_healthy(self, active_processes: list[NodeProcess], timeout_s: float) -> None:
         async def healthy() -> bool:
             # Check with TCP connects first, which are about 100 times cheaper than gRPC calls.
             if not await self._all_listening([process.name for process in active_processes]):

@@ -32,7 +32,7 @@ from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import remove_cluster, take_lock
 from tests.support.commands import runs, wait_gone
 from tests.support.ports import free_row
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, until
 
 STANDIN = (sys.executable, str(Path(__file__).with_name("standin.py")))
 
@@ -361,6 +361,19 @@ async def test_a_failed_first_start_shows_the_error_and_names_no_removed_log(tmp
     with pytest.raises(NodeExited, match=r"code 1: (long ){100}end \(earlier output: the cause\)$") as failure:
         await AsyncLocalCluster(1, directory=None if is_temporary else tmp_path, command=command).start()
     assert "node.log" not in str(failure.value)
+
+
+async def test_a_node_that_exits_before_the_first_check_is_reported_with_its_error(monkeypatch):
+    start = process.NodeProcess.start
+
+    def start_and_let_exit(node):
+        start(node)
+        until(lambda: not node.alive)
+
+    monkeypatch.setattr(process.NodeProcess, "start", start_and_let_exit)
+
+    with pytest.raises(NodeExited, match="code 1: the cause"):
+        await AsyncLocalCluster(1, command=(sys.executable, "-c", "raise SystemExit('the cause')")).start()
 
 
 async def test_a_later_start_that_fails_names_the_log(tmp_path):
