@@ -15,13 +15,13 @@ import contextlib
 import functools
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextvars import ContextVar
 from typing import Any, Final, TypeVar, cast
 
 from raftkv.client.errors import RaftkvError
 from raftkv.common import time_limits
-from raftkv.common.context_variables import own_variable
+from raftkv.common.context_variables import own_variable, set_during_block
 
 AsyncFunctionT = TypeVar("AsyncFunctionT", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -63,16 +63,9 @@ class DeadlineScope:
 current_scope: Final[ContextVar[DeadlineScope | None]] = own_variable("raftkv deadline", default=None)
 
 
-@contextlib.contextmanager
-def no_deadline() -> Iterator[None]:
+def no_deadline() -> contextlib.AbstractContextManager[None]:
     """Run the `with` body, and any tasks that it creates, without the caller's deadlines. Use this for cleanup."""
-    token = current_scope.set(None)
-    try:
-        yield
-    finally:
-        # `reset` raises ValueError if the garbage collector closes a coroutine in a different context.
-        with contextlib.suppress(ValueError):
-            current_scope.reset(token)
+    return set_during_block(current_scope, None)
 
 
 @contextlib.asynccontextmanager

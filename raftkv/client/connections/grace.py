@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar, cast
 from raftkv.client.connections.tasks import is_background
 from raftkv.client.errors import Closed
 from raftkv.common import time_limits
-from raftkv.common.context_variables import own_variable
+from raftkv.common.context_variables import own_variable, set_during_block
 
 AsyncMethodT = TypeVar("AsyncMethodT", bound=Callable[..., Coroutine[Any, Any, Any]])
 
@@ -46,16 +46,9 @@ class Role(enum.Enum):
 _role: Final = own_variable("raftkv request role", Role.NEW_CALL)
 
 
-@contextlib.contextmanager
-def requests_as(role: Role) -> Iterator[None]:
+def requests_as(role: Role) -> contextlib.AbstractContextManager[None]:
     """Give `role` to the requests of the `with` body, and of any tasks that it creates."""
-    token = _role.set(role)
-    try:
-        yield
-    finally:
-        # `reset` raises ValueError if the garbage collector closes a coroutine in a different context.
-        with contextlib.suppress(ValueError):
-            _role.reset(token)
+    return set_during_block(_role, role)
 
 
 class Grace:
