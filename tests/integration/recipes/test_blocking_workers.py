@@ -36,6 +36,20 @@ def thread_limit():
     return mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread"))
 
 
+@contextlib.contextmanager
+def working(saga):
+    """Run the saga's worker in a thread during the block."""
+    # The first call starts the client's own thread, which a later thread limit would prevent.
+    saga.state("warm-up")
+    worker = threading.Thread(target=saga.work)
+    worker.start()
+    try:
+        yield
+    finally:
+        saga.stop()
+        worker.join()
+
+
 @pytest.fixture
 def start(endpoints, raftkv_namespace):
     """Starts a program that has a `client` and the blocking recipes."""
@@ -231,11 +245,23 @@ def test_a_cache_that_was_in_use_stores_its_writes_in_an_atexit_function(start):
 
 def test_a_saga_worker_in_a_daemon_thread_finishes_its_step_and_lets_the_process_exit(start):
     worker = start("""
+        from concurrent.futures import ThreadPoolExecutor
+
         is_running = threading.Event()
+
+        def has_exit_begun():
+            # Python closes all executors first, and only then waits for their threads.
+            try:
+                with ThreadPoolExecutor(1) as executor:
+                    executor.submit(int)
+            except RuntimeError:
+                return True
+            return False
 
         def reserve(step):
             is_running.set()
-            time.sleep(1)
+            while not has_exit_begun():
+                time.sleep(0.01)
             print("reserved")
 
         orders = Saga(client, "orders", [Step(reserve), Step(lambda step: print("charged"), name="charge")])
@@ -254,19 +280,12 @@ def test_a_saga_worker_in_a_daemon_thread_finishes_its_step_and_lets_the_process
 def test_a_saga_worker_waits_for_a_thread_and_runs_its_step_once(blocking_client, caplog):
     calls = []
     orders = Saga(blocking_client, "orders", [Step(lambda step: calls.append(step.saga_id), name="charge")])
-    # The first call starts the client's own thread.
-    blocking_client.put("warm", "up")
-    worker = threading.Thread(target=orders.work)
-    worker.start()
-    try:
+    with working(orders):
         with thread_limit():
             orders.start("order-17")
             until(lambda: errors(caplog))
 
         assert orders.wait("order-17", timeout=60).status == "completed"
-    finally:
-        orders.stop()
-        worker.join()
 
     assert calls == ["order-17"]
     assert "'orders': a step has to wait for a thread" in errors(caplog)[0]
@@ -279,11 +298,7 @@ def test_a_saga_worker_without_threads_leaves_its_saga_to_others_and_later_works
     all_four_run = threading.Barrier(4, timeout=60)
     orders = Saga(blocking_client, "orders", [Step(lambda step: all_four_run.wait(), name="charge")], ttl=600)
     other_worker = Saga(blocking_client, "orders", [Step(lambda step: "by the other", name="charge")])
-    # The first call starts the client's own thread.
-    blocking_client.put("warm", "up")
-    worker = threading.Thread(target=orders.work)
-    worker.start()
-    try:
+    with working(orders):
         with thread_limit():
             orders.start("first")
             until(lambda: errors(caplog))
@@ -293,9 +308,6 @@ def test_a_saga_worker_without_threads_leaves_its_saga_to_others_and_later_works
         for number in range(4):
             orders.start(number)
         assert [orders.wait(number, timeout=60).status for number in range(4)] == ["completed"] * 4
-    finally:
-        orders.stop()
-        worker.join()
 
     assert len(errors(caplog)) == 1
 
@@ -305,12 +317,11 @@ def test_a_saga_worker_at_the_thread_limit_runs_all_sagas_in_the_thread_that_it_
 
     def charge(step):
         threads.add(threading.current_thread())
+        # The other sagas must find the thread busy, so that they try to start their own.
         time.sleep(0.01)
 
     orders = Saga(blocking_client, "orders", [Step(charge)])
-    worker = threading.Thread(target=orders.work)
-    worker.start()
-    try:
+    with working(orders):
         orders.start("warm-up")
         orders.wait("warm-up", timeout=60)
         with thread_limit():
@@ -318,9 +329,6 @@ def test_a_saga_worker_at_the_thread_limit_runs_all_sagas_in_the_thread_that_it_
                 orders.start(number)
 
             assert [orders.wait(number, timeout=60).status for number in range(20)] == ["completed"] * 20
-    finally:
-        orders.stop()
-        worker.join()
 
     assert len(threads) == 1
 
