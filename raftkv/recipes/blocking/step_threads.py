@@ -92,7 +92,7 @@ class StepThreads:
 
     def _start_after_main_thread(self, job: ThreadJob[object]) -> bool:
         if self._is_daemon:
-            # Log nothing at an ordinary exit, but only if another thread keeps the process running.
+            # An ordinary exit needs no message, but a process that another thread keeps running does.
             if any(not each.daemon for each in threading.enumerate() if each is not threading.main_thread()):
                 LOG.warning(DAEMON_LOG_FORMAT, self._title)
             return False

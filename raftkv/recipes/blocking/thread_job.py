@@ -38,7 +38,7 @@ class ThreadJob(Generic[T]):
     def start_thread(self, name: str, *, daemon: bool) -> bool:
         """Run the job in a new thread. Return False instead if Python starts no more threads in this process.
 
-        Python 3.12 starts none in an `atexit` function. Before 3.12.3, it starts none once the main thread has ended.
+        For example, Python 3.12 starts none in an `atexit` function.
 
         Raises:
             NoThread: the process cannot start another thread now. This job will never run.
