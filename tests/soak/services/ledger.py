@@ -152,12 +152,7 @@ class Ledger:
         if model.revision > revision and isinstance(command, DeleteRangeRequest):
             before = model.past[revision]
             self._deleted_by_hand |= {(key, before[key].create_revision) for key in before.keys() - model.items.keys()}
-        if model.revision > revision:
-            for guard in getattr(command, "guards", ()):
-                name = guard.key.rpartition(b"/")[0]
-                assert guard.token >= self._last_tokens.get(name, 0), f"L7: a write with the older token {guard.token}"
-                self._last_tokens[name] = guard.token
-                self._counts["guarded writes"] += 1
+        self._on_executed(command, has_written=model.revision > revision)
         if isinstance(command, CompactionRequest) and not isinstance(result, RefusalCode):
             self._counts["key compactions"] += 1
         if owned is None:
@@ -173,6 +168,13 @@ class Ledger:
             assert login in (request.login, None), f"A1: the command of {request.login} ran as {login}"
             request.outcomes.append((command, result))
             check_undone(request)
+
+    def _on_executed(self, command: Any, *, has_written: bool) -> None:
+        for guard in getattr(command, "guards", ()) if has_written else ():
+            name = guard.key.rpartition(b"/")[0]
+            assert guard.token >= self._last_tokens.get(name, 0), f"L7: a write with the older token {guard.token}"
+            self._last_tokens[name] = guard.token
+            self._counts["guarded writes"] += 1
 
     def check_state(self, machine: StateMachine) -> None:
         state = self.states[machine.applied_index]

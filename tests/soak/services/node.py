@@ -15,11 +15,11 @@ from tests.support.virtual.disk import Storage
 from tests.support.virtual.loop import Loop, running
 
 if TYPE_CHECKING:
-    from tests.soak.services.world import World
+    from tests.soak.services.checked_cluster import CheckedCluster
 
 
 class CheckedStorage(Storage):
-    world: World
+    world: CheckedCluster
 
     def switch_state(self, name: str) -> StateMachine:
         self.world.counts["installed snapshots"] += 1
@@ -50,7 +50,7 @@ class CheckedStorage(Storage):
 
 
 class CheckedMember(Member):
-    cluster: World
+    cluster: CheckedCluster
 
     def new_loop(self) -> Loop:
         world = self.cluster

@@ -9,20 +9,16 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from google.protobuf.message import Message
-from google.protobuf.text_format import MessageToString
 
 from raftkv import AsyncClient
-from tests.simulator.run import SeedFailed
 from tests.soak.services import idle, liveness, patches
+from tests.soak.services.checked_cluster import CheckedCluster
 from tests.soak.services.keys import USERS, KeyClient, Operator
-from tests.soak.services.ledger import Ledger
 from tests.soak.services.locks import SHORT_TTL_S, Contender, Observer
 from tests.soak.services.membership import MemberOperator
-from tests.soak.services.node import CheckedMember
 from tests.soak.services.sdk import SdkUser
 from tests.soak.services.watches import Watcher
-from tests.support.virtual.cluster import Cluster, Member
+from tests.support.virtual.cluster import Member
 
 FEATURES = (
     *("watches", "locks", "users", "prefix quotas", "space quota", "compaction", "bounded reads", "slices"),
@@ -34,24 +30,18 @@ FAULTS = ("crash", "stop", "isolate", "cut", "break", "freeze", "move leader")
 BUSY_S = 3
 DRAIN_S = 40
 """How long after the last fault everything must have finished."""
-EVENTS_SHOWN = 60
 
 
-class World(Cluster):
-    member_class = CheckedMember
-
+class World(CheckedCluster):
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        self.seed, draw = seed, self.random
-        self.counts = Counter({"simulator seeds": 1})
-        self.network.delay_s = draw.choice((0.001, 0.005, 0.02))
-        self.ledger = Ledger(self.scheduler, self.counts)
+        draw = self.random
         self.features = [feature for feature in FEATURES if draw.random() < SHARES.get(feature, 0.55)]
         self.faults = [fault for fault in FAULTS if draw.random() < 0.6]
-        self.settings: dict[str, Any] = {"features": self.features, "faults": self.faults}
+        self.settings |= {"features": self.features, "faults": self.faults}
         self.checks_holders = seed % 4 == 0 and "slices" in self.features
         self.think_s = draw.choice((0.15, 0.3, 0.6))  # the longest pause of a reader or writer
-        self.slice_s = draw.choice((0.002, 0.01))  # the longest that one step of a sliced batch takes
+        self.slice_s = draw.choice((0.002, 0.01))
         self.is_busy = True
         self.promised: dict[int, float] = {}  # by lease: until when it must live
         self.held: set[tuple[bytes, int]] = set()  # each key and token with which a lock was granted
@@ -78,7 +68,7 @@ class World(Cluster):
                 self._set_deadline()
                 self.run(self._play())
             except Exception as error:
-                raise SeedFailed(self._describe(error)) from error
+                raise self.failure(error) from error
         return +self.counts
 
     def _set_deadline(self) -> None:
@@ -86,14 +76,6 @@ class World(Cluster):
             raise AssertionError(f"long after the last fault, the run still waits for {self.waits_for}")
 
         self.scheduler.at(BUSY_S + DRAIN_S, expire)
-
-    def events(self, count: int = 0) -> list[str]:
-        """Return the last events, or all."""
-        return [f"{time:8.4f} {' '.join(map(_show, what))}" for time, *what in self.scheduler.trace[-count:]]
-
-    def _describe(self, error: Exception) -> str:
-        problem = f"seed {self.seed}: {type(error).__name__}: {' '.join(str(error).split())}"
-        return "\n".join((problem, str(self.settings), *self.events(EVENTS_SHOWN), problem))
 
     async def _play(self) -> None:
         draw, features, operator = self.random, self.features, self.operator
@@ -249,9 +231,3 @@ class World(Cluster):
         self.counts["expired leases"] = len(ledger.expired_at)
         self.counts["withdrawn waiters"] = len(ledger.withdrawn)
         self.counts["leader changes"] = len({state.term for state in ledger.states[1:]}) - 1
-
-
-def _show(value: object) -> str:
-    if isinstance(value, Message):
-        return f"{type(value).__name__}({MessageToString(value, as_one_line=True)})"
-    return getattr(value, "name", None) or str(value)

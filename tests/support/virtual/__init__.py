@@ -8,5 +8,6 @@ async def test_something(virtual: Cluster) -> None:  # with this fixture, the te
 cluster   the nodes, their `Environment`, their crashes and restarts
 disk      the storage in memory
 network   connections: bytes for the SDK, and whole messages between nodes
+proxy     a proxy that balances each call
 loop      the time, and an event loop for each process
 """

@@ -141,6 +141,11 @@ class Loop(asyncio.AbstractEventLoop):
         finally:
             self._ready[:0] = ready  # left by a callback that raised; `kill` waits for the tasks that they wake
 
+    @property
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        """The unfinished tasks, oldest first."""
+        return [task for task in self._tasks if not task.done()]
+
     def stall(self, seconds: float) -> None:
         self.busy_until = max(self.busy_until, self.scheduler.now + seconds)
 

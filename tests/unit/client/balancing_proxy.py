@@ -4,25 +4,15 @@ The proxy speaks real HTTP/2 to its client, in virtual time. Its choice of a nod
 """
 
 import asyncio
-import contextlib
 from dataclasses import replace
 from functools import partial
-
-import grpc
 
 from raftkv import AsyncClient
 from raftkv._pb.watch_pb2 import WatchRequest
 from raftkv.client import methods
-from raftkv.client.connections import health
-from raftkv.rpc.call import CallStatus
 from raftkv.rpc.channel import Channel
-from raftkv.rpc.limits import Limits
 from raftkv.rpc.server import Server
-
-ADDRESS = "127.0.0.9:2379"
-# Like nginx, the proxy does not find a frozen node by pings.
-LIMITS = Limits(message_bytes_max=4 << 20, calls_max=1000, keepalive_s=3600)
-PATHS = [each.path for each in vars(methods).values() if isinstance(each, methods.Method | methods.StreamMethod)]
+from tests.support.virtual.proxy import ADDRESS, LIMITS, PATHS, relay
 
 
 class Proxy:
@@ -40,8 +30,7 @@ class Proxy:
         [self.leader] = self.virtual.leaders()
         self.backend = next(each for each in members if each is not self.leader)
         self.channels = {each: Channel(each.config.listen_client, LIMITS) for each in members}
-        paths = (*PATHS, health.CHECK_PATH, health.WATCH_PATH)
-        handlers = {path: partial(self.forward, path) for path in paths}
+        handlers = {path: partial(self.forward, path) for path in PATHS}
         self.virtual.network.listen(ADDRESS, Server(handlers, replace(LIMITS, calls_max=streams_max)))
         self.client = AsyncClient(ADDRESS, event_hooks={"attempt_failed": self.failed_attempts.append})
         self.direct = self.virtual.client(self.leader)
@@ -70,23 +59,8 @@ class Proxy:
 
     async def forward(self, path, call):
         member = self.backend if path in self.balanced_paths else self.leader
-        upstream = self.channels[member].stream_stream(path, bytes, bytes)()
+        await relay(call, self.channels[member], path, partial(self.note_request, path))
 
-        async def forward_requests():
-            with contextlib.suppress(CallStatus, grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                while (request := await call.read()) is not None:
-                    if path == methods.WATCH.path:
-                        self.watch_requests.append(WatchRequest.FromString(request).WhichOneof("request_union"))
-                    await upstream.write(request)
-                await upstream.done_writing()
-
-        requests = asyncio.create_task(forward_requests())
-        try:
-            async for response in upstream:
-                call.send_response_headers()
-                call.send(response)
-        except grpc.aio.AioRpcError as error:
-            call.close(CallStatus(error.code(), error.details(), tuple(error.trailing_metadata())))
-        finally:
-            requests.cancel()
-            upstream.cancel()
+    def note_request(self, path, request):
+        if path == methods.WATCH.path:
+            self.watch_requests.append(WatchRequest.FromString(request).WhichOneof("request_union"))

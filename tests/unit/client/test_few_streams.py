@@ -11,7 +11,8 @@ import pytest
 
 from raftkv import AsyncClient, LockLost
 from raftkv.recipes import Bulkhead, ReadWriteLock, Semaphore
-from tests.unit.client.balancing_proxy import ADDRESS, Proxy
+from tests.support.virtual.proxy import ADDRESS
+from tests.unit.client.balancing_proxy import Proxy
 
 STREAMS_MAX = 20
 WAITERS = 50
