@@ -50,6 +50,7 @@ from raftkv.common.backoff import Backoff
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
+from raftkv.recipes.support.failures import OutageLog, is_outage
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import overwrite
@@ -192,8 +193,8 @@ class Registration:
         registered: set while the instance is known to be registered.
         lost: set when the lease was lost or the key was deleted, until the instance is registered again.
         losses: how many times the registration was lost.
-        failure: why the last attempt to register again failed. None while the instance is registered. Consecutive
-            failures of the same class are logged once.
+        failure: why the last attempt to register again failed. None while the instance is registered. A lasting
+            outage is logged as an error once a minute, and consecutive rejections of the same class once.
     """
 
     def __init__(self, client: AsyncClient, key: bytes, instance: Instance, ttl_s: Duration) -> None:
@@ -373,6 +374,8 @@ class Registration:
             expected_revision = item.mod_revision if item is not None else 0
 
     async def _stay_registered(self) -> None:
+        problem = f"instance {self._instance.id!r} of {self._instance.service!r} cannot re-register yet"
+        outages = OutageLog("raftkv registry", asyncio.get_running_loop().time, problem)
         failures = 0
         while True:
             if (acquisition := self._acquisition) is not None:
@@ -385,19 +388,17 @@ class Registration:
             except Closed:
                 return
             except RaftkvError as error:
+                if is_outage(error):
+                    outages.add(error)
+                elif type(self.failure) is not type(error):
+                    # A pause of this process can explain the loss of the new lease, but not a rejection.
+                    level = logging.WARNING if isinstance(error, LockLost) else logging.ERROR
+                    LOG.log(level, "raftkv registry: %s: %s", problem, error)
+                self.failure = error
                 # Retry even if the cluster rejected the write. It may succeed after `update` has changed the value, or
                 # after the user has been granted a permission.
-                self._report_failure(error)
                 await asyncio.sleep(BACKOFF.pause_s(failures))
                 failures += 1
-
-    def _report_failure(self, error: RaftkvError) -> None:
-        previous, self.failure = self.failure, error
-        if type(previous) is not type(error):
-            instance = self._instance
-            LOG.warning(
-                "raftkv registry: instance %r of %r cannot re-register yet: %s", instance.id, instance.service, error
-            )
 
 
 def _check_key_part(parameter: str, value: str) -> str:

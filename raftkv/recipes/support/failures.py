@@ -56,11 +56,16 @@ class FailureLog:
 class OutageLog:
     """Logs that the worker with the given `title` cannot reach the cluster.
 
-    A lasting outage is logged as an error once a minute.
+    A lasting outage is logged as an error once a minute. Each message has the form `TITLE: PROBLEM: ERROR`.
     """
 
-    def __init__(self, title: str, clock: Callable[[], float]) -> None:
-        self._title = title
+    def __init__(
+        self,
+        title: str,
+        clock: Callable[[], float],
+        problem: str = "cannot reach the cluster, and runs nothing meanwhile",
+    ) -> None:
+        self._text = f"{title}: {problem}"
         self._clock = clock
         self._failed_at = -math.inf
         self._reported_at = -math.inf
@@ -68,11 +73,10 @@ class OutageLog:
     def add(self, error: BaseException) -> None:
         """Note that a request has failed with `error`, and log that unless it was logged recently."""
         now = self._clock()
-        text = "%s: cannot reach the cluster, and runs nothing meanwhile: %s"
         # The first failure after a minute without failures is only a warning, because its cause may be just a failover.
         if now - self._failed_at > REPEAT_AFTER_S:
-            LOG.warning(text, self._title, error)
+            LOG.warning("%s: %s", self._text, error)
         elif now - self._reported_at > REPEAT_AFTER_S:
             self._reported_at = now
-            LOG.error(text, self._title, error)
+            LOG.error("%s: %s", self._text, error)
         self._failed_at = now

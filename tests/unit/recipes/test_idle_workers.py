@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from raftkv import LeaseLost, LockLost
-from raftkv.recipes import LeaderTask, Saga, Step
+from raftkv.recipes import LeaderTask, Registry, Saga, Step
 
 
 def logged(caplog, level):
@@ -127,6 +127,30 @@ async def test_a_saga_worker_logs_an_outage_once_a_minute_and_works_on_afterward
     assert (await orders.wait("order-17", timeout=10)).status == "completed"
     worker.cancel()
     await asyncio.wait([worker])
+
+
+async def test_a_registration_logs_an_outage_once_a_minute_and_returns_afterwards(make, store, caplog):
+    async with Registry(make()).register("billing", "here", id="1") as registration:
+        await store.member.crash()
+        await asyncio.sleep(100)
+
+        errors = logged(caplog, "ERROR")
+        assert len(errors) == 2
+        assert "raftkv registry: instance '1' of 'billing' cannot re-register yet" in errors[0]
+
+        store.member.start()
+        await asyncio.sleep(15)
+        assert registration.registered.is_set()
+
+
+async def test_a_registration_logs_one_error_if_another_process_has_taken_its_id(make, store, caplog):
+    async with Registry(make()).register("billing", "here", id="1"):
+        await make().put("services/.registry/billing/1", "another process")
+        await lose_all_leases(store)
+        await asyncio.sleep(100)
+
+    [error] = logged(caplog, "ERROR")
+    assert "is already registered elsewhere" in error
 
 
 async def test_closing_a_client_during_a_grant_leaves_no_lease_and_logs_nothing(make, store, caplog):
