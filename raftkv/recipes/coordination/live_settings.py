@@ -26,7 +26,7 @@ from raftkv.common.user_text import decode_text
 from raftkv.recipes.coordination.following import read_until_success
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.codec import check_decodable
-from raftkv.recipes.support.failures import LOG, FailureLog
+from raftkv.recipes.support.failures import LOG, FailureLog, OutageLog, is_outage
 from raftkv.recipes.support.ignored_fields import ignored_fields
 from raftkv.recipes.support.names import Named, check_count
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -217,6 +217,7 @@ class LiveSettings(Named, Generic[T]):
 
     async def _follow(self) -> None:
         failures = FailureLog()
+        outages = OutageLog("raftkv settings", asyncio.get_running_loop().time, f"cannot load {self._name!r}")
         while True:
             try:
                 self._is_ahead_of_watch = False
@@ -230,7 +231,10 @@ class LiveSettings(Named, Generic[T]):
             except (RaftkvError, NoThread) as error:
                 self._error = error
                 self._has_tried.set()
-                failures.add(error, "raftkv settings: cannot load %r", self._name)
+                if is_outage(error):
+                    outages.add(error)
+                else:
+                    failures.add(error, "raftkv settings: cannot load %r", self._name)
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def _follow_from(self, read: RangeResult) -> bool:

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from raftkv import LeaseLost, LockLost
-from raftkv.recipes import LeaderTask, Registry, Saga, Step
+from raftkv.recipes import LeaderTask, LiveSettings, Registry, Saga, Step
 
 
 def logged(caplog, level):
@@ -151,6 +151,18 @@ async def test_a_registration_logs_one_error_if_another_process_has_taken_its_id
 
     [error] = logged(caplog, "ERROR")
     assert "is already registered elsewhere" in error
+
+
+async def test_settings_that_were_never_read_log_an_outage_once_a_minute(make, store, caplog):
+    await store.member.crash()
+    settings = LiveSettings(make(), "limits", dict, fallback={"requests": 1})
+
+    assert await settings.get() == {"requests": 1}
+    await asyncio.sleep(100)
+
+    errors = logged(caplog, "ERROR")
+    assert len(errors) == 2
+    assert "raftkv settings: cannot load 'limits'" in errors[0]
 
 
 async def test_closing_a_client_during_a_grant_leaves_no_lease_and_logs_nothing(make, store, caplog):
