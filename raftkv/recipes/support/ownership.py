@@ -36,6 +36,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.for_recipes import SharedLease, clock
+from raftkv.recipes.support.background import wait_until_set
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases, WorkerLease, in_background, worker_lease
 from raftkv.recipes.support.transactions import Repeater, commit_with_retries, items_from_gets
 from raftkv.recipes.support.waiting import is_delete, wait_for_event
@@ -275,13 +276,15 @@ class Ownership:
             self._worker_lease.drop_reference()
 
     async def _delete_owner_key(self) -> None:
+        lease = self._worker_lease.lease
         # Keep retrying. The owner key would not expire by itself while other ownerships keep the same lease alive.
-        while self._worker_lease.lease.remaining():
+        while lease.remaining():
             with contextlib.suppress(RaftkvError):
                 delete_result = await self._repeater.commit(
                     Branches(when=(Key(self._owner_key).value == self.token,), then=(Delete(self._owner_key),))
                 )
                 if delete_result.succeeded or self._claim_revision:
                     return
-            # Either the delete request failed, or our put was never confirmed and may still create the key.
-            await asyncio.sleep(RETRY_DELAY_S if self._claim_revision else self._worker_lease.lease.ttl_s)
+            # Either the delete request failed, or our put was never confirmed and may still create the key. Closing the
+            # client ends the lease, and must end this pause too.
+            await wait_until_set(lease.lost, RETRY_DELAY_S if self._claim_revision else lease.ttl_s)

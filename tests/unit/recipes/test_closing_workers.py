@@ -1,0 +1,29 @@
+"""Closing a client ends its recipes in the documented way, and leaves nothing. The node is real, in virtual time."""
+
+import asyncio
+
+import pytest
+
+from raftkv.recipes import Saga, Step
+
+
+async def test_no_task_is_left_if_a_saga_s_owner_key_cannot_be_deleted_before_the_close(virtual, make, store):
+    """The worker pauses between its attempts to delete the key, and the close comes during an attempt."""
+    client = make()
+    is_running = asyncio.Event()
+
+    async def charge(step):
+        is_running.set()
+        await asyncio.sleep(1000)
+
+    running = asyncio.create_task(Saga(client, "orders", [Step(charge)]).run("order-17"))
+    await is_running.wait()
+    await store.member.crash()
+    running.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await running
+
+    await client.close()
+    await asyncio.sleep(0.001)
+
+    assert virtual.loop.tasks == [asyncio.current_task()]
