@@ -21,7 +21,9 @@ from raftkv.client import (
     Event,
     Get,
     Key,
+    LeaseLost,
     LeaseNotFound,
+    LockLost,
     LockTimeout,
     OutcomeUnknown,
     Put,
@@ -71,7 +73,11 @@ class RecipeAcquisition(Acquisition):
 
     async def grant_lease(self) -> None:
         """Get the lease from the cluster. All other methods need the lease, so call this one first."""
-        await self.lease.grant()
+        try:
+            await self.lease.grant()
+        except LeaseLost as error:
+            # A close or a release during the grant must raise the same error as one that comes later in the wait.
+            raise LockLost(f"the wait has ended, because its {error}", code="LOCK_LOST") from None
         self.lease.on_lost(self._stop_watches)
 
     def _stop_watches(self) -> None:

@@ -4,7 +4,28 @@ import asyncio
 
 import pytest
 
-from raftkv.recipes import Saga, Step
+from raftkv import LockLost
+from raftkv.recipes import ReadWriteLock, Saga, Semaphore, Step
+
+LOCKS = {
+    "lock": lambda client: client.lock("shared"),
+    "permit": lambda client: Semaphore(client, "shared", 2).permit(),
+    "read lock": lambda client: ReadWriteLock(client, "shared").read(),
+    "write lock": lambda client: ReadWriteLock(client, "shared").write(),
+}
+
+
+@pytest.mark.parametrize("kind", LOCKS)
+async def test_a_close_during_the_grant_of_a_waiter_s_lease_raises_lock_lost(make, kind):
+    client = make()
+    await client.put("warm", "up")
+    acquiring = asyncio.create_task(LOCKS[kind](client).acquire())
+    await asyncio.sleep(0)
+
+    await client.close()
+
+    with pytest.raises(LockLost, match="the client was closed"):
+        await acquiring
 
 
 async def test_no_task_is_left_if_a_saga_s_owner_key_cannot_be_deleted_before_the_close(virtual, make, store):
