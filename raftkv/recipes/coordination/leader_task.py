@@ -212,6 +212,9 @@ async def record_end_of_leadership(
 
 async def is_closed(client: AsyncClient, name: Text) -> bool:
     """Return whether `client` is closed. A `Closed` error from the work may have come from another client."""
+    # A closing client refuses new leases, but still answers reads.
+    if is_closing(client):
+        return True
     try:
         await client.get(name, timeout=LEAVE_TIMEOUT_S)
     except RaftkvError as error:

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv import LockLost
-from raftkv.recipes import ReadWriteLock, Saga, Semaphore, Step
+from raftkv.recipes import LeaderTask, ReadWriteLock, Saga, Semaphore, Step
 
 LOCKS = {
     "lock": lambda client: client.lock("shared"),
@@ -48,3 +48,17 @@ async def test_no_task_is_left_if_a_saga_s_owner_key_cannot_be_deleted_before_th
     await asyncio.sleep(0.001)
 
     assert virtual.loop.tasks == [asyncio.current_task()]
+
+
+async def test_a_background_leader_task_logs_no_error_if_it_campaigns_while_its_client_closes(make, caplog):
+    client = make()
+    # The client answers reads for as long as it is revoking this lease.
+    await client.lease(10).grant()
+    closing = asyncio.create_task(client.close())
+    await asyncio.sleep(0)
+
+    async with LeaderTask(client, "reports", lambda leadership: asyncio.sleep(1000)):
+        await closing
+        await asyncio.sleep(1)
+
+    assert caplog.records == []
