@@ -1,6 +1,7 @@
 """Closing a client ends its recipes in the documented way, and leaves nothing. The node is real, in virtual time."""
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -62,3 +63,30 @@ async def test_a_background_leader_task_logs_no_error_if_it_campaigns_while_its_
         await asyncio.sleep(1)
 
     assert caplog.records == []
+
+
+async def test_saga_work_waits_for_its_steps_if_it_is_cancelled_just_after_the_close(make):
+    client = make()
+    events = []
+    is_running = asyncio.Event()
+
+    async def charge(step):
+        is_running.set()
+        try:
+            await asyncio.sleep(1000)
+        finally:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(1)
+            events.append("the step has ended")
+
+    orders = Saga(client, "orders", [Step(charge)])
+    await orders.start("order-17")
+    working = asyncio.create_task(orders.work())
+    await is_running.wait()
+
+    await client.close()
+    await asyncio.sleep(0.1)
+    working.cancel()
+    await asyncio.wait([working])
+
+    assert events == ["the step has ended"]

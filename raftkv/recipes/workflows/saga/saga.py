@@ -488,13 +488,20 @@ class Saga(Named):
             asyncio.create_task(backlog.keep_up_to_date()),
             asyncio.create_task(self._log_outages()),
         ]
-        try:
-            finished, _ = await asyncio.wait([*tasks, ended], return_when=asyncio.FIRST_COMPLETED)
-        finally:
+
+        async def stop_all() -> None:
             for task in tasks:
                 task.cancel()
             await defers_repeats(runs.stop)(spare_cleanup=is_shutting_down(self._client))
             await asyncio.wait(tasks)
+
+        try:
+            finished, _ = await asyncio.wait([*tasks, ended], return_when=asyncio.FIRST_COMPLETED)
+            await stop_all()
+        except BaseException:
+            # A cancellation must wait for the steps too if it interrupts the `stop_all` above, as after a close.
+            await stop_all()
+            raise
         for future in finished:
             future.result()
 
