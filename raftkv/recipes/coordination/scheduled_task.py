@@ -58,7 +58,14 @@ from raftkv.host_process import ctrl_c
 from raftkv.recipes.coordination import job_records, owing, timetables
 from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, until_answered, with_room
 from raftkv.recipes.coordination.job_records import DAMAGE, JobFailed, JobKeys, JobRun, Record
-from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value, lease_in, log_failure, record_end
+from raftkv.recipes.coordination.leader_task import (
+    LeaderTask,
+    candidate_value,
+    is_closed,
+    lease_in,
+    log_failure,
+    record_end,
+)
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task, wait_until_set
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
@@ -377,6 +384,10 @@ class Shift:
             if held:
                 await self._end_overrun(run, overrun)
             return not was_notified and (error is None or isinstance(error, Exception | asyncio.CancelledError))
+        if isinstance(error, Closed) and await is_closed(self._client, self._schedule.name):
+            # The program has closed the client under the work, which is a way to stop it and no failure.
+            was_notified = True
+            error = None
         is_stray_cancellation = isinstance(error, asyncio.CancelledError) and not was_notified
         is_failure = is_stray_cancellation or (isinstance(error, Exception) and not isinstance(error, LockLost))
         if error is not None and is_failure:

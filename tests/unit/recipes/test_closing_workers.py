@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from raftkv import LockLost
-from raftkv.recipes import LeaderTask, ReadWriteLock, Saga, Semaphore, Step
+from raftkv.recipes import Jobs, LeaderTask, ReadWriteLock, Saga, ScheduledTask, Semaphore, Step
 
 LOCKS = {
     "lock": lambda client: client.lock("shared"),
@@ -90,3 +90,27 @@ async def test_saga_work_waits_for_its_steps_if_it_is_cancelled_just_after_the_c
     await asyncio.wait([working])
 
     assert events == ["the step has ended"]
+
+
+@pytest.mark.parametrize(("closed_client", "error_count"), [("its own", 0), ("another", 1)])
+async def test_a_scheduled_run_that_meets_a_closed_client_fails_only_if_that_is_another_client(
+    make, caplog, closed_client, error_count
+):
+    client = make()
+    used = client if closed_client == "its own" else make()
+    is_running = asyncio.Event()
+
+    async def report(run):
+        is_running.set()
+        while True:
+            await used.put("report", "in progress")
+
+    async with ScheduledTask(client, "report", report, cron="@yearly"):
+        await asyncio.sleep(1)
+        await Jobs(client).run_now("report")
+        await is_running.wait()
+        # During the grace period, the task still leads, and the next call of its work raises Closed.
+        await used.close(grace_s=1)
+        await asyncio.sleep(1)
+
+    assert [each.levelname for each in caplog.records].count("ERROR") == error_count
