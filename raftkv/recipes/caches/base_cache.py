@@ -57,7 +57,7 @@ from raftkv.host_process import register_for_fork
 from raftkv.recipes.caches.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
 from raftkv.recipes.resilience.deadlines import deadline
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task, wait_until_set
-from raftkv.recipes.support.failures import FailureLog
+from raftkv.recipes.support.failures import FailureLog, OutageLog, is_outage
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -90,6 +90,7 @@ class WriteBehind(Generic[V]):
         pending: EntryTable[V],
         tasks: BackgroundTasks,
         client: AsyncClient,
+        title: str = "raftkv cache",
     ) -> None:
         # The buffered writes by key, bounded by count and size.
         self.pending = pending
@@ -97,6 +98,7 @@ class WriteBehind(Generic[V]):
         self._write = write
         self._delay_s = delay_s
         self._tasks = tasks
+        self._title = title
         self._client = client
         # This mutex prevents two writes of the same key from being reordered.
         self._flush_mutex = asyncio.Lock()
@@ -168,11 +170,14 @@ class WriteBehind(Generic[V]):
 
     async def _write_later(self) -> None:
         error = None
+        outages = OutageLog(self._title, asyncio.get_running_loop().time, "buffered writes are still pending")
         # Stop retrying once the cache's client is closed.
         while self.pending.by_key and not isinstance(error, Closed):
             await asyncio.sleep(self._delay_s if error is None else max(self._delay_s, RETRY_DELAY_S))
             error = await self._write_all()
-            if error is not None:
+            if error is not None and is_outage(error):
+                outages.add(error)
+            elif error is not None:
                 self._failures.add(error, "raftkv cache: %d writes are still pending", len(self.pending.by_key))
 
     @cancel_on_caller_deadline
@@ -352,11 +357,14 @@ class BaseCache(abc.ABC, Generic[V]):
         # This function returns a key's entry, or None. It is an attribute so that `_after_fork` can replace it.
         self._lookup: Callable[[Any], CacheEntry[V] | None] = self._entries.by_key.get
         self._flights: dict[str, _Flight[V]] = {}
-        self._tasks = BackgroundTasks(f"raftkv cache {prefix!r}")
+        title = f"raftkv cache {key_text(prefix)!r}"
+        self._tasks = BackgroundTasks(title)
         self._write_behind: WriteBehind[V] | None = None
         if write_behind is not None:
             write_behind = check_seconds("write_behind", write_behind)
-            self._write_behind = WriteBehind(self._write, write_behind, self._pending_writes, self._tasks, client)
+            self._write_behind = WriteBehind(
+                self._write, write_behind, self._pending_writes, self._tasks, client, title
+            )
         # The task that runs the watch. Its result is the error that ended the watch.
         self._watcher: asyncio.Task[RaftkvError] | None = None
         self._watch_started_or_failed = asyncio.Event()

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from raftkv import LeaseLost, LockLost
-from raftkv.recipes import LeaderTask, LiveSettings, Registry, Saga, Step
+from raftkv.recipes import KeyCache, LeaderTask, LiveSettings, Registry, Saga, Step
 
 
 def logged(caplog, level):
@@ -163,6 +163,21 @@ async def test_settings_that_were_never_read_log_an_outage_once_a_minute(make, s
     errors = logged(caplog, "ERROR")
     assert len(errors) == 2
     assert "raftkv settings: cannot load 'limits'" in errors[0]
+
+
+async def test_a_write_behind_cache_logs_an_outage_once_a_minute_and_flushes_afterwards(make, store, caplog):
+    async with KeyCache(make(), "counts/", write_behind=0.5) as cache:
+        await store.member.crash()
+        await cache.put("counts/visits", "7")
+        await asyncio.sleep(100)
+
+        errors = logged(caplog, "ERROR")
+        assert len(errors) == 2
+        assert "raftkv cache 'counts/': buffered writes are still pending" in errors[0]
+
+        store.member.start()
+        await asyncio.sleep(15)
+        assert (await make().get("counts/visits")).text == "7"
 
 
 async def test_closing_a_client_during_a_grant_leaves_no_lease_and_logs_nothing(make, store, caplog):
