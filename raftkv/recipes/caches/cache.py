@@ -32,11 +32,12 @@ from raftkv.client import (
     Text,
     Unavailable,
 )
-from raftkv.client.for_recipes import check_ttl, keep_while_blocked, no_deadline
+from raftkv.client.for_recipes import check_ttl, no_deadline
 from raftkv.recipes.caches.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
 from raftkv.recipes.caches.cache_entries import V
 from raftkv.recipes.support.background import call_in_own_task
 from raftkv.recipes.support.names import recipe_key_prefix
+from raftkv.recipes.support.shared_leases import grant_internal_lease
 
 
 class Cache(BaseCache[V]):
@@ -131,7 +132,7 @@ class Cache(BaseCache[V]):
 
     async def _put_marker(self, lease: Lease, key: str) -> bytes:
         try:
-            keep_while_blocked(self._client, await lease.grant())
+            await grant_internal_lease(self._client, lease)
             marker = self._marker_prefix + b"%x/" % lease.id + key_bytes(key)
             await self._client.put(marker, "", lease=lease.id)
         except (OutcomeUnknown, LeaseNotFound) as error:

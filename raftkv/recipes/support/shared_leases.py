@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftkv.client import DEFAULT, AsyncClient, Duration, Lease
+from raftkv.client import DEFAULT, AsyncClient, Closed, Duration, Lease, LeaseLost
 from raftkv.client.for_recipes import SharedLease, check_ttl, expiry, keep_while_blocked
 from raftkv.common.shield import shield
 from raftkv.recipes.support.background import BackgroundTasks
@@ -32,6 +32,15 @@ def in_background(coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     return task
 
 
+async def grant_internal_lease(client: AsyncClient, lease: Lease) -> None:
+    """Get and keep alive a lease that the recipe's caller never sees. Raise Closed if the client closes meanwhile."""
+    try:
+        keep_while_blocked(client, await lease.grant())
+    except LeaseLost as error:
+        # Only a close can end such a lease during its grant.
+        raise Closed("this client is closed") from error
+
+
 class WorkerLease:
     """A lease for keys that must disappear if this process (the *worker*) dies. The client renews the lease.
 
@@ -42,12 +51,9 @@ class WorkerLease:
         self.lease: Final[Lease] = client.lease(ttl_s)
         # A retired lease gets no new references, and is revoked after its last reference is dropped.
         self.retired = False
-        self._grant_task: Final = in_background(self._grant(client))
+        self._grant_task: Final = in_background(grant_internal_lease(client, self.lease))
         self._reference_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
-
-    async def _grant(self, client: AsyncClient) -> None:
-        keep_while_blocked(client, await self.lease.grant())
 
     @property
     def usable(self) -> bool:

@@ -5,14 +5,18 @@ import contextlib
 
 import pytest
 
-from raftkv import LockLost
-from raftkv.recipes import Jobs, LeaderTask, ReadWriteLock, Saga, ScheduledTask, Semaphore, Step
+from raftkv import Closed, LockLost
+from raftkv.recipes import Cache, Jobs, LeaderTask, ReadWriteLock, Saga, ScheduledTask, Semaphore, Step
 
 LOCKS = {
     "lock": lambda client: client.lock("shared"),
     "permit": lambda client: Semaphore(client, "shared", 2).permit(),
     "read lock": lambda client: ReadWriteLock(client, "shared").read(),
     "write lock": lambda client: ReadWriteLock(client, "shared").write(),
+}
+CALLS_WITH_A_LEASE = {
+    "saga": lambda client: Saga(client, "orders", [Step(lambda step: None, name="charge")]).run("order-17"),
+    "cache": lambda client: Cache(client, "users", {}.get, store={}.__setitem__).put("42", "Ada"),
 }
 
 
@@ -27,6 +31,20 @@ async def test_a_close_during_the_grant_of_a_waiter_s_lease_raises_lock_lost(mak
 
     with pytest.raises(LockLost, match="the client was closed"):
         await acquiring
+
+
+@pytest.mark.parametrize("kind", CALLS_WITH_A_LEASE)
+async def test_a_close_during_the_grant_of_a_recipe_s_own_lease_raises_closed(make, store, kind):
+    client = make()
+    await client.put("warm", "up")
+    store.member.loop.stall(0.02)
+    calling = asyncio.create_task(CALLS_WITH_A_LEASE[kind](client))
+    await asyncio.sleep(0.01)
+
+    await client.close()
+
+    with pytest.raises(Closed):
+        await calling
 
 
 async def test_no_task_is_left_if_a_saga_s_owner_key_cannot_be_deleted_before_the_close(virtual, make, store):
