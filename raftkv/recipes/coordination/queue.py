@@ -44,6 +44,7 @@ from raftkv.client import (
     Key,
     KeyValue,
     LockLost,
+    LockTimeout,
     Op,
     OutcomeUnknown,
     Put,
@@ -488,9 +489,11 @@ class Claim(RecipeLock):
             if is_closing(self._client) and not acquisition.lease.id:
                 raise Closed("this client is closed") from None
             is_released = self._acquisition is not acquisition
-            if is_released or is_closing(self._client) or is_last_try:
-                text = f"the wait for {self._subject} has ended, because its lease is lost: {acquisition.why_lost}"
+            text = f"the wait for {self._subject} has ended, because its lease is lost: {acquisition.why_lost}"
+            if is_released or is_closing(self._client):
                 raise LockLost(text, code="LOCK_LOST") from None
+            if is_last_try:
+                raise LockTimeout(text, code="LOCK_TIMEOUT") from None
             if wait.deadline.passed and wait.contact.is_silent:
                 # The last look for an item has already gone unanswered.
                 raise wait.error() from None

@@ -154,6 +154,18 @@ async def test_a_release_ends_the_wait_at_any_place_in_line(make, store, place):
     assert (await tasks[1 - place]).item.text == "ada"
 
 
+async def test_a_take_times_out_if_its_lease_ends_during_its_last_look(make, store):
+    """With a timeout of 0, the first look is the last. A longer wait gets there after a pause beyond its timeout."""
+    taking = asyncio.create_task(Queue(make(), "mails").take(timeout=0).acquire())
+    while not (granted := [each for each in store.leases.values() if each.id]):  # noqa: ASYNC110 - in virtual time
+        await asyncio.sleep(0)
+
+    await store.expire(granted[0])
+
+    with pytest.raises(LockTimeout, match="because its lease is lost"):
+        await taking
+
+
 async def test_a_close_ends_the_wait_at_any_place_in_line(make, store):
     client = make()
     tasks = [await waiting(Queue(client, "mails").take().acquire()) for _ in range(2)]
