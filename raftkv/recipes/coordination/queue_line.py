@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 from raftkv.client import DeadlineExceeded, KeyValue, Lock, LockLost, QuotaExceeded, Unavailable
 from raftkv.common import time_limits
 from raftkv.common.randomness import RANDOM
-from raftkv.recipes.support.failures import LOG
+from raftkv.recipes.support.failures import LOG, log_outages
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.timed_wait import TimedWait, raise_after
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
@@ -104,12 +104,20 @@ class ItemWait(Generic[T]):
                 # Queue up again, at the end of the line.
                 continue
             self._is_behind_others = False
+            reporting = in_background(self._log_outages_after_loss(line_lock))
             try:
                 while result is None and not line_lock.lost.is_set():
                     result = await self._take_or_watch()
             finally:
+                reporting.cancel()
                 await self._leave_line(line_lock)
         return result
+
+    async def _log_outages_after_loss(self, line_lock: Lock) -> None:
+        # The first consumer in line only waits for a watch, which waits out any outage in silence.
+        await line_lock.lost.wait()
+        queue = self._queue
+        await log_outages(queue._client, f"raftkv queue {queue._name!r}", queue._watch_prefix)
 
     async def _leave_line(self, line_lock: Lock) -> None:
         # Other consumers wait for `line_lock`, so neither a cancellation nor the deadline may interrupt its release. If

@@ -6,19 +6,24 @@ logged as a warning.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import math
 import time
 from collections.abc import Callable
 from typing import Final
 
-from raftkv.client import Closed, LeaseLost, LockLost, OutcomeUnknown, Unavailable
+from raftkv.client import AsyncClient, Closed, LeaseLost, LockLost, OutcomeUnknown, RaftkvError, Unavailable
 
 LOG: Final = logging.getLogger("raftkv")
 REPEAT_AFTER_S: Final = 60.0
 # An `Unavailable` with one of these codes is no outage. The cluster has responded, but what the caller waited for did
 # not happen in time.
 WAIT_CODES: Final = ("LOCK_TIMEOUT", "QUEUE_EMPTY", "BARRIER_CLOSED", "CONTENDED", "RATE_LIMITED")
+# `log_outages` checks the cluster at this interval, or after a short pause if a check has failed.
+CHECK_INTERVAL_S: Final = 10.0
+CHECK_AGAIN_S: Final = 1.0
+CHECK_TIMEOUT_S: Final = 5.0
 
 
 def is_outage(error: BaseException) -> bool:
@@ -80,3 +85,18 @@ class OutageLog:
             self._reported_at = now
             LOG.error("%s: %s", self._text, error)
         self._failed_at = now
+
+
+async def log_outages(client: AsyncClient, title: str, key: bytes) -> None:
+    """Keep reading `key` until cancelled, and log when the cluster does not answer the worker with this `title`."""
+    outages = OutageLog(title, asyncio.get_running_loop().time)
+    while True:
+        pause_s = CHECK_INTERVAL_S
+        try:
+            await client.get(key, serializable=False, timeout=CHECK_TIMEOUT_S)
+        except RaftkvError as error:
+            # Any other error also reaches the worker itself if it keeps the worker from working.
+            if is_outage(error):
+                outages.add(error)
+                pause_s = CHECK_AGAIN_S
+        await asyncio.sleep(pause_s)

@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from raftkv import LeaseLost, LockLost
-from raftkv.recipes import KeyCache, LeaderTask, LiveSettings, Registry, Saga, Step
+from raftkv.recipes import KeyCache, LeaderTask, LiveSettings, Queue, Registry, Saga, Step
 
 
 def logged(caplog, level):
@@ -127,6 +127,22 @@ async def test_a_saga_worker_logs_an_outage_once_a_minute_and_works_on_afterward
     assert (await orders.wait("order-17", timeout=10)).status == "completed"
     worker.cancel()
     await asyncio.wait([worker])
+
+
+async def test_a_get_that_waits_out_an_outage_logs_it_once_a_minute(make, store, caplog):
+    getting = asyncio.create_task(Queue(make(), "mails").get())
+    await asyncio.sleep(1)
+
+    await store.member.crash()
+    await asyncio.sleep(100)
+
+    errors = logged(caplog, "ERROR")
+    assert len(errors) == 2
+    assert "raftkv queue 'mails': cannot reach the cluster" in errors[0]
+
+    store.member.start()
+    await Queue(make(), "mails").put("ada")
+    assert (await getting).text == "ada"
 
 
 async def test_a_registration_logs_an_outage_once_a_minute_and_returns_afterwards(make, store, caplog):

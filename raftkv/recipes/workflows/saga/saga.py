@@ -58,7 +58,7 @@ from raftkv.common.prefixes import prefix_end
 from raftkv.common.randomness import RANDOM
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
-from raftkv.recipes.support.failures import FailureLog, OutageLog, is_outage
+from raftkv.recipes.support.failures import FailureLog, log_outages
 from raftkv.recipes.support.names import Named, check_count, id_as_text
 from raftkv.recipes.support.ownership import RETRY_DELAY_S, NotOwned, try_to_own
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases
@@ -84,9 +84,6 @@ DELETE_PAGE_SIZE: Final = 50
 ERROR_PAUSE_S: Final = 1.0
 # `Backlog.take` picks randomly among this many of the oldest sagas, so that workers rarely pick the same saga.
 CANDIDATES_MAX: Final = 32
-# A worker checks at this interval that the cluster answers, and allows each check this long.
-CHECK_INTERVAL_S: Final = 10.0
-CHECK_TIMEOUT_S: Final = 5.0
 
 
 class Backlog:
@@ -486,7 +483,8 @@ class Saga(Named):
         tasks = [
             asyncio.create_task(self._dispatch(backlog, asyncio.Semaphore(concurrency), runs, ended, call_step)),
             asyncio.create_task(backlog.keep_up_to_date()),
-            asyncio.create_task(self._log_outages()),
+            # The backlog's watch waits out any outage, and an idle worker sends no other request.
+            asyncio.create_task(log_outages(self._client, self._title, self._keys.work_prefix)),
         ]
 
         async def stop_all() -> None:
@@ -504,23 +502,6 @@ class Saga(Named):
             raise
         for future in finished:
             future.result()
-
-    async def _log_outages(self) -> None:
-        """Keep checking that the cluster answers, and log when it does not.
-
-        The backlog's watch cannot tell, because it waits out any outage, and an idle worker sends no other request.
-        """
-        outages = OutageLog(self._title, asyncio.get_running_loop().time)
-        while True:
-            pause_s = CHECK_INTERVAL_S
-            try:
-                await self._client.get(self._keys.work_prefix, serializable=False, timeout=CHECK_TIMEOUT_S)
-            except RaftkvError as error:
-                # Any other error also reaches the backlog or a saga if it keeps this worker from working.
-                if is_outage(error):
-                    outages.add(error)
-                    pause_s = ERROR_PAUSE_S
-            await asyncio.sleep(pause_s)
 
     async def _dispatch(
         self,
