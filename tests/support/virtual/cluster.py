@@ -6,13 +6,11 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import os
 import random
 import sys
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from datetime import datetime, tzinfo
 from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
@@ -23,8 +21,6 @@ import structlog
 from raftkv.client import AsyncClient
 from raftkv.client.blocking import stand_in
 from raftkv.raft.types import Store
-from raftkv.recipes.caches import base_cache
-from raftkv.recipes.coordination import job_recorder, scheduled_task
 from raftkv.rpc.connection import LOG
 from raftkv.server.assembly import OUTDATED, Node
 from raftkv.server.disk.log_writer import RaftLogWriter
@@ -286,14 +282,6 @@ class Cluster:
         patch.setattr(LOG, "handlers", [*LOG.handlers, handler])
         return self
 
-    def take_over_recipes(self) -> None:
-        """Also take over the sources of time and randomness that only recipes use, until the `with` block ends."""
-        patch = self._exit_stack.enter_context(pytest.MonkeyPatch.context())
-        patch.setattr(os, "urandom", random._urandom)
-        patch.setattr(base_cache, "monotonic", time.monotonic)
-        for module in (job_recorder, scheduled_task):
-            patch.setattr(module, "datetime", _Datetime)
-
     def _log_of_rpc(self, record: logging.LogRecord) -> None:
         loop = asyncio._get_running_loop()
         if record.exc_info and any(loop is getattr(member, "loop", self) for member in self.members):
@@ -314,14 +302,6 @@ class Cluster:
             for member in self.members:
                 if hasattr(member, "loop"):
                     member.end_process(keeps_state=True)
-
-
-class _Datetime(datetime):
-    """A `datetime` whose `now` follows `time.time`, and so the virtual time."""
-
-    @classmethod
-    def now(cls, tz: tzinfo | None = None) -> Any:
-        return datetime.fromtimestamp(time.time(), tz)
 
 
 def _on_virtual_loops(real: Callable[..., T], virtual: Callable[..., T]) -> Callable[..., T]:

@@ -33,7 +33,8 @@ served_call: contextvars.ContextVar[Call | None] = contextvars.ContextVar("serve
 class Network:
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
-        self.delay_s = 0.001  # the longest, except for one message in a hundred
+        self.delay_s = 0.001  # the longest, except for a spike
+        self.has_spikes = True  # whether one message in a hundred takes 30 times as long
         self.names: dict[str, str] = {}  # of the processes that listen, by host
         self.ends: dict[End, None] = {}  # those that are open
         self.firewalled: set[str] = set()  # the addresses that refuse new connections, while open ones go on
@@ -74,7 +75,7 @@ class Network:
 
     def arrival(self, source: str, target: str) -> float:
         share = self.scheduler.random.random()
-        delay_s = self.delay_s * (share * 30 if share > 0.99 else share)
+        delay_s = self.delay_s * (share * 30 if share > 0.99 and self.has_spikes else share)
         return max(self.scheduler.now, self._cut_until.get((source, target), 0)) + delay_s
 
     def reset(self, one: str, other: str) -> None:

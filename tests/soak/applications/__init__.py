@@ -1,0 +1,24 @@
+"""Whole applications under deterministic simulation: long-lived asyncio workers on the real SDK, in virtual time.
+
+world       one run: what the seed chooses, and the phases from the first fault to the last close
+recipes     one application for each long-running recipe, with the guarantees that the manual gives it
+worker      the base class of those applications, and the worker that runs one in one process
+process     a process with one client and several workers, from its start to its exit or death
+faults      what happens to nodes, connections and processes
+judge       the rules on recovery, logs and leftovers
+history     the committed log, and the rule on guarded writes
+isolation   the virtual wall clock and identifiers of the recipes
+mutants     deliberate bugs that the simulation must find
+
+`python -m tests.soak.applications SEED` prints all events of one run.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from tests.soak.applications.world import World
+
+
+def run(seed: int, seconds: float = 0) -> Counter[str]:
+    return World(seed).play()

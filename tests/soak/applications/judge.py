@@ -1,0 +1,170 @@
+"""The rules that hold for every application: recovery, truthful logs and no leftovers."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import logging
+from typing import TYPE_CHECKING
+
+import pytest
+
+from raftkv import Lease, RaftkvError
+from raftkv.client.coordination.keepalive import CLIENT_CLOSED_REASON, LeaseKeepAlive
+from raftkv.client.coordination.revocation_duty import RevocationDuty
+from tests.support.virtual.loop import Loop, running
+
+if TYPE_CHECKING:
+    from tests.soak.applications.worker import Worker
+    from tests.soak.applications.world import World
+
+RECOVERY_S = 30
+"""How long after the last fault there may still be trouble, and how long a worker may need to get its turn."""
+CALM_TTLS = 3
+LONG_OUTAGE_S = 30
+ERROR_INTERVAL_S = 60
+"""The manual lets a worker repeat its error about an outage only "once a minute"."""
+POLL_S = 0.1
+WANTED_ENDS = ("it was revoked", CLIENT_CLOSED_REASON)
+"""The reasons with which a client ends its own lease on purpose."""
+
+
+class Rule(enum.StrEnum):
+    RECOVERY = "recovery"
+    SAFETY = "safety"
+    LOGS = "truthful logs"
+    LEFTOVERS = "no leftovers"
+
+
+class Phase(enum.Enum):
+    """A run begins with `FAULTS` or with `DEPLOYMENTS`, and then passes through the other phases in order."""
+
+    FAULTS = enum.auto()
+    DEPLOYMENTS = enum.auto()
+    """Processes stop and start in an orderly way, and there is no fault."""
+    CALM = enum.auto()
+    """The run waits for three TTLs without trouble, in which every application works."""
+    ROLL_CALL = enum.auto()
+    """Each worker is stopped as soon as it has worked, so that every standby and every waiter gets its turn."""
+
+
+class Judge:
+    """Observes the leases and the logs of all processes.
+
+    *Trouble* is a lost lease, an error that a worker has raised, or a logged error.
+    """
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._renewers: dict[int, Loop] = {}  # by lease
+        self._trouble_at = 0.0
+        self._trouble = (Rule.RECOVERY, "")
+
+    def install(self, patch: pytest.MonkeyPatch) -> None:
+        """Begin to observe. Standbys and registrations replace a lost lease without telling their workers."""
+        add = LeaseKeepAlive.add
+        end = Lease.end
+
+        def add_and_note(renewer: LeaseKeepAlive, lease: Lease, duty: RevocationDuty) -> None:
+            self._renewers[lease.id] = running()
+            add(renewer, lease, duty)
+
+        def end_and_report(lease: Lease, reason: str) -> None:
+            was_lost = lease.lost.is_set()
+            end(lease, reason)
+            self._renewers.pop(lease.id, None)
+            if lease.id and not was_lost and lease.why_lost not in WANTED_ENDS and not running().is_dead:
+                self._world.counts["lost leases"] += 1
+                self.note_trouble(Rule.RECOVERY, f"{running().name} lost the lease {lease.id}: {lease.why_lost}")
+
+        patch.setattr(LeaseKeepAlive, "add", add_and_note)
+        patch.setattr(Lease, "end", end_and_report)
+        handler = logging.Handler(logging.WARNING)
+        patch.setattr(handler, "emit", self._on_record)
+        patch.setattr(logging.getLogger("raftkv"), "handlers", [handler])
+        patch.setattr(logging.getLogger("raftkv"), "propagate", False)
+
+    def require(self, condition: object, rule: Rule, problem: str) -> None:
+        """End the run unless `condition` holds. The code that unwinds a killed process cannot fail."""
+        if not condition:
+            running().fail(AssertionError(f"{rule}: {problem}"))
+
+    @property
+    def expects_no_trouble(self) -> bool:
+        return not self._world.has_faults or self._world.phase is Phase.ROLL_CALL
+
+    def note_trouble(self, rule: Rule, text: str) -> None:
+        if not running().is_dead:
+            self._world.scheduler.note("TROUBLE", text)
+            self._trouble_at = self._world.now
+            self._trouble = (rule, text)
+            self.require(not self.expects_no_trouble, rule, f"in a healthy cluster, {text}")
+
+    def note_expired(self, lease: int) -> None:
+        self.note_trouble(Rule.LEFTOVERS, f"nobody has renewed or revoked the lease {lease}")
+
+    def _on_record(self, record: logging.LogRecord) -> None:
+        loop = running()
+        text = record.getMessage()
+        if record.levelno < logging.ERROR:
+            self._world.scheduler.note(loop.name, "WARNING", text)
+            return
+        self._world.counts["logged errors"] += not loop.is_dead
+        error = record.exc_info[1] if record.exc_info else None
+        # A `ShardedTask` reports an outage as a `ConnectionError`.
+        is_explained = error is None or isinstance(error, (RaftkvError, ConnectionError, *self._world.own_errors))
+        self.require(is_explained, Rule.LEFTOVERS, f"a task of {loop.name} has crashed: {text}: {error!r}")
+        self.note_trouble(Rule.LOGS, f"{loop.name} logged the error: {text} ({error!r})")
+        for worker in self._world.workers:
+            if worker.process.loop is loop and worker.application.name in text:
+                worker.logged_error_at = self._world.now
+
+    def check_complaints(self, workers: list[Worker]) -> None:
+        """Require an error from each of these workers, which have been without a cluster for `LONG_OUTAGE_S`."""
+        now = self._world.now
+        for worker in workers:
+            has_complained = worker.raised_at > now - LONG_OUTAGE_S or worker.logged_error_at > now - ERROR_INTERVAL_S
+            problem = f"{worker.name} has not reported an outage of {LONG_OUTAGE_S} s"
+            self.require(has_complained or worker.excuse, Rule.LOGS, problem)
+
+    async def wait_for_calm(self) -> None:
+        """Wait until there has been no trouble for three TTLs, and every application has worked off its backlog."""
+        world = self._world
+        began_at = world.now
+        while True:
+            await asyncio.sleep(POLL_S)
+            rule, text = self._trouble
+            assert self._trouble_at < began_at + RECOVERY_S, f"{rule}: long after the last fault, {text}"
+            calm_since = max(began_at, self._trouble_at)
+            due_at = calm_since + CALM_TTLS * world.ttl
+            if world.now >= due_at:
+                # Early work does not count, because the worker may have stopped since.
+                missing = self._missing_work(since=due_at - world.ttl, input_before=began_at)
+                if not missing:
+                    return
+                assert world.now < due_at + self._patience_s, f"{Rule.RECOVERY}: still waiting for {missing}"
+
+    @property
+    def _patience_s(self) -> float:
+        """The time for a small backlog, each piece of which outlasts a TTL."""
+        return RECOVERY_S + 6 * self._world.ttl
+
+    def _missing_work(self, since: float, input_before: float) -> list[str]:
+        renewed = [lease for lease, loop in self._renewers.items() if not loop.is_dead]
+        missing = [f"the lease {each} to end" for each in self._world.ledger.renewable_leases() if each not in renewed]
+        for application in self._world.applications:
+            parts = [part for part, worked_at in application.worked_at.items() if worked_at < since]
+            missing += [f"{application.name} to do {each}" for each in (*parts, *application.backlog(input_before))]
+        return missing
+
+    async def call_the_roll(self) -> None:
+        """Stop each worker as soon as it has worked, and each process with its last worker."""
+        world = self._world
+        began_at = answered_at = world.now
+        while waiting := world.workers:
+            names = sorted({each.name for each in waiting})
+            assert world.now < answered_at + RECOVERY_S, f"{Rule.RECOVERY}: no work by {names}"
+            for worker in [each for each in waiting if each.worked_at > began_at]:
+                answered_at = world.now
+                worker.process.dismiss(worker)
+            await asyncio.sleep(POLL_S)

@@ -1,0 +1,154 @@
+"""Deliberate bugs in the SDK and the recipes. Most of them restore a fault that a release had."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import replace
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, Branches, LockLost
+from raftkv.client.connections.overflow import Overflow
+from raftkv.client.coordination.keepalive import LeaseKeepAlive
+from raftkv.common.cancelling import being_cancelled
+from raftkv.common.shield import shield
+from raftkv.recipes import Semaphore
+from raftkv.recipes.coordination import leader_task, queue, queue_line, registry
+from raftkv.recipes.coordination.leader_task import CampaignPolicy
+from raftkv.recipes.coordination.scheduled_task import Shift
+from raftkv.recipes.support import ownership, shared_leases
+from raftkv.recipes.support.ownership import Ownership
+from raftkv.recipes.workflows.saga import saga
+
+# Recovery
+
+
+def renewals_stop_if_the_last_lease_ends_as_its_stream_fails(patch: pytest.MonkeyPatch) -> None:
+    """Before Python 3.13, the stream's task then looks cancelled. It used to end without a result in that case."""
+
+    async def run_stream(self: LeaseKeepAlive, attempt: Any) -> Any:
+        ended = asyncio.get_running_loop().create_future()
+
+        def set_result(fault: Any) -> None:
+            if being_cancelled():
+                raise asyncio.CancelledError
+            ended.set_result(fault)
+
+        result = SimpleNamespace(done=ended.done, set_result=set_result)
+        self._pool.tasks.spawn(partial(self._renew_via, attempt, result), "lease stream")
+        self._is_sending = True
+        fault = await shield(ended)
+        self._is_sending = False
+        return fault
+
+    patch.setattr(LeaseKeepAlive, "_run_stream", run_stream)
+
+
+def waiters_fill_the_connection_to_a_proxy(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Overflow, "_streams_max", lambda self, carrier: math.inf)
+
+
+def a_background_leader_ends_if_its_work_returns_after_a_loss(patch: pytest.MonkeyPatch) -> None:
+    ends_after = CampaignPolicy.ends_after
+    patch.setattr(
+        CampaignPolicy,
+        "ends_after",
+        lambda self, returned, **state: state["is_background"] or ends_after(self, returned, **state),
+    )
+
+
+# Safety
+
+
+def a_waiting_take_raises_when_its_lease_ends(patch: pytest.MonkeyPatch) -> None:
+    async def acquire_within(self: queue.Claim, timeout_s: float | None) -> None:
+        try:
+            await self._acquire(partial(self._take, wait=self._begin_wait(timeout_s), grant=self._grant_lease))
+        except queue._LeaseEnded:
+            raise LockLost(" is not held", code="LOCK_LOST") from None
+
+    patch.setattr(queue.Claim, "_acquire_within", acquire_within)
+
+
+def consumers_behind_a_dead_one_report_an_empty_queue(patch: pytest.MonkeyPatch) -> None:
+    async def give_up(self: queue_line.ItemWait[Any]) -> None:
+        raise self._wait.error()
+
+    patch.setattr(queue_line.ItemWait, "_look_once_more", give_up)
+    patch.setattr(queue_line.ItemWait, "_line_lock", lambda self: self._queue._client.lock(self._queue._line_lock_name))
+
+
+def a_put_forgets_its_guards(patch: pytest.MonkeyPatch) -> None:
+    put = AsyncClient.put
+    patch.setattr(AsyncClient, "put", lambda self, *arguments, guards=(), **options: put(self, *arguments, **options))
+
+
+def a_semaphore_has_one_permit_too_many(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Semaphore, "permits", property(lambda self: self._permits + 1))
+
+
+def done_writes_the_result_before_it_removes_the_item(patch: pytest.MonkeyPatch) -> None:
+    done = queue.Claim.done
+
+    async def write_then_remove(self: queue.Claim, *ops: Any) -> None:
+        await self._client.commit(Branches(then=ops))
+        await done(self)
+
+    patch.setattr(queue.Claim, "done", write_then_remove)
+
+
+def a_new_leader_repeats_the_last_scheduled_run(patch: pytest.MonkeyPatch) -> None:
+    async def claim_in_memory(self: Shift, time: Any) -> None:
+        self._ledger = replace(self._ledger, done=time)
+
+    patch.setattr(Shift, "_claim", claim_in_memory)
+
+
+def a_former_owner_of_a_saga_still_writes(patch: pytest.MonkeyPatch) -> None:
+    async def commit(self: Ownership, branches: Branches, *_: Any) -> int:
+        return (await self._client.commit(Branches(then=branches.then))).revision
+
+    patch.setattr(Ownership, "_commit", commit)
+
+
+# Truthful logs
+
+
+def run_returns_in_silence_after_a_loss(patch: pytest.MonkeyPatch) -> None:
+    ends_after = CampaignPolicy.ends_after
+    patch.setattr(
+        CampaignPolicy,
+        "ends_after",
+        lambda self, returned, **state: not state["is_background"] or ends_after(self, returned, **state),
+    )
+
+
+def a_saga_worker_logs_no_outage(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(saga, "log_outages", lambda *_: asyncio.Event().wait())
+
+
+def a_lost_registration_logs_no_error(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(registry, "OutageLog", lambda *_: SimpleNamespace(add=registry.LOG.warning))
+
+
+def an_orderly_exit_is_logged_as_a_loss(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(leader_task, "is_closing", lambda client: False)
+
+
+# No leftovers
+
+
+def the_release_of_a_saga_outlives_its_client(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ownership, "wait_until_set", lambda event, timeout_s: asyncio.sleep(timeout_s))
+
+
+def close_revokes_no_lease(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(LeaseKeepAlive, "_revoke_all", lambda self: None)
+
+
+def nobody_retrieves_the_error_of_a_release(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(queue_line, "in_background", shared_leases._background.start)

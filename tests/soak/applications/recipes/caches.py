@@ -1,0 +1,95 @@
+"""Workers that read through a cache, or write through one."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import math
+from typing import TYPE_CHECKING, Any
+
+from raftkv import AsyncClient
+from raftkv.recipes import Cache, KeyCache
+from tests.soak.applications.recipes.views import POLL_S, View
+from tests.soak.applications.worker import Application, Worker
+
+if TYPE_CHECKING:
+    from tests.soak.applications.world import World
+
+
+class CachedKey(View):
+    async def run(self, worker: Worker) -> None:
+        # With the longer TTL, only invalidations can bring new values during a run.
+        cache_ttl = self.draw.choice((self.ttl, 3600))
+
+        async def read() -> None:
+            began_at = self.world.now
+            number = await self.read(cache)
+            worker.excuse = "While the cluster is unreachable, no invalidations arrive, so values can be ... old."
+            replaced_by = self.written_at.get(number + 2, math.inf)
+            self.require(replaced_by > began_at - cache_ttl, f"the value {number} is older than {cache_ttl} s")
+            worker.note_work(at=self.written_at[number])
+            await asyncio.sleep(POLL_S)
+
+        async with self.new_cache(worker.client, cache_ttl) as cache:
+            await worker.keep_calling(read)
+
+    def new_cache(self, client: AsyncClient, ttl: float) -> Any:
+        return KeyCache(client, f"{self.name}/", ttl=ttl)
+
+    async def read(self, cache: Any) -> int:
+        value = await cache.get(self.key)
+        return json.loads(value)["number"] if value else 0
+
+
+class CachedSource(CachedKey):
+    """A `Cache` in front of a slow database."""
+
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        self._database = 0
+
+    def new_cache(self, client: AsyncClient, ttl: float) -> Any:
+        async def load(key: str) -> int:
+            number = self._database
+            await asyncio.sleep(self.world.duration(0.001, 0.5))
+            return number
+
+        return Cache(client, self.name, load, ttl=ttl)
+
+    async def read(self, cache: Any) -> int:
+        return await cache.get("version")
+
+    async def feed(self, client: AsyncClient) -> None:
+        async with self.new_cache(client, 60) as cache, cache.changing("version"):
+            self._database += 1
+            self.written_at[self._database] = self.world.now
+
+
+class BufferedWrites(Application):
+    """Each worker counts a key of its own up through a write-behind cache."""
+
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        self._serials = itertools.count()
+        self._last_values: dict[str, int] = {}  # by key: the last value of a cache that was closed without an error
+
+    async def run(self, worker: Worker) -> None:
+        key = f"{self.name}/{next(self._serials)}"
+        written_at: list[float] = []
+        cache = KeyCache(worker.client, f"{self.name}/", write_behind=0.2)
+        try:
+            while True:
+                await cache.put(key, str(len(written_at)))
+                written_at.append(self.world.now)
+                await asyncio.sleep(self.draw.uniform(0, POLL_S))
+                if (item := self.history.item(key)) is not None:
+                    worker.note_work(at=written_at[int(item.value)])
+        finally:
+            await cache.close()
+            self._last_values[key] = len(written_at) - 1
+
+    def check_results(self) -> None:
+        for key, number in self._last_values.items():
+            item = self.history.item(key)
+            self.require(number == (int(item.value) if item else -1), f"{key} has lost the write of {number}")

@@ -1,0 +1,118 @@
+"""Consumers of a `Queue`, which use `take` or `get`."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from raftkv import AsyncClient, DeadlineExceeded, LockLost, LockTimeout, Put
+from raftkv.recipes import Queue
+from tests.soak.applications.worker import Application, Worker
+
+if TYPE_CHECKING:
+    from tests.soak.applications.world import World
+
+BACKLOG_MAX = 2
+EMPTY_TEXTS = ("was empty: no item became available", "timed out waiting for an item")
+
+
+class QueueEmpty(Exception):
+    """A wait has timed out, and its error has named no outage."""
+
+
+class Consumers(Application):
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        self._options = self.draw.choice(({}, {"retry_delay": 1, "max_deliveries": 3}))
+        self._timeout = self.draw.choice((None, 1, 1, 5))
+        self._sent_count = 0
+        self._accepted_at: dict[str, float] = {}  # by the item's text
+
+    def queue(self, client: AsyncClient) -> Queue:
+        return Queue(client, self.name, **self._options)
+
+    def stored(self, part: str = "all") -> list[str]:
+        """Return the texts of the items in the queue, or with "dlq" those of its dead letters."""
+        return [item.value.decode() for item in self.history.items(f"{self.name}/.queue/{part}/item/").values()]
+
+    async def feed(self, client: AsyncClient) -> None:
+        if len(self.stored()) < BACKLOG_MAX:
+            self._sent_count += 1
+            text = f"item {self._sent_count}"
+            await self.queue(client).put(text)
+            self._accepted_at[text] = self.world.now
+
+    def backlog(self, before: float) -> list[str]:
+        return [text for text in self.stored() if self._accepted_at.get(text, 0) < before]
+
+    @contextlib.contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Check a timeout that says that the queue is empty, and turn it into `QueueEmpty`."""
+        began_at = self.world.now
+        event_count = len(self.history.model.events)
+        try:
+            yield
+        except (LockTimeout, DeadlineExceeded) as error:
+            if not any(text in str(error) for text in EMPTY_TEXTS):
+                raise
+            prefix = f"{self.name}/.queue/all/"
+            # A consumer may time out after it has lost a race. Every claim rewrites its item.
+            has_competed = any(
+                key.startswith(prefix.encode()) and (item is None or item.version > 1)
+                for _, _, key, item in self.history.model.events[event_count:]
+            )
+            claimed = self.history.items(prefix + "claim/")
+            for id, item in self.history.items(prefix + "item/").items():
+                is_late = self._accepted_at.get(item.value.decode(), math.inf) > began_at + self._timeout
+                self.require(has_competed or is_late or id in claimed, f"{item.value} was free in time, but: {error}")
+            raise QueueEmpty from None
+
+
+class Claims(Consumers):
+    """Processes each item exactly once with `take` and `done`."""
+
+    async def run(self, worker: Worker) -> None:
+        claim = self.queue(worker.client).take(ttl=self.ttl, owner=worker.owner, timeout=self._timeout)
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                with self.waiting():
+                    await stack.enter_async_context(claim)
+            except LockLost as error:
+                self.require(worker.is_stopping, f"a consumer without an item got {error!r}")
+                raise
+            except QueueEmpty:
+                return
+            text = claim.item.text
+            await worker.use(f"{self.name}/{text}", claim.guard())
+            await claim.done(Put(f"results/{self.name}/{text}", ""))
+            worker.note_work()
+
+    def check_results(self) -> None:
+        places = Counter(self.stored() + self.stored("dlq"))
+        places.update({text: item.version for text, item in self.history.items(f"results/{self.name}/").items()})
+        for text in (*self._accepted_at, *places):
+            self.require(places[text] == 1, f"{text} is done, waiting or dead {places[text]} times")
+
+
+class Removals(Consumers):
+    """Receives each item at most once with `get`."""
+
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        self._received: list[str] = []
+
+    async def run(self, worker: Worker) -> None:
+        with contextlib.suppress(QueueEmpty), self.waiting():
+            item = await self.queue(worker.client).get(timeout=self._timeout)
+            self._received.append(item.text)
+            worker.note_work()
+
+    def check_results(self) -> None:
+        places = Counter(self.stored() + self._received)
+        for text in (*self._accepted_at, *places):
+            # The manual says that an item of `get` "is lost if the process dies or the call raises OutcomeUnknown".
+            counts = (0, 1) if self.world.has_faults else (1,)
+            self.require(places[text] in counts, f"{text} is received or waiting {places[text]} times")

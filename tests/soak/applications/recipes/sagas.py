@@ -1,0 +1,92 @@
+"""Workers that run the sagas that another process has started."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from typing import TYPE_CHECKING
+
+from raftkv import AsyncClient, Put
+from raftkv.recipes import Saga, Step, StepAttempt, StepRefused
+from raftkv.recipes.workflows.saga.state import SagaState, from_json
+from tests.soak.applications.worker import Application, Worker
+from tests.support.virtual.cluster import EPOCH_S
+
+if TYPE_CHECKING:
+    from tests.soak.applications.world import World
+
+BACKLOG_MAX = 2
+EFFECTS = {"completed": [{"reserve", "charge"}], "compensated": [{"reserve", "release"}, set()]}
+"""The steps whose writes a finished saga may have. It has none if its first step ran out of attempts."""
+
+
+class Orders(Application):
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        self._workers_order = self.draw.random() < 0.3  # whether they also call `run`
+        self._ids = map(str, itertools.count(1))
+        self._accepted_at: dict[str, float] = {}  # by the saga's id
+        self._step_ids: dict[tuple[str, str], str] = {}  # by the saga's id and the step's name
+
+    async def run(self, worker: Worker) -> None:
+        async def reserve(step: StepAttempt) -> None:
+            self._take_effect(step, "reserve")
+            async with worker.by_habit():
+                await worker.labour()
+
+        async def charge(step: StepAttempt) -> None:
+            if not step.data["is_own"]:
+                worker.note_work()
+            if step.data["is_declined"]:
+                raise StepRefused("card declined")
+            self._take_effect(step, "charge")
+
+        async def release(step: StepAttempt) -> None:
+            self._take_effect(step, "release")
+
+        async def order() -> None:
+            await asyncio.sleep(self.world.duration(self.ttl, 4 * self.ttl))
+            state = await saga.run(next(self._ids), {"is_declined": False, "is_own": True})
+            self.require(state.finished, f"`run` has returned saga {state.id} as {state.status}")
+
+        saga = Saga(worker.client, self.name, [Step(reserve, release), Step(charge)], ttl=self.ttl)
+        with worker.in_background(order) if self._workers_order else contextlib.nullcontext():
+            await saga.work()
+        self.require(worker.is_stopping, "`work` has returned")
+
+    def _take_effect(self, step: StepAttempt, name: str) -> None:
+        first_id = self._step_ids.setdefault((step.saga_id, name), step.id)
+        self.require(step.id == first_id, f"the step {name} of saga {step.saga_id} has changed its idempotency key")
+        step.write(Put(f"effects/{self.name}/{step.saga_id}/{name}", ""))
+
+    def _states(self) -> dict[str, SagaState]:
+        return {id: from_json(item.value) for id, item in self.history.items(f"{self.name}/.saga/states/").items()}
+
+    def _unfinished(self) -> list[str]:
+        return [*self.history.items(f"{self.name}/.saga/work/open/"), *self.history.items(f"{self.name}/.saga/stuck/")]
+
+    async def feed(self, client: AsyncClient) -> None:
+        if len(self._accepted_at.keys() & self._unfinished()) < BACKLOG_MAX:
+            id = next(self._ids)
+            # A process that only starts sagas needs the names of their steps, but never calls them.
+            steps = [Step(print, name=each) for each in ("reserve", "charge")]
+            data = {"is_declined": self.draw.random() < 0.3, "is_own": False}
+            await Saga(client, self.name, steps).start(id, data)
+            self._accepted_at[id] = self.world.now
+
+    def backlog(self, before: float) -> list[str]:
+        states = self._states()
+        return [f"saga {id}" for id in self._unfinished() if states[id].history[0].time < EPOCH_S + before]
+
+    def check_results(self) -> None:
+        states = self._states()
+        self.require(self._accepted_at.keys() <= states.keys(), "a saga that was started does not exist")
+        for id, state in states.items():
+            effects = self.history.items(f"effects/{self.name}/{id}/")
+            self.require(all(each.version == 1 for each in effects.values()), f"saga {id} has repeated a write")
+            if state.finished:
+                is_right = set(effects) in EFFECTS[state.status]
+                self.require(is_right, f"saga {id} is {state.status} with the writes of {sorted(effects)}")
+            else:
+                self.require(id in self._unfinished(), f"no worker can find the unfinished saga {id}")

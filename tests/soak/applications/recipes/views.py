@@ -1,0 +1,107 @@
+"""Workers that keep a copy of something in the cluster: the registry, live settings and watches."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from raftkv import AsyncClient, Branches, Key, Put
+from raftkv.recipes import LiveSettings, Registry, follow
+from tests.soak.applications.worker import Application, Worker
+
+if TYPE_CHECKING:
+    from tests.soak.applications.world import World
+
+POLL_S = 0.5
+
+
+class Services(Application):
+    """Each worker registers itself, and follows the list of all instances."""
+
+    async def run(self, worker: Worker) -> None:
+        registry = Registry(worker.client)
+        listed: set[str] = set()
+
+        async def keep_listing() -> None:
+            async with contextlib.aclosing(registry.follow(self.name)) as lists:
+                async for instances in lists:
+                    listed.clear()
+                    listed.update(each.id for each in instances)
+
+        async with registry.register(self.name, worker.process.name, ttl=self.ttl) as registration:
+            with worker.in_background(keep_listing):
+                while True:
+                    await asyncio.sleep(POLL_S)
+                    stored = self.history.items(f"services/.registry/{self.name}/").keys()
+                    if registration.instance.id in stored and listed == stored:
+                        worker.note_work()
+
+
+@dataclass
+class Version:
+    number: int = 0
+
+
+class View(Application):
+    """Another process counts a number up, and each worker must keep seeing its new values."""
+
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        self.key = f"{name}/version"
+        self.written_at = {0: -math.inf}
+        """For each value, a time that is before its write and after the write of the previous value."""
+
+    async def feed(self, client: AsyncClient) -> None:
+        item = self.history.item(self.key)
+        number = 1 + (item.version if item else 0)
+        self.written_at[number] = self.world.now
+        # The comparison keeps a write with an unknown outcome from taking effect after a later write.
+        put = Put(self.key, f'{{"number": {number}}}')
+        await client.commit(Branches(when=(Key(self.key).version == number - 1,), then=(put,)))
+
+    def see(self, worker: Worker, number: int, previous: int) -> int:
+        self.require(number >= previous, f"{worker.name} saw the value {number} after {previous}")
+        worker.note_work(at=self.written_at[number])
+        return number
+
+
+class Settings(View):
+    async def run(self, worker: Worker) -> None:
+        settings = LiveSettings(worker.client, self.key, Version, fallback=self.draw.choice((None, Version())))
+        number = 0
+        try:
+            while True:
+                number = self.see(worker, (await settings.get()).number, number)
+                if settings.error is None:
+                    worker.excuse = "During an outage, the last settings stay in effect."
+                await asyncio.sleep(POLL_S)
+        finally:
+            await settings.close()
+
+
+class Watcher(View):
+    async def run(self, worker: Worker) -> None:
+        async with worker.client.watch(self.key) as watch:
+            worker.excuse = "the SDK resumes the watch on another node after a failure"
+            # Every write that begins from now on must be reported.
+            next_max = max(self.written_at) + 1
+            number = 0
+            async for event in watch:
+                self.require(number < event.item.version <= next_max, f"event {event.item.version} follows {number}")
+                number = self.see(worker, event.item.version, number)
+                next_max = number + 1
+        self.require(worker.is_stopping, "a watch has ended")
+
+
+class Follower(View):
+    async def run(self, worker: Worker) -> None:
+        number = 0
+        async with contextlib.aclosing(follow(worker.client, f"{self.name}/")) as states:
+            async for state in states:
+                worker.excuse = "After that read, `follow` waits indefinitely for the cluster."
+                item = state.get(self.key)
+                number = self.see(worker, item.version if item else 0, number)
+        self.require(worker.is_stopping, "`follow` has ended")

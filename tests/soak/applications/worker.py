@@ -1,0 +1,180 @@
+"""An `Application` is one use of a recipe, and a `Worker` runs it in one process."""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import contextlib
+import enum
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from raftkv import AsyncClient, Closed, Compacted, Guard, LockLost, OutcomeUnknown, RaftkvError, Unavailable
+from tests.soak.applications.history import OUTPUT, output_value
+from tests.soak.applications.judge import Phase, Rule
+from tests.soak.services.ledger import Holder
+
+if TYPE_CHECKING:
+    from tests.soak.applications.process import Process
+    from tests.soak.applications.world import World
+
+EXPECTED_ERRORS = (Unavailable, OutcomeUnknown, LockLost, Compacted)
+"""The errors that the manual tells a worker to expect from a fault."""
+
+
+class Mistake(Exception):
+    """A failure of the user's own code."""
+
+
+class Habit(enum.Enum):
+    """What the user's code does when it is cancelled."""
+
+    PASSES = enum.auto()
+    RETURNS = enum.auto()
+    CLEANS_UP = enum.auto()
+    FAILS = enum.auto()
+
+
+class Application(abc.ABC):
+    """The program that several workers run under one name, and the checks of its results."""
+
+    workers_per_process = 1
+
+    def __init__(self, world: World, name: str) -> None:
+        self.world = world
+        self.name = name
+        self.ttl = world.ttl
+        self.draw = world.random
+        self.history = world.ledger
+        self.worked_at = {"its work": -math.inf}
+        """When each part of the work was last done. All parts must be done again after the faults."""
+
+    @abc.abstractmethod
+    async def run(self, worker: Worker) -> None:
+        """Work until cancelled. After an error or a return, the worker calls this method again."""
+
+    async def feed(self, client: AsyncClient) -> None:  # noqa: B027 - not every application needs input
+        """Give the workers something to do. Another process calls this method twice in a TTL."""
+
+    def backlog(self, before: float) -> list[str]:
+        """Return the unfinished input that was accepted before that time."""
+        return []
+
+    def check_results(self) -> None:  # noqa: B027 - most applications only make guarded writes
+        """Check the results at the end of the run."""
+
+    def require(self, condition: object, problem: str) -> None:
+        """Fail the run unless a guarantee holds. A recipe would catch and log the error of an `assert`."""
+        self.world.judge.require(condition, Rule.SAFETY, f"{self.name}: {problem}")
+
+
+class Worker:
+    """One task of a process, which runs an application until it is stopped."""
+
+    task: asyncio.Task[None]
+
+    def __init__(self, application: Application, process: Process, client: AsyncClient) -> None:
+        self.application = application
+        self.process = process
+        self.client = client
+        # The default owner of a lock contains the real process ID, which would make two runs of a seed differ.
+        self.owner = process.name
+        self.name = f"{application.name} in {process.name}"
+        self.world = application.world
+        self.habit = self.world.random.choice((*Habit, Habit.RETURNS))
+        self.is_stopping = False
+        self.worked_at = -math.inf
+        self.raised_at = -math.inf
+        self.logged_error_at = -math.inf
+        self.excuse = ""
+        """The words of the manual that let this worker wait out an outage without an error, if there are any."""
+
+    def stop(self) -> None:
+        if not self.is_stopping:
+            self.is_stopping = True
+            self.task.cancel()
+
+    async def run(self) -> None:
+        try:
+            await self.keep_calling(lambda: self.application.run(self))
+        except asyncio.CancelledError:
+            self.world.judge.require(self.is_stopping, Rule.RECOVERY, f"{self.name} got a stray cancellation")
+
+    async def keep_calling(self, step: Callable[[], Awaitable[object]]) -> None:
+        """Call `step` until this worker is stopped, and pause after an error as the manual's worker does."""
+        while not self.is_stopping:
+            try:
+                await step()
+            except Mistake:
+                pass
+            except Closed:
+                if not self.is_stopping:
+                    raise
+            except EXPECTED_ERRORS as error:
+                if not self.is_stopping:
+                    self.raised_at = self.world.now
+                    self.world.judge.note_trouble(Rule.RECOVERY, f"{self.name} raised {error!r}")
+                    await asyncio.sleep(1)
+
+    @contextlib.contextmanager
+    def in_background(self, step: Callable[[], Awaitable[object]]) -> Iterator[None]:
+        """Keep calling `step` in another task during the block."""
+        task = self.process.loop.spawn(self.keep_calling(step))
+        try:
+            yield
+        finally:
+            task.cancel()
+
+    def note_work(self, part: str = "its work", at: float | None = None) -> None:
+        """Record that this worker has done its job, now or with the input that was written at the time `at`."""
+        self.worked_at = self.application.worked_at[part] = self.world.now if at is None else at
+        self.world.counts[f"work of {type(self.application).__name__}"] += 1
+
+    async def labour(self, longest_s: float = math.inf) -> None:
+        """Spend time on the user's own work, which sometimes fails while the faults last."""
+        world = self.world
+        if world.phase is Phase.CALM:
+            # Work that outlasts the TTL needs renewals.
+            seconds = 1.2 * world.ttl
+        else:
+            seconds = 0.05 if world.phase is Phase.ROLL_CALL else world.duration(0.05, 2 * world.ttl)
+        await asyncio.sleep(min(seconds, longest_s))
+        if world.phase is Phase.FAULTS and world.random.random() < 0.1:
+            raise Mistake
+
+    def observe(self, lock: Any) -> None:
+        """From now on, compare this process's belief that it holds `lock` with the cluster's state."""
+        if lock.held:
+            self.application.history.holders.append(Holder(b"", lock))
+
+    async def write(self, resource: str, guard: Guard, holders_max: int = 1) -> None:
+        """Make a guarded write to a resource that up to `holders_max` workers may hold at once."""
+        await self.client.put(OUTPUT + resource, output_value(guard, holders_max), guards=[guard])
+
+    @contextlib.asynccontextmanager
+    async def by_habit(self, last_write: Callable[[], Awaitable[object]] | None = None) -> AsyncIterator[None]:
+        """Handle a cancellation of the block as this worker's `habit` says."""
+        try:
+            yield
+        except asyncio.CancelledError:
+            if self.habit is Habit.CLEANS_UP:
+                await asyncio.sleep(0.05)
+                with contextlib.suppress(RaftkvError):
+                    await (last_write() if last_write else asyncio.sleep(0))
+            if self.habit is Habit.FAILS and self.world.phase is Phase.FAULTS:
+                raise Mistake from None
+            if self.habit is not Habit.RETURNS:
+                raise
+
+    async def use(self, resource: str, guard: Guard, holders_max: int = 1, longest_s: float = math.inf) -> None:
+        """Work on a resource once, between two guarded writes."""
+
+        async def write() -> None:
+            await self.write(resource, guard, holders_max)
+
+        async with self.by_habit(write):
+            await write()
+            await self.labour(longest_s)
+        # A worker that has swallowed its cancellation still tries to write.
+        await write()
