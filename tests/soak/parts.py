@@ -48,6 +48,7 @@ def _simulator(play: Callable[..., Report], ticks: int) -> Run:
 PARTS = {
     "cluster": Part(0, _package("cluster"), open_ended=True),
     "year": Part(0, _package("year"), open_ended=True),
+    "applications-blocking": Part(0, _package("blocking_applications"), open_ended=True),
     "search": Part(1, search.run, cases=search.CASES),
     "consensus": Part(7, _simulator(run_seed, ticks=100)),
     "operator": Part(7, _simulator(run_operator_seed, ticks=200)),

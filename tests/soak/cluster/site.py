@@ -51,17 +51,20 @@ async def insist(what: str, call: Callable[[], Awaitable[T]], *also: type[Except
 
 
 class Site:
-    """Five machines, of which three to five are members. Each fault begins with a whole cluster, and undoes itself."""
+    """Five machines by default, of which at least three are members.
+
+    Each fault begins with a whole cluster, and undoes itself.
+    """
 
     root: AsyncClient
     clients: list[AsyncClient]
     """Of the restricted user. They live as long as the site, through all faults."""
 
-    def __init__(self, directory: Path, command: Sequence[str]) -> None:
+    def __init__(self, directory: Path, command: Sequence[str], machines: int | None = None) -> None:
         authority = Authority(directory / TLS_FOLDER)
-        self._certificates = {name: authority.issue(name) for name in (NODE_NAME, "root", "app", "nobody")}
+        self.certificates = {name: authority.issue(name) for name in (NODE_NAME, "root", "app", "nobody")}
         self.cluster = AsyncLocalCluster(
-            MEMBERS_MAX, directory=directory, command=command, arguments=SETTINGS, tls=True
+            machines or MEMBERS_MAX, directory=directory, command=command, arguments=SETTINGS, tls=True
         )
         self.members: list[str] = []
         self.spared: list[str] = []
@@ -87,7 +90,7 @@ class Site:
             yield
 
     def _client(self, certificate: str, **options: str) -> AsyncClient:
-        files = self._certificates[certificate]
+        files = self.certificates[certificate]
         tls = TLS(ca=files.ca, cert=files.cert, key=files.key)
         return AsyncClient(self.cluster.endpoints, tls=tls, timeout=20, **options)  # type: ignore[arg-type]
 

@@ -1,0 +1,60 @@
+"""Every program passes on real processes, and each rule finds its mutants."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.soak.blocking_applications import rounds
+from tests.soak.blocking_applications.crew import assign
+from tests.soak.blocking_applications.programs import PROGRAMS
+from tests.soak.blocking_applications.rounds import Round, Shift, play
+from tests.soak.finding import Finding, Undecided
+
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+
+# Only a stall beyond the TTL lets a former holder write, so its mutant gets many rounds. The first failure ends them.
+MANY_FAULTS = [Shift.faults] * 20
+
+
+@pytest.fixture(autouse=True)
+def temporary_evidence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+
+def play_one_crew(workers: list[list[str]], its_rounds: list[Round], mutant: str = "") -> dict[str, int]:
+    try:
+        return play(1, lambda soak: soak.play(workers, its_rounds), mutant=mutant)
+    except Undecided as doubt:
+        pytest.skip(f"the machine is too busy: {doubt}")
+
+
+def test_every_program_works_again_after_faults_and_after_an_outage() -> None:
+    covered = play_one_crew(assign(list(PROGRAMS), Random(1)), [Shift.faults, Shift.outage])
+    assert covered["rounds"] == 2
+    assert [name for name in PROGRAMS if not covered[f"turns of {name}"]] == []
+
+
+@pytest.mark.parametrize(
+    ("mutant", "workers", "its_rounds", "finding"),
+    [
+        ("renewals_end_after_a_loss", [["queue"]] * 3, [Shift.outage], "Recovery: the trouble does not end"),
+        ("no_campaign_after_a_loss", [["apscheduler"]] * 2, [Shift.outage], "Recovery: .* no lasting candidate"),
+        ("put_drops_its_guards", [["lock", "semaphore"]] * 3, MANY_FAULTS, "Safety: .* by the former holder"),
+        ("claims_are_not_stored", [["beat"]], [], "Safety: beat has begun the run 0 twice"),
+        ("outages_are_not_logged", [["saga"]], [Shift.outage], "Truthful logs: saga has reported no error"),
+        ("elections_are_logged_as_errors", [["leader"]], [], "Truthful logs: without a fault"),
+        ("close_revokes_no_leases", [["saga"]], [], "No leftovers: LeaseInfo.* runs out"),
+        ("pools_keep_their_threads", [["settings"]], [], "No leftovers: .* after close"),
+    ],
+    ids=lambda value: value if isinstance(value, str) and value.isidentifier() else "",
+)
+def test_a_mutant_is_found(
+    mutant: str, workers: list[list[str]], its_rounds: list[Round], finding: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rounds, "BOUND_S", 40.0)
+    with pytest.raises(Finding, match=finding):
+        play_one_crew(workers, its_rounds, mutant)
