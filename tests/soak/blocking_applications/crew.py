@@ -27,7 +27,7 @@ WORKERS = 5
 
 
 def assign(programs: Sequence[str], rng: Random) -> list[list[str]]:
-    """Give each program to one to three workers. Some get few programs, so that their last lease ends at times."""
+    """Give each program to one to four workers. Some get few programs, so that their last lease ends at times."""
     workers: list[list[str]] = [[] for _ in range(WORKERS)]
     for name in programs:
         if name == "beat":
@@ -35,6 +35,7 @@ def assign(programs: Sequence[str], rng: Random) -> list[list[str]]:
             continue
         for number in sorted(set(rng.choices(range(WORKERS), [1, 1, 2, 4, 4], k=3))):
             workers[number].append(name)
+    workers.append([name for name in programs if worker.leaves_sigterm_to_raftkv([name])])
     return [each for each in workers if each]
 
 
@@ -77,10 +78,10 @@ class Crew:
                 self.posts.append(Post(programs, route, [relay.address for relay in relays] or nodes, relays))
             stack.callback(self._kill_all)
             for post in self.posts:
-                self._start(post)
+                self.start(post)
             yield
 
-    def _start(self, post: Post) -> None:
+    def start(self, post: Post) -> None:
         files = self._site.certificates["app"]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
         environment["RAFTKV_ENDPOINTS"] = ",".join(f"https://{address}" for address in post.endpoints)
@@ -146,18 +147,23 @@ class Crew:
             if luck < 0.03:
                 self._exit_codes[post.pid] = -signal.SIGKILL
                 self._signal(post, signal.SIGKILL)
-                self._start(post)
+                self.start(post)
                 self._covered["killed workers"] += 1
             elif luck < 0.08 and self.has_started(post):
                 self.stop(post)
-                self._start(post)
+                await asyncio.sleep(rng.uniform(0, 0.2))
+                await self._stall(post, rng)
+                self.start(post)
                 self._covered["workers stopped during faults"] += 1
             else:
-                seconds = duration(rng, rng.choice((0.002, 0.3)))
-                self._signal(post, signal.SIGSTOP)
-                await asyncio.sleep(seconds)
-                self._signal(post, signal.SIGCONT)
-                self._covered["stalls beyond the TTL" if seconds > TTL_S else "shorter stalls"] += 1
+                await self._stall(post, rng)
+
+    async def _stall(self, post: Post, rng: Random) -> None:
+        seconds = duration(rng, rng.choice((0.002, 0.3)))
+        self._signal(post, signal.SIGSTOP)
+        await asyncio.sleep(seconds)
+        self._signal(post, signal.SIGCONT)
+        self._covered["stalls beyond the TTL" if seconds > TTL_S else "shorter stalls"] += 1
 
     async def _disturb_connections(self, post: Post, rng: Random, until: float) -> None:
         while time.monotonic() < until:

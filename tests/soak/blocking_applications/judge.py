@@ -74,9 +74,10 @@ def unsafe_events(events: Sequence[Event]) -> list[str]:
 
 
 def idle(events: Sequence[Event], workers: Workers, since: float) -> list[str]:
-    """Find the programs that have not worked after the time `since`."""
+    """Find the workers that have not started, and the programs that have not worked after the time `since`."""
     work = [event for event in events if event.kind is Kind.WORKED and event.at > since]
-    problems = []
+    started = {event.pid for event in events if event.kind is Kind.STARTED}
+    problems = [f"worker {pid} has not started" for pid in workers if pid not in started]
     for pid, names in workers.items():
         for name in names:
             own = [event for event in work if event.program == name]

@@ -7,6 +7,7 @@ needs input, `Observer.feed` must provide it.
 from __future__ import annotations
 
 import json
+import os
 import random
 import threading
 import time
@@ -67,6 +68,8 @@ class App:
     stack: ExitStack
     """It is closed when the worker stops, before the client is."""
     stopping: threading.Event
+    threads: list[threading.Thread]
+    """They must end once the client is closed."""
 
     @property
     def name(self) -> str:
@@ -75,25 +78,29 @@ class App:
     def note(self, kind: Kind, text: object = "") -> None:
         self.journal.add(kind, self.program, str(text))
 
-    def attempt(self, step: Callable[[], object]) -> bool:
-        """Call `step`, and return whether it has succeeded. After an error of raftkv, pause."""
+    def attempt(self, step: Callable[[], object], errors: type[Exception] = raftkv.RaftkvError) -> None:
+        """Call `step`. If it raises one of `errors`, report that and pause."""
         try:
             step()
-        except raftkv.RaftkvError as error:
+        except errors as error:
             if not self.stopping.is_set():
                 self.note(Kind.RAISED, repr(error))
             self.stopping.wait(PAUSE_S)
-            return False
-        return True
 
-    def repeat(self, step: Callable[[], object]) -> None:
+    def repeat(self, step: Callable[[], object], errors: type[Exception] = raftkv.RaftkvError) -> None:
         """Call `step` again and again in a thread. Closing the client must end the last call, wherever it waits."""
 
         def loop() -> None:
             while not self.stopping.is_set():
-                self.attempt(step)
+                self.attempt(step, errors)
 
-        threading.Thread(target=loop, name=f"program {self.program}").start()
+        self.start_thread(loop)
+
+    def start_thread(self, function: Callable[[], object]) -> threading.Thread:
+        thread = threading.Thread(target=function, name=f"program {self.program}")
+        thread.start()
+        self.threads.append(thread)
+        return thread
 
     def write(self, guard: raftkv.Guard, part: object = "", share: float = 1) -> None:
         """Make a guarded write. `share` is the fraction of the resource that the holder has to itself."""
@@ -208,16 +215,14 @@ def saga(app: App) -> None:
         step.write(app.once(f"{step.saga_id}/ended"))
 
     orders = recipes.Saga(app.client, app.name, [recipes.Step(reserve, release), recipes.Step(charge)], ttl=TTL_S)
-    thread = threading.Thread(target=orders.work, name="program saga")
-    thread.start()
-    app.stack.callback(thread.join)
+    app.stack.callback(app.start_thread(orders.work).join)
     app.stack.callback(orders.stop)
 
 
 @program()
 def registry(app: App) -> None:
     services = recipes.Registry(app.client, app.name)
-    address = f"127.0.0.1:{threading.get_native_id()}"
+    address = f"worker {os.getpid()}"
 
     def look() -> None:
         if address in [instance.address for instance in services.instances("billing")]:
@@ -261,6 +266,16 @@ def watch(app: App) -> None:
     app.repeat(step)
 
 
+@program(silent_because='watches.md: `follow` "does the reading, watching and recovering for you"')
+def follow(app: App) -> None:
+    def step() -> None:
+        for state in recipes.follow(app.client, f"{app.prefix}config"):
+            for each in state.decode(raftkv.Json(Settings)).values():
+                app.saw(each.written_at)
+
+    app.repeat(step)
+
+
 def _in_order(app: App) -> Callable[[int, bytes], None]:
     """Return a function that takes the events of one watch, and checks that each comes once and in order."""
     versions: list[int] = []
@@ -278,21 +293,18 @@ def _in_order(app: App) -> Callable[[int, bytes], None]:
 def etcd3_watch(app: App) -> None:
     from raftkv.integrations import etcd3
 
-    etcd = app.stack.enter_context(etcd3.client())
-    see = _in_order(app)
+    def step() -> None:
+        see = _in_order(app)
 
-    def on_response(response: Any) -> None:
-        for event in response.events:
-            see(event.version, event.value)
+        def on_response(response: Any) -> None:
+            for event in response.events:
+                see(event.version, event.value)
 
-    while not app.stopping.is_set():
-        try:
+        with etcd3.client() as etcd:
             etcd.add_watch_callback(f"{app.prefix}config", on_response)
-        except etcd3.exceptions.Etcd3Exception as error:
-            app.note(Kind.RAISED, repr(error))
-            app.stopping.wait(PAUSE_S)
-        else:
-            return
+            app.stopping.wait()
+
+    app.repeat(step, etcd3.exceptions.Etcd3Exception)
 
 
 @program(turns=Turns.ELECTED)
@@ -304,19 +316,19 @@ def apscheduler(app: App) -> None:
         app.note(Kind.RAN, event.scheduled_run_time)
         app.note(Kind.WORKED)
 
-    def add_job() -> None:
+    def step() -> None:
+        scheduler = BackgroundScheduler(
+            jobstores={"default": {"type": "raftkv", "name": app.name, "ttl": TTL_S}},
+            job_defaults={"misfire_grace_time": 60},
+            timezone="UTC",
+        )
+        scheduler.add_listener(on_executed, EVENT_JOB_EXECUTED)
         scheduler.add_job("time:sleep", "cron", [0.1], second="*", id="report", replace_existing=True)
+        scheduler.start()
+        app.stopping.wait()
+        scheduler.shutdown()
 
-    scheduler = BackgroundScheduler(
-        jobstores={"default": {"type": "raftkv", "name": app.name, "ttl": TTL_S}},
-        job_defaults={"misfire_grace_time": 60},
-        timezone="UTC",
-    )
-    scheduler.add_listener(on_executed, EVENT_JOB_EXECUTED)
-    scheduler.start()
-    app.stack.callback(scheduler.shutdown)
-    while not app.stopping.is_set() and not app.attempt(add_job):
-        pass
+    app.repeat(step)
 
 
 @program(turns=Turns.ELECTED)

@@ -18,7 +18,7 @@ from random import Random
 from raftkv import OutcomeUnknown, Unavailable
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.soak.blocking_applications import judge, routes
-from tests.soak.blocking_applications.crew import Crew, assign
+from tests.soak.blocking_applications.crew import Crew, assign, duration
 from tests.soak.blocking_applications.journal import Kind
 from tests.soak.blocking_applications.observer import Observer
 from tests.soak.blocking_applications.programs import PROGRAMS, TTL_S, Settings
@@ -32,7 +32,7 @@ BOUND_S = 60.0
 """The time in which a crew must recover, report an outage, or exit."""
 FAULTS_S = 5 * TTL_S
 LOOK_EVERY_S = 0.5
-PROGRAMS_PER_CREW = 8
+PROGRAMS_PER_CREW = 9
 NODE_FAULTS = {"node kills": Site.kill, "node pauses": Site.pause, "partitions": Site.partition}
 
 
@@ -88,17 +88,25 @@ class Shift:
         await self._recover()
 
     async def outage(self) -> None:
-        """Play a round in which the cluster has no quorum until every program has reported that."""
+        """Play a round in which the cluster has no quorum until every program has reported that.
+
+        Meanwhile, one of several workers is replaced. It must exit without the cluster.
+        """
         cluster = self.site.cluster
+        crew = self.crew
         victims = ",".join(self.rng.sample(self.site.members, self.rng.choice((2, 3))))
         begin, end = self.rng.choice([(cluster.kill, cluster.restart), (cluster.pause, cluster.resume)])
         began = time.monotonic()
-        self.crew.note(f"outage: {begin.__name__} {victims}")
+        crew.note(f"outage: {begin.__name__} {victims}")
         await begin(victims)
         try:
-            await self._wait(
-                Rule.LOGS, lambda: judge.silent(self.crew.journal.read(), self.workers, self.prefix, began)
-            )
+            await asyncio.sleep(duration(self.rng, 0.02))
+            if len(crew.posts) > 1:
+                post = self.rng.choice(crew.posts)
+                crew.stop(post)
+                crew.start(post)
+            await self._wait(Rule.LOGS, lambda: judge.silent(crew.journal.read(), self.workers, self.prefix, began))
+            await self._wait(Rule.LEFTOVERS, lambda: [f"worker {pid} does not exit" for pid in crew.lingering()])
         finally:
             await end(victims)
         self.covered["long outages"] += 1

@@ -16,7 +16,7 @@ from tests.soak.finding import Finding, Undecided
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
-# Only a stall beyond the TTL lets a former holder write, so its mutant gets many rounds. The first failure ends them.
+# Some mutants show only if a holder loses its lease, so they get many rounds. The first failure ends the run.
 MANY_FAULTS = [Shift.faults] * 20
 
 
@@ -42,7 +42,7 @@ def test_every_program_works_again_after_faults_and_after_an_outage() -> None:
     ("mutant", "workers", "its_rounds", "finding"),
     [
         ("renewals_end_after_a_loss", [["queue"]] * 3, [Shift.outage], "Recovery: the trouble does not end"),
-        ("no_campaign_after_a_loss", [["apscheduler"]] * 2, [Shift.outage], "Recovery: .* no lasting candidate"),
+        ("no_campaign_after_a_loss", [["apscheduler"]] * 2, MANY_FAULTS, "Recovery: .*apscheduler"),
         ("put_drops_its_guards", [["lock", "semaphore"]] * 3, MANY_FAULTS, "Safety: .* by the former holder"),
         ("claims_are_not_stored", [["beat"]], [], "Safety: beat has begun the run 0 twice"),
         ("outages_are_not_logged", [["saga"]], [Shift.outage], "Truthful logs: saga has reported no error"),

@@ -54,7 +54,8 @@ def test_a_run_may_not_begin_in_two_workers() -> None:
 
 
 def test_a_standby_may_be_idle_but_a_waiter_or_a_shard_may_not() -> None:
-    events = [Event(1, 8, Kind.WORKED, "lock", ""), Event(6, 7, Kind.WORKED, "lock", "")]
+    events = [Event(0, 7, Kind.STARTED, "", ""), Event(0, 8, Kind.STARTED, "", "")]
+    events += [Event(1, 8, Kind.WORKED, "lock", ""), Event(6, 7, Kind.WORKED, "lock", "")]
     events += [Event(6, 7, Kind.WORKED, "leader", "")]
     events += [Event(6, 7, Kind.WORKED, "shards", shard) for shard in "012"]
     assert judge.idle(events, {7: ["lock", "leader", "shards"], 8: ["lock", "leader"]}, since=5) == [

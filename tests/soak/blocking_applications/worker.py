@@ -76,17 +76,20 @@ def main() -> None:
     if mutant:
         MUTANTS[mutant]()
     stopping = threading.Event()
+    threads: list[threading.Thread] = []
     if not leaves_sigterm_to_raftkv(programs):
         signal.signal(signal.SIGTERM, lambda *_: stopping.set())
 
     with raftkv.Client() as client, ExitStack() as stack:
         loop = client.loop_thread.loop
         for name in programs:
-            PROGRAMS[name].start(App(client, prefix, name, journal, stack, stopping))
+            PROGRAMS[name].start(App(client, prefix, name, journal, stack, stopping, threads))
         journal.add(Kind.STARTED)
         # The signal's handler could deadlock if it interrupted a `wait` for the same event.
         while not stopping.is_set():
             time.sleep(0.1)
+    for thread in threads:
+        thread.join()
     report_leftovers(journal, loop)
 
 
