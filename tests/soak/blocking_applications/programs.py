@@ -24,6 +24,8 @@ from tests.soak.blocking_applications.journal import Journal, Kind
 TTL_S = 3
 PAUSE_S = 0.5
 SHARDS = 4
+MISUSE = (raftkv.ConfigError, raftkv.InvalidRequest, raftkv.Closed)
+"""The errors that blame the program, so that no fault may cause them."""
 
 
 class Turns(Enum):
@@ -84,7 +86,7 @@ class App:
             step()
         except errors as error:
             if not self.stopping.is_set():
-                self.note(Kind.RAISED, repr(error))
+                self.note(Kind.WRONG if isinstance(error, MISUSE) else Kind.RAISED, repr(error))
             self.stopping.wait(PAUSE_S)
 
     def repeat(self, step: Callable[[], object], errors: type[Exception] = raftkv.RaftkvError) -> None:

@@ -41,11 +41,16 @@ class JournalHandler(logging.Handler):
         self._journal = journal
 
     def emit(self, record: logging.LogRecord) -> None:
+        error = record.exc_info[1] if record.exc_info else None
         if record.levelno < logging.ERROR:
-            self._journal.add(Kind.WARNING, text=record.getMessage())
+            kind = Kind.WARNING
+        # asyncio logs the exceptions that nobody has retrieved. The programs raise only errors of raftkv, and
+        # `ShardedTask` logs an outage as ConnectionError. Any other class means a crash, which no fault excuses.
+        elif record.name == "asyncio" or not isinstance(error, raftkv.RaftkvError | ConnectionError | None):
+            kind = Kind.LEFTOVER
         else:
-            # asyncio logs the exceptions of callbacks, and those of tasks that nobody has retrieved.
-            self._journal.add(Kind.LEFTOVER if record.name == "asyncio" else Kind.ERROR, text=self.format(record))
+            kind = Kind.ERROR
+        self._journal.add(kind, text=self.format(record))
 
 
 def report_leftovers(journal: Journal, loop: asyncio.AbstractEventLoop) -> None:
