@@ -13,7 +13,7 @@ import logging
 import pickle
 import sys
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -24,11 +24,12 @@ from raftkv.common.extras import install_advice
 
 try:
     from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
+    from apscheduler.schedulers.base import STATE_STOPPED
     from apscheduler.triggers.date import DateTrigger
 except ImportError as error:
     raise ImportError(f"{__name__} needs APScheduler 3. {install_advice('apscheduler')}") from error
 
-from raftkv import Client, ConditionFailed, Duration, OutcomeUnknown, Unavailable, host_process
+from raftkv import Client, ConditionFailed, Duration, OutcomeUnknown, RaftkvError, Unavailable, host_process
 from raftkv.integrations.apscheduler.dispatcher import Dispatcher
 from raftkv.integrations.apscheduler.states import REMEMBER_S, UNKNOWN_OUTCOMES_MAX, State
 from raftkv.recipes.blocking import JobGroup
@@ -155,7 +156,8 @@ class JobStore(BaseJobStore):
                 raise ConflictingIdError(job.id)
             return self._with_job(old, job)
 
-        self._change(job.id, add)
+        with self._shutting_down_if_start_fails():
+            self._change(job.id, add)
 
     def update_job(self, job: Any) -> None:
         """Replace a stored job."""
@@ -175,7 +177,8 @@ class JobStore(BaseJobStore):
             # adds the same job again, would erase the run that is waiting.
             return replace(new, next=old.next) if is_same and old.next and old.next <= datetime.now(UTC) else new
 
-        self._change(job.id, update)
+        with self._shutting_down_if_start_fails():
+            self._change(job.id, update)
 
     def remove_job(self, job_id: str) -> None:
         """Remove a stored job."""
@@ -196,6 +199,21 @@ class JobStore(BaseJobStore):
         for job_id in self._read_all():
             with contextlib.suppress(JobLookupError):
                 self.remove_job(job_id)
+
+    @contextlib.contextmanager
+    def _shutting_down_if_start_fails(self) -> Iterator[None]:
+        """Shut down if the block fails with an error of raftkv while the scheduler is storing its first jobs.
+
+        The scheduler's `start` then raises, and APScheduler neither shuts down its job stores nor lets the program do
+        so. The dispatcher's thread and the client would stay for ever.
+        """
+        is_starting = self._dispatcher is not None and self._scheduler.state == STATE_STOPPED
+        try:
+            yield
+        except RaftkvError:
+            if is_starting:
+                self.shutdown()
+            raise
 
     def _dispatch(self) -> None:
         self._dispatcher = Dispatcher(self._connection(), self._name, self._ttl, self._scheduler, self._alias)

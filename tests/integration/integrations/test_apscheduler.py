@@ -14,7 +14,7 @@ from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 
-from raftkv import Client, ConditionFailed, Json, OutcomeUnknown, Put
+from raftkv import Client, Closed, ConditionFailed, Json, OutcomeUnknown, Put, Unavailable
 from raftkv.integrations.apscheduler import JobStore
 from raftkv.recipes.blocking import Jobs
 from tests.integration.integrations.scheduled_work import fail, note, notes, wait_for
@@ -324,4 +324,39 @@ def test_a_scheduler_with_its_own_client_can_start_again(endpoints, raftkv_names
         scheduler.start(paused=True)
 
         assert scheduler.get_jobs() == []
+        scheduler.shutdown()
+
+
+@pytest.mark.parametrize("failing_call", ["get", "put"])
+def test_a_start_that_fails_in_an_outage_leaves_nothing_running(endpoints, raftkv_namespace, monkeypatch, failing_call):
+    """APScheduler refuses `shutdown` after a failed start, so the job store must stop its thread and its client."""
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", ",".join(endpoints))
+    store = JobStore(raftkv_namespace + "app")
+    scheduler = BackgroundScheduler(jobstores={"default": store}, job_defaults={"misfire_grace_time": None})
+    ran = threading.Event()
+    scheduler.add_listener(lambda _: ran.set(), events.EVENT_JOB_EXECUTED)
+    scheduler.add_job(int, "interval", seconds=0.05)
+    threads_before = set(threading.enumerate())
+    clients = []
+
+    def be_unavailable(client, *_, **__):
+        clients.append(client)
+        raise Unavailable("the cluster is down")
+
+    with monkeypatch.context() as outage:
+        outage.setattr(Client, failing_call, be_unavailable)
+        with pytest.raises(Unavailable):
+            scheduler.start()
+    for thread in set(threading.enumerate()) - threads_before:
+        if thread.name == "raftkv-apscheduler":
+            thread.join(10)
+            assert not thread.is_alive()
+    with pytest.raises(Closed):
+        clients[0].get("key")
+
+    # The same scheduler can try again.
+    scheduler.start()
+    try:
+        until(ran.is_set)
+    finally:
         scheduler.shutdown()
