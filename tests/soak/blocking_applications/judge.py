@@ -20,6 +20,8 @@ class Change(NamedTuple):
     key: str
     value: bytes | None
     """None for a deletion."""
+    at: float = 0
+    """When the observer saw the change."""
 
 
 @dataclass
@@ -41,7 +43,7 @@ def unsafe_writes(changes: Sequence[Change], prefix: str) -> list[str]:
     problems = []
     existing: set[str] = set()
     holds: dict[str, dict[tuple[str, int], _Hold]] = defaultdict(dict)
-    for revision, key, value in changes:
+    for revision, key, value, _ in changes:
         if value is None:
             existing.discard(key)
             continue
@@ -88,17 +90,17 @@ def idle(events: Sequence[Event], workers: Workers, since: float) -> list[str]:
     return problems
 
 
-def absent_candidates(changes: Sequence[Change], workers: Workers, prefix: str, revision: int) -> list[str]:
-    """Find the workers that have not been candidates in their elections, without interruption, since `revision`."""
+def absent_candidates(changes: Sequence[Change], workers: Workers, prefix: str, since: float) -> list[str]:
+    """Find the workers that have not been candidates in their elections, without interruption, after `since`."""
     latest = {change.key: change for change in changes}
-    lasting = [change for change in latest.values() if change.value and change.revision <= revision]
+    lasting = [change for change in latest.values() if change.value and change.at <= since]
     return [
         f"worker {pid} is no lasting candidate for {name}"
         for pid, names in workers.items()
         for name in names
         if PROGRAMS[name].turns is Turns.ELECTED
         # A candidate's value is HOST:PID.
-        and not any(key.startswith(f"{prefix}{name}/") and value.endswith(b":%d" % pid) for _, key, value in lasting)
+        and not any(each.key.startswith(f"{prefix}{name}/") and each.value.endswith(b":%d" % pid) for each in lasting)
     ]
 
 

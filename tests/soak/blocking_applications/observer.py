@@ -60,7 +60,7 @@ class Observer:
         async with self._client.watch(self._prefix, prefix=True, start_revision=first_revision) as events:
             async for event in events:
                 value = None if event.kind == "delete" else event.item.value
-                self.changes.append(Change(event.revision, event.key_text, value))
+                self.changes.append(Change(event.revision, event.key_text, value, time.monotonic()))
 
     async def look_at_leases(self) -> list[LeaseInfo]:
         """Note the leases that are running out, and return all leases but those of run records."""

@@ -15,7 +15,7 @@ from enum import StrEnum
 from pathlib import Path
 from random import Random
 
-from raftkv import OutcomeUnknown, Unavailable
+from raftkv import Unavailable
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.soak.blocking_applications import judge, routes
 from tests.soak.blocking_applications.crew import Crew, assign, duration
@@ -30,6 +30,8 @@ from tests.soak.year.judge import STARVED_SHARE
 
 BOUND_S = 60.0
 """The time in which a crew must recover, report an outage, or exit."""
+QUIET_S = 3 * TTL_S
+"""A crew has recovered only if no error was raised or logged, and no lease has run out, for this long."""
 FAULTS_S = 5 * TTL_S
 LOOK_EVERY_S = 0.5
 PROGRAMS_PER_CREW = 9
@@ -118,53 +120,33 @@ class Shift:
         began = time.monotonic()
         for post in self.crew.posts:
             self.crew.stop(post)
-        leases = ["?"]
-        while (lingering := self.crew.lingering()) or leases:
+        while True:
+            lingering = self.crew.lingering()
             leases = await insist("the leases", self.observer.look_at_leases)
             self._check_always()
             self._require(Rule.LEFTOVERS, [text for at, text in self.observer.losses if at > began], began)
+            if not lingering and not leases:
+                break
             if time.monotonic() > began + BOUND_S:
                 self._require(Rule.LEFTOVERS, [f"the workers {lingering} and the leases {leases} remain"], began)
             await asyncio.sleep(LOOK_EVERY_S)
-        self._check_always()
         self._check_no_errors()
         self.covered["checked changes"] += len(self.observer.changes)
         self.covered.update(f"turns of {each.program}" for each in self.crew.journal.read() if each.kind is Kind.WORKED)
 
     async def _recover(self) -> None:
-        """Wait for three TTLs without trouble, in the last of which everything works. Then require the calm to last."""
-        observer = self.observer
+        """Wait until the crew has recovered from the faults that have just ended. Then require the calm to last."""
         self.crew.note("the faults have ended")
         ended = time.monotonic()
-        # The revision that the observer had seen, at each time at which it looked.
-        revisions: dict[float, int] = {}
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
             try:
-                await observer.look_at_leases()
-            except (Unavailable, OutcomeUnknown) as error:
-                observer.losses.append((time.monotonic(), f"the leases could not be read: {error}"))
+                await self.observer.look_at_leases()
+            except Unavailable as error:
+                self.observer.losses.append((time.monotonic(), f"the leases could not be read: {error}"))
             self._check_always()
             now = time.monotonic()
-            revisions[now] = observer.changes[-1].revision
-            events = self.crew.journal.read()
-            troubles = [(ended, Rule.RECOVERY, "")]
-            troubles += [(at, Rule.RECOVERY, text) for at, text in observer.losses]
-            troubles += [(each.at, Rule.RECOVERY, judge.describe(each)) for each in events if each.kind is Kind.RAISED]
-            troubles += [(each.at, Rule.LOGS, judge.describe(each)) for each in events if each.kind is Kind.ERROR]
-            troubled_at, rule, trouble = max(troubles)
-            quiet_from = now - 3 * TTL_S
-            if troubled_at > quiet_from:
-                problems = [f"the trouble does not end: {trouble}"]
-            elif lingering := self.crew.lingering():
-                rule = Rule.LEFTOVERS
-                problems = [f"the workers {lingering} do not exit"]
-            else:
-                rule = Rule.RECOVERY
-                revision = max((each for at, each in revisions.items() if at <= quiet_from), default=0)
-                problems = judge.idle(events, self.workers, max(troubled_at + 2 * TTL_S, quiet_from))
-                problems += judge.absent_candidates(observer.changes, self.workers, self.prefix, revision)
-                problems += judge.undone(observer.changes, observer.owed, self.prefix, ended)
+            rule, problems = self._obstacles(ended, quiet_from=now - QUIET_S)
             if not problems:
                 break
             if now > ended + BOUND_S:
@@ -172,8 +154,28 @@ class Shift:
         self.crew.note("recovered")
         print(f"applications-blocking: {self.prefix} has recovered, as seen after {now - ended:.0f} s", flush=True)
         self.covered["rounds"] += 1
-        self._calm_since = quiet_from
+        self._calm_since = now
         await self._stay_calm()
+
+    def _obstacles(self, faults_ended: float, quiet_from: float) -> tuple[Rule, list[str]]:
+        """Return why the crew has not recovered yet, and the rule that is broken if it stays that way."""
+        observer = self.observer
+        events = self.crew.journal.read()
+        troubles = [(faults_ended, Rule.RECOVERY, "the last fault")]
+        troubles += [(at, Rule.RECOVERY, text) for at, text in observer.losses]
+        troubles += [(each.at, Rule.RECOVERY, judge.describe(each)) for each in events if each.kind is Kind.RAISED]
+        troubles += [(each.at, Rule.LOGS, judge.describe(each)) for each in events if each.kind is Kind.ERROR]
+        troubled_at, rule, trouble = max(troubles)
+        if troubled_at > quiet_from:
+            return rule, [f"the trouble does not end: {trouble}"]
+        if lingering := self.crew.lingering():
+            return Rule.LEFTOVERS, [f"the workers {lingering} do not exit"]
+        # Work soon after the last trouble does not count, because it needs no renewal.
+        return Rule.RECOVERY, [
+            *judge.idle(events, self.workers, max(troubled_at + 2 * TTL_S, quiet_from)),
+            *judge.absent_candidates(observer.changes, self.workers, self.prefix, quiet_from),
+            *judge.undone(observer.changes, observer.owed, self.prefix, faults_ended),
+        ]
 
     async def _stay_calm(self) -> None:
         await asyncio.sleep(TTL_S)

@@ -10,6 +10,7 @@ import pytest
 
 from tests.soak.blocking_applications import rounds
 from tests.soak.blocking_applications.crew import assign
+from tests.soak.blocking_applications.observer import Observer
 from tests.soak.blocking_applications.programs import PROGRAMS
 from tests.soak.blocking_applications.rounds import Round, Shift, play
 from tests.soak.finding import Finding, Undecided
@@ -38,23 +39,28 @@ def test_every_program_works_again_after_faults_and_after_an_outage() -> None:
     assert [name for name in PROGRAMS if not covered[f"turns of {name}"]] == []
 
 
-@pytest.mark.parametrize(
-    ("mutant", "workers", "its_rounds", "finding"),
-    [
-        ("renewals_end_after_a_loss", [["queue"]] * 3, [Shift.outage], "Recovery: the trouble does not end"),
-        ("no_campaign_after_a_loss", [["apscheduler"]] * 2, MANY_FAULTS, "Recovery: .*apscheduler"),
-        ("put_drops_its_guards", [["lock", "semaphore"]] * 3, MANY_FAULTS, "Safety: .* by the former holder"),
-        ("claims_are_not_stored", [["beat"]], [], "Safety: beat has begun the run 0 twice"),
-        ("outages_are_not_logged", [["saga"]], [Shift.outage], "Truthful logs: saga has reported no error"),
-        ("elections_are_logged_as_errors", [["leader"]], [], "Truthful logs: without a fault"),
-        ("close_revokes_no_leases", [["saga"]], [], "No leftovers: LeaseInfo.* runs out"),
-        ("pools_keep_their_threads", [["settings"]], [], "No leftovers: .* after close"),
-    ],
-    ids=lambda value: value if isinstance(value, str) and value.isidentifier() else "",
-)
+MUTANT_CASES = [
+    ("renewals_end_after_a_loss", [["queue"]] * 3, [Shift.outage], "Recovery: the trouble does not end"),
+    ("no_campaign_after_a_loss", [["apscheduler"]] * 2, MANY_FAULTS, "Recovery: .*apscheduler"),
+    ("put_drops_its_guards", [["lock", "semaphore"]] * 3, MANY_FAULTS, "Safety: .* by the former holder"),
+    ("claims_are_not_stored", [["beat"]], [], "Safety: beat has begun the run 0 twice"),
+    ("outages_are_not_logged", [["saga"]], [Shift.outage], "Truthful logs: saga has reported no error"),
+    ("elections_are_logged_as_errors", [["leader"]], [], "Truthful logs: without a fault"),
+    ("close_revokes_no_leases", [["saga"]], [], "No leftovers: LeaseInfo.* runs out"),
+    ("pools_keep_their_threads", [["settings"]], [], "No leftovers: .* after close"),
+]
+
+
+@pytest.mark.parametrize(("mutant", "workers", "its_rounds", "finding"), MUTANT_CASES, ids=[c[0] for c in MUTANT_CASES])
 def test_a_mutant_is_found(
     mutant: str, workers: list[list[str]], its_rounds: list[Round], finding: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rounds, "BOUND_S", 40.0)
     with pytest.raises(Finding, match=finding):
         play_one_crew(workers, its_rounds, mutant)
+
+
+def test_an_error_on_a_starved_machine_is_undecided(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Observer, "starvation", lambda *_: 0.8)
+    with pytest.raises(Undecided, match="80% of the time for a core; Truthful logs"):
+        play(1, lambda soak: soak.play([["leader"]], []), mutant="elections_are_logged_as_errors")

@@ -65,9 +65,9 @@ def test_a_standby_may_be_idle_but_a_waiter_or_a_shard_may_not() -> None:
 
 
 def test_a_candidate_must_have_kept_its_key() -> None:
-    changes = [Change(1, "app/leader/a", b"host:7"), Change(2, "app/leader/b", b"host:8")]
-    changes += [Change(6, "app/leader/b", None), Change(7, "app/leader/c", b"host:8")]
-    problems = judge.absent_candidates(changes, {7: ["leader"], 8: ["leader"]}, "app/", revision=5)
+    changes = [Change(1, "app/leader/a", b"host:7", at=1), Change(2, "app/leader/b", b"host:8", at=2)]
+    changes += [Change(3, "app/leader/b", None, at=6), Change(4, "app/leader/c", b"host:8", at=7)]
+    problems = judge.absent_candidates(changes, {7: ["leader"], 8: ["leader"]}, "app/", since=5)
     assert problems == ["worker 8 is no lasting candidate for leader"]
 
 
