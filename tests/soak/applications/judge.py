@@ -94,11 +94,14 @@ class Judge:
         return not self._world.has_faults or self._world.phase is Phase.ROLL_CALL
 
     def note_trouble(self, rule: Rule, text: str) -> None:
+        self._postpone_calm(rule, text)
+        self.require(not self.expects_no_trouble, rule, f"in a healthy cluster, {text}")
+
+    def _postpone_calm(self, rule: Rule, text: str) -> None:
         if not running().is_dead:
             self._world.scheduler.note("TROUBLE", text)
             self._trouble_at = self._world.now
             self._trouble = (rule, text)
-            self.require(not self.expects_no_trouble, rule, f"in a healthy cluster, {text}")
 
     def note_expired(self, lease: int) -> None:
         self.note_trouble(Rule.LEFTOVERS, f"nobody has renewed or revoked the lease {lease}")
@@ -107,7 +110,8 @@ class Judge:
         loop = running()
         text = record.getMessage()
         if record.levelno < logging.ERROR:
-            self._world.scheduler.note(loop.name, "WARNING", text)
+            # A warning is allowed at any time, but it shows that its process has not recovered yet.
+            self._postpone_calm(Rule.RECOVERY, f"{loop.name} logged the warning: {text}")
             return
         self._world.counts["logged errors"] += not loop.is_dead
         error = record.exc_info[1] if record.exc_info else None

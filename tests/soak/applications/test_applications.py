@@ -16,7 +16,7 @@ from tests.support.mutants import find_by_seed, named
 
 pytestmark = pytest.mark.timeout(600)
 
-GATE_SEEDS = (0,)
+GATE_SEEDS = (0, 5, 6, 10, 16, 39)
 FAULTS = (
     *("kill node", "stop node", "freeze node", "isolate node", "lose quorum", "compact", "long outages"),
     *("reset connections", "forget connections", "black hole"),
