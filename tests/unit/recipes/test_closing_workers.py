@@ -1,7 +1,6 @@
 """Closing a client ends its recipes in the documented way, and leaves nothing. The node is real, in virtual time."""
 
 import asyncio
-import contextlib
 
 import pytest
 
@@ -93,9 +92,8 @@ async def test_saga_work_waits_for_its_steps_if_it_is_cancelled_just_after_the_c
         try:
             await asyncio.sleep(1000)
         finally:
-            with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.sleep(1)
-            events.append("the step has ended")
+            await asyncio.sleep(1)
+            events.append("the step has cleaned up")
 
     orders = Saga(client, "orders", [Step(charge)])
     await orders.start("order-17")
@@ -107,7 +105,7 @@ async def test_saga_work_waits_for_its_steps_if_it_is_cancelled_just_after_the_c
     working.cancel()
     await asyncio.wait([working])
 
-    assert events == ["the step has ended"]
+    assert events == ["the step has cleaned up"]
 
 
 @pytest.mark.parametrize(("closed_client", "error_count"), [("its own", 0), ("another", 1)])

@@ -487,18 +487,22 @@ class Saga(Named):
             asyncio.create_task(log_outages(self._client, self._title, self._keys.work_prefix)),
         ]
 
-        async def stop_all() -> None:
+        async def stop_all(*, spare_cleanup: bool = False) -> None:
             for task in tasks:
                 task.cancel()
-            await defers_repeats(runs.stop)(spare_cleanup=is_shutting_down(self._client))
+            await defers_repeats(runs.stop)(spare_cleanup=spare_cleanup or is_shutting_down(self._client))
             await asyncio.wait(tasks)
 
         try:
             finished, _ = await asyncio.wait([*tasks, ended], return_when=asyncio.FIRST_COMPLETED)
-            await stop_all()
         except BaseException:
-            # A cancellation must wait for the steps too if it interrupts the `stop_all` above, as after a close.
             await stop_all()
+            raise
+        try:
+            await stop_all()
+        except asyncio.CancelledError:
+            # A program may close its client and then cancel this call. The steps have been cancelled once already.
+            await stop_all(spare_cleanup=True)
             raise
         for future in finished:
             future.result()
