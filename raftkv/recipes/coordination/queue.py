@@ -36,6 +36,7 @@ from raftkv.client import (
     AsyncClient,
     Branches,
     Closed,
+    DeadlineExceeded,
     Delete,
     Duration,
     Event,
@@ -44,7 +45,6 @@ from raftkv.client import (
     Key,
     KeyValue,
     LockLost,
-    LockTimeout,
     Op,
     OutcomeUnknown,
     Put,
@@ -493,7 +493,8 @@ class Claim(RecipeLock):
             if is_released or is_closing(self._client):
                 raise LockLost(text, code="LOCK_LOST") from None
             if is_last_try:
-                raise LockTimeout(text, code="LOCK_TIMEOUT") from None
+                # The error is no LockTimeout, because it is unknown whether an item is free.
+                raise DeadlineExceeded(text, code="NO_ANSWER") from None
             if wait.deadline.passed and wait.contact.is_silent:
                 # The last look for an item has already gone unanswered.
                 raise wait.error() from None

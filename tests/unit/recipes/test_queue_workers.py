@@ -162,8 +162,10 @@ async def test_a_take_times_out_if_its_lease_ends_during_its_last_look(make, sto
 
     await store.expire(granted[0])
 
-    with pytest.raises(LockTimeout, match="because its lease is lost"):
+    with pytest.raises(DeadlineExceeded, match="because its lease is lost") as raised:
         await taking
+    # A program that drains the queue until LockTimeout must not take this for an empty queue.
+    assert not isinstance(raised.value, LockTimeout)
 
 
 async def test_a_close_ends_the_wait_at_any_place_in_line(make, store):
