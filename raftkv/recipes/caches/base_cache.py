@@ -174,9 +174,10 @@ class WriteBehind(Generic[V]):
         # Stop retrying once the cache's client is closed.
         while self.pending.by_key and not isinstance(error, Closed):
             await asyncio.sleep(self._delay_s if error is None else max(self._delay_s, RETRY_DELAY_S))
+            is_retry = error is not None
             error = await self._write_all()
             if error is not None and is_outage(error):
-                outages.add(error)
+                outages.add(error, is_repeat=is_retry)
             elif error is not None:
                 self._failures.add(error, "raftkv cache: %d writes are still pending", len(self.pending.by_key))
 

@@ -229,12 +229,12 @@ class LiveSettings(Named, Generic[T]):
             except Closed:
                 return
             except (RaftkvError, NoThread) as error:
-                self._error = error
-                self._has_tried.set()
                 if is_outage(error):
-                    outages.add(error)
+                    outages.add(error, is_repeat=isinstance(self._error, RaftkvError))
                 else:
                     failures.add(error, "raftkv settings: cannot load %r", self._name)
+                self._error = error
+                self._has_tried.set()
                 await asyncio.sleep(RETRY_DELAY_S)
 
     async def _follow_from(self, read: RangeResult) -> bool:

@@ -389,7 +389,7 @@ class Registration:
                 return
             except RaftkvError as error:
                 if is_outage(error):
-                    outages.add(error)
+                    outages.add(error, is_repeat=failures > 0)
                 elif type(self.failure) is not type(error):
                     # A pause of this process can explain the loss of the new lease, but not a rejection.
                     level = logging.WARNING if isinstance(error, LockLost) else logging.ERROR

@@ -75,11 +75,15 @@ class OutageLog:
         self._failed_at = -math.inf
         self._reported_at = -math.inf
 
-    def add(self, error: BaseException) -> None:
-        """Note that a request has failed with `error`, and log that unless it was logged recently."""
+    def add(self, error: BaseException, *, is_repeat: bool = False) -> None:
+        """Note that a request has failed with `error`, and log that unless it was logged recently.
+
+        Args:
+            is_repeat: the caller knows that its previous attempt has failed too, however long ago that was.
+        """
         now = self._clock()
         # The first failure after a minute without failures is only a warning, because its cause may be just a failover.
-        if now - self._failed_at > REPEAT_AFTER_S:
+        if not is_repeat and now - self._failed_at > REPEAT_AFTER_S:
             LOG.warning("%s: %s", self._text, error)
         elif now - self._reported_at > REPEAT_AFTER_S:
             self._reported_at = now

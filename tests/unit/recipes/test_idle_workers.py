@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 
-from raftkv import LeaseLost, LockLost
+from raftkv import AsyncClient, LeaseLost, LockLost
 from raftkv.recipes import KeyCache, LeaderTask, LiveSettings, Queue, Registry, Saga, Step
 
 
@@ -194,6 +194,20 @@ async def test_a_write_behind_cache_logs_an_outage_once_a_minute_and_flushes_aft
         store.member.start()
         await asyncio.sleep(15)
         assert (await make().get("counts/visits")).text == "7"
+
+
+async def test_workers_whose_attempts_are_minutes_apart_still_log_an_outage_as_an_error(store, caplog):
+    client = AsyncClient(store.member.config.listen_client, timeout=100)
+    cache = KeyCache(client, "counts/", write_behind=100)
+    async with client, cache, Registry(client).register("billing", "here"):
+        await store.member.crash()
+        await cache.put("counts/visits", "7")
+        await LiveSettings(client, "limits", dict, fallback={}).get()
+        await asyncio.sleep(400)
+        store.member.start()
+
+    sources = {error.split()[1].rstrip(":") for error in logged(caplog, "ERROR")}
+    assert sources == {"registry", "settings", "cache"}
 
 
 async def test_closing_a_client_during_a_grant_leaves_no_lease_and_logs_nothing(make, store, caplog):
