@@ -119,10 +119,12 @@ class Process:
 
     def dismiss(self, worker: Worker) -> None:
         """Stop one worker, or the whole process if no other worker is left."""
-        if [each for each in self.workers if not each.is_stopping] == [worker]:
-            self.stop()
-        else:
+        others = [each for each in self.workers if each is not worker]
+        if not all(each.is_stopping for each in others):
             worker.stop()
+        # An exit that cancels all tasks would interrupt the cleanup of the workers that were stopped earlier.
+        elif all(each.task.done() for each in others):
+            self.stop()
 
     def stop(self) -> None:
         """Begin an orderly exit."""

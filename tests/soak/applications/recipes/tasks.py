@@ -18,14 +18,11 @@ if TYPE_CHECKING:
 
 class Task(Application):
     async def run_task(self, worker: Worker, task: Any) -> None:
-        """Run the task in the background or with `run`. Only the latter may end, and only with a logged error."""
-        if self.draw.random() < 0.5:
+        """Run the task in the background or with `run`, whichever this worker always does."""
+        if worker.prefers_blocks:
             async with task:
                 await asyncio.Event().wait()
-        began_at = self.world.now
         await task.run()
-        has_said_why = worker.logged_error_at >= began_at
-        self.world.judge.require(has_said_why or worker.is_stopping, Rule.LOGS, f"{worker.name} has ended in silence")
 
     async def work_until_lost(self, worker: Worker, lock: Lock, part: str = "its work") -> None:
         """Make guarded writes for as long as `lock` is held."""
@@ -40,8 +37,17 @@ class Task(Application):
 
 class Leader(Task):
     async def run(self, worker: Worker) -> None:
-        work = partial(self.work_until_lost, worker)
+        returned_at = math.inf
+
+        async def work(leadership: Lock) -> None:
+            nonlocal returned_at
+            await self.work_until_lost(worker, leadership)
+            returned_at = self.world.now
+
         await self.run_task(worker, LeaderTask(worker.client, self.name, work, value=worker.owner, ttl=self.ttl))
+        # `run` "ends when the function returns, and logs an error if the leadership had been lost by then".
+        has_said_why = worker.logged_error_at >= returned_at
+        self.world.judge.require(has_said_why or worker.is_stopping, Rule.LOGS, f"{worker.name} has ended in silence")
 
 
 class Shards(Task):
