@@ -32,6 +32,30 @@ async def test_a_close_during_the_grant_of_a_waiter_s_lease_raises_lock_lost(mak
         await acquiring
 
 
+@pytest.mark.parametrize("turns", range(4))
+@pytest.mark.parametrize("kind", LOCKS)
+async def test_a_close_frees_a_lock_whose_block_is_just_ending(make, store, caplog, kind, turns):
+    """`turns` is the number of iterations of the event loop between the end of the body and the close."""
+    client = make()
+    may_end = asyncio.Event()
+
+    async def hold():
+        async with LOCKS[kind](client):
+            await may_end.wait()
+
+    holding = asyncio.create_task(hold())
+    await asyncio.sleep(1)
+    may_end.set()
+    for _ in range(turns):
+        await asyncio.sleep(0)
+
+    await client.close()
+
+    await holding
+    assert store.leases == {}
+    assert caplog.records == []
+
+
 @pytest.mark.parametrize("kind", CALLS_WITH_A_LEASE)
 async def test_a_close_during_the_grant_of_a_recipe_s_own_lease_raises_closed(make, store, kind):
     client = make()
