@@ -6,7 +6,7 @@ worker      the base class of those applications, and the worker that runs one i
 process     a process with one client and several workers, from its start to its exit or death
 faults      what happens to nodes, connections and processes
 judge       the rules on recovery, logs and leftovers
-history     the committed log, and the rule on guarded writes
+ledger      the committed log, and the rule on guarded writes
 isolation   the virtual wall clock and identifiers of the recipes
 mutants     deliberate bugs that the simulation must find
 

@@ -27,17 +27,18 @@ class Faults:
         self._draw = draw = world.random
         every_kind = (
             *(self.kill_node, self.stop_node, self.freeze_node, self.isolate_node, self.lose_quorum, self.compact),
-            *(self.reset_connections, self.forget_connections, self.black_hole, self.kill_process, self.stop_process),
+            *(self.reset_connections, self.forget_connections, self.black_hole, self.strand_calls),
+            *(self.kill_process, self.stop_process),
         )
         self.kinds: list[Fault] = draw.sample(every_kind, draw.randint(3, len(every_kind)))
-        self._has_long_outage = draw.random() < 0.2
+        self._long_outage_comes = draw.choices(("first", "last", "never"), weights=(2, 1, 7))[0]
         self._ambush_share = 0.0
         self._tasks: list[asyncio.Task[None]] = []
 
     async def run(self) -> None:
         """Inject the faults, and return when the last has ended."""
         world, draw = self._world, self._draw
-        if self._has_long_outage:
+        if self._long_outage_comes == "first":
             await self._long_outage()
         self._ambush_share = draw.choice((0, 0.0005, 0.002))
         end = world.now + FAULTY_TTLS * world.ttl
@@ -52,6 +53,8 @@ class Faults:
         self._ambush_share = 0
         while unfinished := [each for each in self._tasks if not each.done()]:
             await asyncio.wait(unfinished)
+        if self._long_outage_comes == "last":
+            await self._long_outage()
 
     def ambush(self, machine: Machine) -> None:
         """Sometimes hit a process that has just run something. A fault at a random time mostly finds it idle."""
@@ -154,6 +157,10 @@ class Faults:
         machine = self._draw.choice(self._world.machines)
         self._note("forget", machine)
         self._world.network.forget(machine.name)
+
+    async def strand_calls(self) -> None:
+        self._note("strand the lasting calls in the proxy")
+        self._world.proxy.strand_lasting_calls()
 
     async def black_hole(self, machines: list[Machine] | None = None) -> None:
         async with self._dropped(machines or self._some(self._world.machines), self._some(self._servers())):

@@ -129,7 +129,7 @@ class Judge:
         for worker in workers:
             has_complained = worker.raised_at > now - LONG_OUTAGE_S or worker.logged_error_at > now - ERROR_INTERVAL_S
             problem = f"{worker.name} has not reported an outage of {LONG_OUTAGE_S} s"
-            self.require(has_complained or worker.excuse, Rule.LOGS, problem)
+            self.require(has_complained or worker.may_be_silent, Rule.LOGS, problem)
 
     async def wait_for_calm(self) -> None:
         """Wait until there has been no trouble for three TTLs, and every application has worked off its backlog."""
@@ -157,7 +157,7 @@ class Judge:
         renewed = [lease for lease, loop in self._renewers.items() if not loop.is_dead]
         missing = [f"the lease {each} to end" for each in self._world.ledger.renewable_leases() if each not in renewed]
         for application in self._world.applications:
-            parts = [part for part, worked_at in application.worked_at.items() if worked_at < since]
+            parts = [part for part, done_at in application.done_at.items() if done_at < since]
             missing += [f"{application.name} to do {each}" for each in (*parts, *application.backlog(input_before))]
         return missing
 

@@ -83,9 +83,12 @@ class Process:
         world.scheduler.note("START", self.name, self._exit)
 
     def _new_client(self) -> AsyncClient:
+        draw = self._world.random
+        # The client's own retries hide most faults from the recipes unless its timeout is short.
+        timeout = draw.choice((1, 5))
         if self._machine.is_behind_proxy:
-            return AsyncClient(proxy.ADDRESS)
-        return self._world.client(routing=self._world.random.choice((None, None, "any")))
+            return AsyncClient(proxy.ADDRESS, timeout=timeout)
+        return self._world.client(timeout=timeout, routing=draw.choice((None, None, "any")))
 
     async def _run(self) -> None:
         async with self._new_client() as client:

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(600)
 GATE_SEEDS = (0, 5, 6, 10, 16, 39)
 FAULTS = (
     *("kill node", "stop node", "freeze node", "isolate node", "lose quorum", "compact", "long outages"),
-    *("reset connections", "forget connections", "black hole"),
+    *("reset connections", "forget connections", "black hole", "strand calls"),
     *("stalls", "ambushes", "killed processes", "stopped processes"),
 )
 

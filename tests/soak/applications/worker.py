@@ -10,17 +10,18 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from raftkv import AsyncClient, Closed, Compacted, Guard, LockLost, OutcomeUnknown, RaftkvError, Unavailable
-from tests.soak.applications.history import OUTPUT, output_value
+from raftkv import AsyncClient, Closed, Guard, OutcomeUnknown, RaftkvError, Unavailable
 from tests.soak.applications.judge import Phase, Rule
+from tests.soak.applications.ledger import OUTPUT, output_value
 from tests.soak.services.ledger import Holder
 
 if TYPE_CHECKING:
     from tests.soak.applications.process import Process
     from tests.soak.applications.world import World
 
-EXPECTED_ERRORS = (Unavailable, OutcomeUnknown, LockLost, Compacted)
-"""The errors that the manual tells a worker to expect from a fault."""
+Errors = tuple[type[RaftkvError], ...]
+Step = Callable[[], Awaitable[object]]
+OUTAGE: Errors = (Unavailable, OutcomeUnknown)
 
 
 class Mistake(Exception):
@@ -40,14 +41,16 @@ class Application(abc.ABC):
     """The program that several workers run under one name, and the checks of its results."""
 
     workers_per_process = 1
+    errors: Errors = ()
+    """The errors with which the manual lets a fault end `run`. Any other error fails the seed."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
         self.name = name
         self.ttl = world.ttl
         self.draw = world.random
-        self.history = world.ledger
-        self.worked_at = {"its work": -math.inf}
+        self.ledger = world.ledger
+        self.done_at = {"its work": -math.inf}
         """When each part of the work was last done. All parts must be done again after the faults."""
 
     @abc.abstractmethod
@@ -83,12 +86,12 @@ class Worker:
         self.name = f"{application.name} in {process.name}"
         self.world = application.world
         self.habit = self.world.random.choice((*Habit, Habit.RETURNS))
+        self.prefers_blocks = self.world.random.random() < 0.5  # `async with task` over `task.run()`
         self.is_stopping = False
         self.worked_at = -math.inf
         self.raised_at = -math.inf
         self.logged_error_at = -math.inf
-        self.excuse = ""
-        """The words of the manual that let this worker wait out an outage without an error, if there are any."""
+        self.may_be_silent = False
 
     def stop(self) -> None:
         if not self.is_stopping:
@@ -97,48 +100,65 @@ class Worker:
 
     async def run(self) -> None:
         try:
-            await self.keep_calling(lambda: self.application.run(self))
+            await self.keep_calling(lambda: self.application.run(self), self.application.errors)
         except asyncio.CancelledError:
             self.world.judge.require(self.is_stopping, Rule.RECOVERY, f"{self.name} got a stray cancellation")
 
-    async def keep_calling(self, step: Callable[[], Awaitable[object]]) -> None:
-        """Call `step` until this worker is stopped, and pause after an error as the manual's worker does."""
+    async def keep_calling(self, step: Step, errors: Errors) -> None:
+        """Call `step` until this worker is stopped, and pause after one of `errors` as the manual's worker does."""
         while not self.is_stopping:
             try:
                 await step()
             except Mistake:
                 pass
-            except Closed:
-                if not self.is_stopping:
+            except RaftkvError as error:
+                # A stop can also end the step with the error of a closed client, or with that of a cleanup.
+                if not isinstance(error, (*errors, Closed, *OUTAGE) if self.is_stopping else errors):
                     raise
-            except EXPECTED_ERRORS as error:
                 if not self.is_stopping:
                     self.raised_at = self.world.now
                     self.world.judge.note_trouble(Rule.RECOVERY, f"{self.name} raised {error!r}")
                     await asyncio.sleep(1)
 
-    @contextlib.contextmanager
-    def in_background(self, step: Callable[[], Awaitable[object]]) -> Iterator[None]:
+    @contextlib.asynccontextmanager
+    async def in_background(self, step: Step, errors: Errors) -> AsyncIterator[None]:
         """Keep calling `step` in another task during the block."""
-        task = self.process.loop.spawn(self.keep_calling(step))
+        task = self.process.loop.spawn(self.keep_calling(step, errors))
         try:
             yield
         finally:
-            task.cancel()
+            if not task.cancelling():
+                task.cancel()
+            await asyncio.wait([task])
+
+    @contextlib.contextmanager
+    def waiting_out_outages(self) -> Iterator[None]:
+        """Let an outage pass in silence during the block, but not end it. Cite the manual beside each use."""
+        self.may_be_silent = True
+        try:
+            yield
+        except OUTAGE as error:
+            self.application.require(self.is_stopping, f"{self.name} gave up in an outage: {error!r}")
+            raise
+        finally:
+            self.may_be_silent = False
 
     def note_work(self, part: str = "its work", at: float | None = None) -> None:
         """Record that this worker has done its job, now or with the input that was written at the time `at`."""
-        self.worked_at = self.application.worked_at[part] = self.world.now if at is None else at
+        self.worked_at = self.world.now if at is None else at
+        self.application.done_at[part] = self.worked_at
         self.world.counts[f"work of {type(self.application).__name__}"] += 1
 
     async def labour(self, longest_s: float = math.inf) -> None:
-        """Spend time on the user's own work, which sometimes fails while the faults last."""
+        """Spend time on the user's own work. The phase decides how long, and the work can fail while faults last."""
         world = self.world
         if world.phase is Phase.CALM:
             # Work that outlasts the TTL needs renewals.
             seconds = 1.2 * world.ttl
+        elif world.phase is Phase.ROLL_CALL:
+            seconds = 0.05
         else:
-            seconds = 0.05 if world.phase is Phase.ROLL_CALL else world.duration(0.05, 2 * world.ttl)
+            seconds = world.duration(0.05, 2 * world.ttl)
         await asyncio.sleep(min(seconds, longest_s))
         if world.phase is Phase.FAULTS and world.random.random() < 0.1:
             raise Mistake
@@ -146,14 +166,14 @@ class Worker:
     def observe(self, lock: Any) -> None:
         """From now on, compare this process's belief that it holds `lock` with the cluster's state."""
         if lock.held:
-            self.application.history.holders.append(Holder(b"", lock))
+            self.application.ledger.holders.append(Holder(b"", lock))
 
     async def write(self, resource: str, guard: Guard, holders_max: int = 1) -> None:
         """Make a guarded write to a resource that up to `holders_max` workers may hold at once."""
         await self.client.put(OUTPUT + resource, output_value(guard, holders_max), guards=[guard])
 
     @contextlib.asynccontextmanager
-    async def by_habit(self, last_write: Callable[[], Awaitable[object]] | None = None) -> AsyncIterator[None]:
+    async def by_habit(self, last_write: Step | None = None) -> AsyncIterator[None]:
         """Handle a cancellation of the block as this worker's `habit` says."""
         try:
             yield

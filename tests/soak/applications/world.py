@@ -10,9 +10,9 @@ from collections import Counter
 
 from raftkv import AsyncClient, OutcomeUnknown, Unavailable
 from tests.soak.applications.faults import Faults
-from tests.soak.applications.history import History
 from tests.soak.applications.isolation import isolated
 from tests.soak.applications.judge import Judge, Phase, Rule
+from tests.soak.applications.ledger import ApplicationLedger
 from tests.soak.applications.process import Machine, Process, State
 from tests.soak.applications.recipes import APPLICATIONS
 from tests.soak.applications.worker import Application, Mistake, Worker
@@ -24,7 +24,7 @@ DEPLOYMENTS = 8
 
 
 class World(CheckedCluster):
-    ledger: History
+    ledger: ApplicationLedger
     proxy: BalancingProxy
     feeder: AsyncClient
     """The client that gives the applications their input. Only the faults of nodes affect it."""
@@ -51,15 +51,17 @@ class World(CheckedCluster):
             "streams_max": self.streams_max,
         }
 
-    def new_ledger(self) -> History:
-        return History(self.scheduler, self.counts, self.judge.note_expired)
+    def new_ledger(self) -> ApplicationLedger:
+        return ApplicationLedger(self.scheduler, self.counts, self.judge.note_expired)
 
     def _place_applications(self) -> list[Machine]:
-        """Give each application at least two machines. Some clients then hold only one lease, and others many."""
+        """Spread the applications over the machines, so that some clients hold only one lease, and others many."""
         draw = self.random
+        # A lone worker has no peer that could make up for it. An orderly restart needs one to avoid a gap.
+        counts = (1, 2, 3, MACHINES) if self.has_faults else (2, 3, MACHINES)
         placed: list[list[Application]] = [[] for _ in range(MACHINES)]
         for application in self.applications:
-            for applications in draw.sample(placed, draw.choice((2, 2, 3, MACHINES))):
+            for applications in draw.sample(placed, draw.choice(counts)):
                 applications.append(application)
         return [
             Machine(self, f"p{number}", applications, is_behind_proxy=draw.random() < 0.3)

@@ -39,6 +39,7 @@ class BalancingProxy:
     def __init__(self, cluster: Cluster, streams_max: int) -> None:
         self._cluster = cluster
         self._streams_max = streams_max
+        self._lasting: dict[asyncio.Task[None], None] = {}  # the relays of watches and of waits for locks
         self.loop = Loop(cluster.scheduler, self.name, cluster.network)
         cluster.network.names[HOST] = self.name
         self.loop.post(self._listen)
@@ -50,7 +51,19 @@ class BalancingProxy:
 
     async def _forward(self, path: str, call: Call) -> None:
         connected = [each for each in self._channels if each.get_state(try_to_connect=True) is READY]
-        await relay(call, self._cluster.random.choice(connected or self._channels), path)
+        relaying = asyncio.create_task(relay(call, self._cluster.random.choice(connected or self._channels), path))
+        if path in (methods.WATCH.path, methods.LOCK.path):
+            self._lasting[relaying] = None
+            relaying.add_done_callback(self._lasting.pop)
+        try:
+            await relaying
+        except asyncio.CancelledError:
+            await call.wait_end()
+
+    def strand_lasting_calls(self) -> None:
+        """Never answer the open watches and waits for locks again, as if their nodes had frozen for good."""
+        for relaying in self._lasting:
+            relaying.cancel()
 
 
 async def relay(call: Call, channel: Channel, path: str, on_request: Callable[[bytes], object] = len) -> None:

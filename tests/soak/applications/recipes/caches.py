@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv import AsyncClient
 from raftkv.recipes import Cache, KeyCache
 from tests.soak.applications.recipes.views import POLL_S, View
-from tests.soak.applications.worker import Application, Worker
+from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
     from tests.soak.applications.world import World
@@ -25,14 +25,16 @@ class CachedKey(View):
         async def read() -> None:
             began_at = self.world.now
             number = await self.read(cache)
-            worker.excuse = "While the cluster is unreachable, no invalidations arrive, so values can be ... old."
             replaced_by = self.written_at.get(number + 2, math.inf)
             self.require(replaced_by > began_at - cache_ttl, f"the value {number} is older than {cache_ttl} s")
             worker.note_work(at=self.written_at[number])
             await asyncio.sleep(POLL_S)
 
         async with self.new_cache(worker.client, cache_ttl) as cache:
-            await worker.keep_calling(read)
+            # cache.md: "While the cluster is unreachable, no invalidations arrive, so values can be up to `ttl` seconds
+            # old."
+            with worker.waiting_out_outages():
+                await worker.keep_calling(read, OUTAGE)
 
     def new_cache(self, client: AsyncClient, ttl: float) -> Any:
         return KeyCache(client, f"{self.name}/", ttl=ttl)
@@ -83,7 +85,7 @@ class BufferedWrites(Application):
                 await cache.put(key, str(len(written_at)))
                 written_at.append(self.world.now)
                 await asyncio.sleep(self.draw.uniform(0, POLL_S))
-                if (item := self.history.item(key)) is not None:
+                if (item := self.ledger.item(key)) is not None:
                     worker.note_work(at=written_at[int(item.value)])
         finally:
             await cache.close()
@@ -91,5 +93,5 @@ class BufferedWrites(Application):
 
     def check_results(self) -> None:
         for key, number in self._last_values.items():
-            item = self.history.item(key)
+            item = self.ledger.item(key)
             self.require(number == (int(item.value) if item else -1), f"{key} has lost the write of {number}")

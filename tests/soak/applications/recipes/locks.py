@@ -6,9 +6,9 @@ import contextlib
 import math
 from typing import TYPE_CHECKING, Any
 
-from raftkv import LockTimeout
+from raftkv import LockLost, LockTimeout
 from raftkv.recipes import ReadLock, ReadWriteLock, Semaphore
-from tests.soak.applications.worker import Application, Worker
+from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
     from tests.soak.applications.world import World
@@ -17,6 +17,7 @@ READERS_MAX = 1000
 
 
 class Locks(Application):
+    errors = (*OUTAGE, LockLost)
     longest_s = math.inf
     holders_max = 1
 
@@ -47,13 +48,13 @@ class Crowd(Locks):
 
 
 class Permits(Locks):
-    workers_per_process = 2
+    workers_per_process = 3
     holders_max = 3
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         # A permit that has leaked would otherwise only slow the application down.
-        self.worked_at["work under all permits"] = -math.inf
+        self.done_at["work under all permits"] = -math.inf
         self._holder_count = 0
 
     def new_lock(self, worker: Worker, timeout: float | None) -> Any:
@@ -63,7 +64,7 @@ class Permits(Locks):
     async def hold(self, worker: Worker, lock: Any) -> None:
         self._holder_count += 1
         if self._holder_count >= self.holders_max:
-            self.worked_at["work under all permits"] = self.world.now
+            self.done_at["work under all permits"] = self.world.now
         try:
             await super().hold(worker, lock)
         finally:
@@ -99,5 +100,5 @@ class Candidates(Application):
                 if leader_key == leadership.key:
                     worker.note_work()
 
-        with worker.in_background(observe):
-            await worker.keep_calling(lead)
+        async with worker.in_background(observe, OUTAGE):
+            await worker.keep_calling(lead, Locks.errors)

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from raftkv import AsyncClient, DeadlineExceeded, LockLost, LockTimeout, Put
+from raftkv import AsyncClient, Closed, DeadlineExceeded, LockLost, LockTimeout, OutcomeUnknown, Put
 from raftkv.recipes import Queue
-from tests.soak.applications.worker import Application, Worker
+from tests.soak.applications.judge import Phase
+from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
     from tests.soak.applications.world import World
@@ -36,7 +38,7 @@ class Consumers(Application):
 
     def stored(self, part: str = "all") -> list[str]:
         """Return the texts of the items in the queue, or with "dlq" those of its dead letters."""
-        return [item.value.decode() for item in self.history.items(f"{self.name}/.queue/{part}/item/").values()]
+        return [item.value.decode() for item in self.ledger.items(f"{self.name}/.queue/{part}/item/").values()]
 
     async def feed(self, client: AsyncClient) -> None:
         if len(self.stored()) < BACKLOG_MAX:
@@ -52,7 +54,7 @@ class Consumers(Application):
     def waiting(self) -> Iterator[None]:
         """Check a timeout that says that the queue is empty, and turn it into `QueueEmpty`."""
         began_at = self.world.now
-        event_count = len(self.history.model.events)
+        event_count = len(self.ledger.model.events)
         try:
             yield
         except (LockTimeout, DeadlineExceeded) as error:
@@ -62,10 +64,10 @@ class Consumers(Application):
             # A consumer may time out after it has lost a race. Every claim rewrites its item.
             has_competed = any(
                 key.startswith(prefix.encode()) and (item is None or item.version > 1)
-                for _, _, key, item in self.history.model.events[event_count:]
+                for _, _, key, item in self.ledger.model.events[event_count:]
             )
-            claimed = self.history.items(prefix + "claim/")
-            for id, item in self.history.items(prefix + "item/").items():
+            claimed = self.ledger.items(prefix + "claim/")
+            for id, item in self.ledger.items(prefix + "item/").items():
                 is_late = self._accepted_at.get(item.value.decode(), math.inf) > began_at + self._timeout
                 self.require(has_competed or is_late or id in claimed, f"{item.value} was free in time, but: {error}")
             raise QueueEmpty from None
@@ -73,6 +75,8 @@ class Consumers(Application):
 
 class Claims(Consumers):
     """Processes each item exactly once with `take` and `done`."""
+
+    errors = (*OUTAGE, LockLost)
 
     async def run(self, worker: Worker) -> None:
         claim = self.queue(worker.client).take(ttl=self.ttl, owner=worker.owner, timeout=self._timeout)
@@ -92,7 +96,7 @@ class Claims(Consumers):
 
     def check_results(self) -> None:
         places = Counter(self.stored() + self.stored("dlq"))
-        places.update({text: item.version for text, item in self.history.items(f"results/{self.name}/").items()})
+        places.update({text: item.version for text, item in self.ledger.items(f"results/{self.name}/").items()})
         for text in (*self._accepted_at, *places):
             self.require(places[text] == 1, f"{text} is done, waiting or dead {places[text]} times")
 
@@ -100,19 +104,30 @@ class Claims(Consumers):
 class Removals(Consumers):
     """Receives each item at most once with `get`."""
 
+    errors = OUTAGE
+
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         self._received: list[str] = []
+        self._losses_max = 0
 
     async def run(self, worker: Worker) -> None:
-        with contextlib.suppress(QueueEmpty), self.waiting():
-            item = await self.queue(worker.client).get(timeout=self._timeout)
-            self._received.append(item.text)
-            worker.note_work()
+        try:
+            with contextlib.suppress(QueueEmpty), self.waiting():
+                item = await self.queue(worker.client).get(timeout=self._timeout)
+                self._received.append(item.text)
+                worker.note_work()
+        # queues.md: "the item is lost if the process dies or the call raises `OutcomeUnknown`". The reference adds that
+        # an interrupted call loses it "if the client ends before the item is back".
+        except (OutcomeUnknown, Closed):
+            self._losses_max += 1
+            raise
+        except asyncio.CancelledError:
+            self._losses_max += self.world.phase is Phase.FAULTS
+            raise
 
     def check_results(self) -> None:
         places = Counter(self.stored() + self._received)
-        for text in (*self._accepted_at, *places):
-            # The manual says that an item of `get` "is lost if the process dies or the call raises OutcomeUnknown".
-            counts = (0, 1) if self.world.has_faults else (1,)
-            self.require(places[text] in counts, f"{text} is received or waiting {places[text]} times")
+        self.require(max(places.values(), default=1) == 1, f"an item is there twice: {places.most_common(1)}")
+        lost = self._accepted_at.keys() - places.keys()
+        self.require(len(lost) <= self._losses_max, f"{sorted(lost)} are lost, but only {self._losses_max} may be")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftkv import AsyncClient, Put
 from raftkv.recipes import Saga, Step, StepAttempt, StepRefused
 from raftkv.recipes.workflows.saga.state import SagaState, from_json
-from tests.soak.applications.worker import Application, Worker
+from tests.soak.applications.worker import OUTAGE, Application, Worker
 from tests.support.virtual.cluster import EPOCH_S
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Orders(Application):
             self.require(state.finished, f"`run` has returned saga {state.id} as {state.status}")
 
         saga = Saga(worker.client, self.name, [Step(reserve, release), Step(charge)], ttl=self.ttl)
-        with worker.in_background(order) if self._workers_order else contextlib.nullcontext():
+        async with worker.in_background(order, OUTAGE) if self._workers_order else contextlib.nullcontext():
             await saga.work()
         self.require(worker.is_stopping, "`work` has returned")
 
@@ -61,10 +61,10 @@ class Orders(Application):
         step.write(Put(f"effects/{self.name}/{step.saga_id}/{name}", ""))
 
     def _states(self) -> dict[str, SagaState]:
-        return {id: from_json(item.value) for id, item in self.history.items(f"{self.name}/.saga/states/").items()}
+        return {id: from_json(item.value) for id, item in self.ledger.items(f"{self.name}/.saga/states/").items()}
 
     def _unfinished(self) -> list[str]:
-        return [*self.history.items(f"{self.name}/.saga/work/open/"), *self.history.items(f"{self.name}/.saga/stuck/")]
+        return [*self.ledger.items(f"{self.name}/.saga/work/open/"), *self.ledger.items(f"{self.name}/.saga/stuck/")]
 
     async def feed(self, client: AsyncClient) -> None:
         if len(self._accepted_at.keys() & self._unfinished()) < BACKLOG_MAX:
@@ -83,7 +83,7 @@ class Orders(Application):
         states = self._states()
         self.require(self._accepted_at.keys() <= states.keys(), "a saga that was started does not exist")
         for id, state in states.items():
-            effects = self.history.items(f"effects/{self.name}/{id}/")
+            effects = self.ledger.items(f"effects/{self.name}/{id}/")
             self.require(all(each.version == 1 for each in effects.values()), f"saga {id} has repeated a write")
             if state.finished:
                 is_right = set(effects) in EFFECTS[state.status]

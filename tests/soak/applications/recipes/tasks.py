@@ -55,15 +55,15 @@ class Shards(Task):
 
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
-        self.worked_at = {f"shard {number}": -math.inf for number in range(self.count)}
+        self.done_at = {f"shard {number}": -math.inf for number in range(self.count)}
 
     async def run(self, worker: Worker) -> None:
         async def work(shard: int, lock: Lock) -> None:
             await self.work_until_lost(worker, lock, f"shard {shard}")
 
-        await self.run_task(
-            worker, ShardedTask(worker.client, self.name, self.count, work, owner=worker.owner, ttl=self.ttl)
-        )
+        task = ShardedTask(worker.client, self.name, self.count, work, owner=worker.owner, ttl=self.ttl)
+        await self.run_task(worker, task)
+        self.require(worker.is_stopping, "`run` has returned")
 
 
 class Schedule(Task):
@@ -74,12 +74,13 @@ class Schedule(Task):
         self._times: set[float] = set()
         self._started = -math.inf  # the latest scheduled time
         self._owed: float | None = None
-        """The scheduled time that must be run before any later one, as long as there is no trouble."""
+        """The latest time for which the next run may be. It is None for as long as trouble can make runs drop out."""
 
     async def run(self, worker: Worker) -> None:
         work = partial(self._report, worker)
         options = {"every": self._every, "at_least_once": self._at_least_once, "ttl": self.ttl}
         await self.run_task(worker, ScheduledTask(worker.client, self.name, work, owner=worker.owner, **options))
+        self.require(worker.is_stopping, "`run` has returned")
 
     async def _report(self, worker: Worker, run: ScheduledRun) -> None:
         time = run.time.timestamp()
@@ -99,7 +100,7 @@ class Schedule(Task):
         self.require(self._owed is None or time <= self._owed, f"the run for {self._owed} was left out")
         self.require(self._at_least_once or time not in self._times, f"the run for {time} was started twice")
         self._times.add(time)
-        # A process that was paused just before its run may start it after a new leader has started a later run.
+        # locks.md: "A process can be paused between checking its lock and writing", and so just before its run.
         if is_leader:
             self.require(time >= self._started, f"the run for {time} comes after the run for {self._started}")
             self._started = time

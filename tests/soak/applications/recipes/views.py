@@ -8,9 +8,9 @@ import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftkv import AsyncClient, Branches, Key, Put
-from raftkv.recipes import LiveSettings, Registry, follow
-from tests.soak.applications.worker import Application, Worker
+from raftkv import AsyncClient, Branches, Compacted, Delete, Key, LockLost, Put
+from raftkv.recipes import FollowedKeys, LiveSettings, Registry, follow
+from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
     from tests.soak.applications.world import World
@@ -21,23 +21,27 @@ POLL_S = 0.5
 class Services(Application):
     """Each worker registers itself, and follows the list of all instances."""
 
+    errors = (*OUTAGE, LockLost)
+
     async def run(self, worker: Worker) -> None:
         registry = Registry(worker.client)
         listed: set[str] = set()
 
         async def keep_listing() -> None:
+            nonlocal listed
             async with contextlib.aclosing(registry.follow(self.name)) as lists:
                 async for instances in lists:
-                    listed.clear()
-                    listed.update(each.id for each in instances)
+                    listed = {each.id for each in instances}
 
-        async with registry.register(self.name, worker.process.name, ttl=self.ttl) as registration:
-            with worker.in_background(keep_listing):
-                while True:
-                    await asyncio.sleep(POLL_S)
-                    stored = self.history.items(f"services/.registry/{self.name}/").keys()
-                    if registration.instance.id in stored and listed == stored:
-                        worker.note_work()
+        async with (
+            registry.register(self.name, worker.process.name, ttl=self.ttl) as registration,
+            worker.in_background(keep_listing, OUTAGE),
+        ):
+            while True:
+                await asyncio.sleep(POLL_S)
+                stored = self.ledger.items(f"services/.registry/{self.name}/").keys()
+                if registration.instance.id in stored and listed == stored:
+                    worker.note_work()
 
 
 @dataclass
@@ -48,19 +52,23 @@ class Version:
 class View(Application):
     """Another process counts a number up, and each worker must keep seeing its new values."""
 
+    errors = OUTAGE
+
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         self.key = f"{name}/version"
+        self.odd_key = f"{name}/odd"  # exists while the number is odd
         self.written_at = {0: -math.inf}
         """For each value, a time that is before its write and after the write of the previous value."""
 
     async def feed(self, client: AsyncClient) -> None:
-        item = self.history.item(self.key)
+        item = self.ledger.item(self.key)
         number = 1 + (item.version if item else 0)
         self.written_at[number] = self.world.now
         # The comparison keeps a write with an unknown outcome from taking effect after a later write.
         put = Put(self.key, f'{{"number": {number}}}')
-        await client.commit(Branches(when=(Key(self.key).version == number - 1,), then=(put,)))
+        mark = Put(self.odd_key, "") if number % 2 else Delete(self.odd_key)
+        await client.commit(Branches(when=(Key(self.key).version == number - 1,), then=(put, mark)))
 
     def see(self, worker: Worker, number: int, previous: int) -> int:
         self.require(number >= previous, f"{worker.name} saw the value {number} after {previous}")
@@ -72,36 +80,45 @@ class Settings(View):
     async def run(self, worker: Worker) -> None:
         settings = LiveSettings(worker.client, self.key, Version, fallback=self.draw.choice((None, Version())))
         number = 0
-        try:
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(settings.close)
             while True:
                 number = self.see(worker, (await settings.get()).number, number)
-                if settings.error is None:
-                    worker.excuse = "During an outage, the last settings stay in effect."
+                if settings.error is None and not worker.may_be_silent:
+                    # web.md: "During an outage, the last settings stay in effect."
+                    stack.enter_context(worker.waiting_out_outages())
                 await asyncio.sleep(POLL_S)
-        finally:
-            await settings.close()
 
 
 class Watcher(View):
+    errors = (*OUTAGE, Compacted)
+
     async def run(self, worker: Worker) -> None:
         async with worker.client.watch(self.key) as watch:
-            worker.excuse = "the SDK resumes the watch on another node after a failure"
             # Every write that begins from now on must be reported.
             next_max = max(self.written_at) + 1
             number = 0
-            async for event in watch:
-                self.require(number < event.item.version <= next_max, f"event {event.item.version} follows {number}")
-                number = self.see(worker, event.item.version, number)
-                next_max = number + 1
+            # watches.md: "An open watch waits out an outage of any length, and reports no error meanwhile."
+            with worker.waiting_out_outages():
+                async for event in watch:
+                    self.require(number < event.item.version <= next_max, f"{event.item.version} follows {number}")
+                    number = self.see(worker, event.item.version, number)
+                    next_max = number + 1
         self.require(worker.is_stopping, "a watch has ended")
 
 
 class Follower(View):
     async def run(self, worker: Worker) -> None:
-        number = 0
         async with contextlib.aclosing(follow(worker.client, f"{self.name}/")) as states:
-            async for state in states:
-                worker.excuse = "After that read, `follow` waits indefinitely for the cluster."
-                item = state.get(self.key)
-                number = self.see(worker, item.version if item else 0, number)
+            number = self._see_state(worker, await anext(states), 0)
+            # The reference: "After that read, `follow` waits indefinitely for the cluster."
+            with worker.waiting_out_outages():
+                async for state in states:
+                    number = self._see_state(worker, state, number)
         self.require(worker.is_stopping, "`follow` has ended")
+
+    def _see_state(self, worker: Worker, state: FollowedKeys, previous: int) -> int:
+        item = state.get(self.key)
+        number = item.version if item else 0
+        self.require((state.get(self.odd_key) is not None) == number % 2, f"{[*state.items]} do not go with {number}")
+        return self.see(worker, number, previous)

@@ -33,7 +33,7 @@ def output_value(guard: Guard, holders_max: int) -> str:
     return f"{guard.token} {holders_max}"
 
 
-class History(Ledger):
+class ApplicationLedger(Ledger):
     """A ledger that also tells the leases of timers from those that a client must renew or revoke."""
 
     def __init__(self, scheduler: Scheduler, counts: Counter[str], on_expired: Callable[[int], None]) -> None:
