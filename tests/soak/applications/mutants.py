@@ -1,4 +1,4 @@
-"""Deliberate bugs in the SDK and the recipes. Most of them restore a fault that a release had."""
+"""Deliberate bugs in the SDK and the recipes. Many of them restore a fault that a release had."""
 
 from __future__ import annotations
 
@@ -14,10 +14,11 @@ import pytest
 from raftkv import AsyncClient, Branches, LockLost
 from raftkv.client.connections.overflow import Overflow
 from raftkv.client.coordination.keepalive import LeaseKeepAlive
+from raftkv.client.coordination.watch_stream import WatchStream
 from raftkv.common.cancelling import being_cancelled
 from raftkv.common.shield import shield
 from raftkv.recipes import Semaphore
-from raftkv.recipes.coordination import leader_task, queue, queue_line, registry
+from raftkv.recipes.coordination import following, leader_task, queue, queue_line, registry
 from raftkv.recipes.coordination.leader_task import CampaignPolicy
 from raftkv.recipes.coordination.scheduled_task import Shift
 from raftkv.recipes.support import ownership, shared_leases
@@ -59,6 +60,32 @@ def a_background_leader_ends_if_its_work_returns_after_a_loss(patch: pytest.Monk
         "ends_after",
         lambda self, returned, **state: state["is_background"] or ends_after(self, returned, **state),
     )
+
+
+def a_watch_that_is_stuck_behind_a_proxy_is_never_reopened(patch: pytest.MonkeyPatch) -> None:
+    probe = WatchStream._probe
+    patch.setattr(WatchStream, "_probe", lambda self: probe(self) and False)
+
+
+def follow_keeps_the_keys_that_were_deleted_before_a_compaction(patch: pytest.MonkeyPatch) -> None:
+    state_from_read = following._state_from_read
+
+    def keep_old_keys(items: dict[bytes, Any], read_result: Any) -> Any:
+        old = dict(items)
+        state = state_from_read(items, read_result)
+        items.update({key: old[key] for key in state.deleted})
+        return state
+
+    patch.setattr(following, "_state_from_read", keep_old_keys)
+
+
+def a_worker_forgets_a_saga_that_it_could_not_claim(patch: pytest.MonkeyPatch) -> None:
+    resume = saga.Saga._resume
+
+    async def resume_without_refresh(self: saga.Saga, id: bytes, backlog: saga.Backlog, *arguments: Any) -> None:
+        await resume(self, id, SimpleNamespace(ignore=backlog.ignore, refresh=lambda id: None), *arguments)
+
+    patch.setattr(saga.Saga, "_resume", resume_without_refresh)
 
 
 # Safety
