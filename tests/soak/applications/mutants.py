@@ -159,7 +159,7 @@ def a_saga_worker_logs_no_outage(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_lost_registration_logs_no_error(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(registry, "OutageLog", lambda *_: SimpleNamespace(add=registry.LOG.warning))
+    patch.setattr(registry, "OutageLog", lambda *_: SimpleNamespace(add=lambda error, **_: None))
 
 
 def an_orderly_exit_is_logged_as_a_loss(patch: pytest.MonkeyPatch) -> None:

@@ -12,11 +12,11 @@ import pytest
 from tests.soak.applications import mutants, run
 from tests.soak.applications.recipes import APPLICATIONS
 from tests.soak.applications.world import World
-from tests.support.mutants import find_by_seed, named
+from tests.support.mutants import find_by_seed
 
 pytestmark = pytest.mark.timeout(600)
 
-GATE_SEEDS = (0, 5, 6, 10, 16, 39)
+GATE_SEEDS = (0, 21, 47, 55, 98)
 FAULTS = (
     *("kill node", "stop node", "freeze node", "isolate node", "lose quorum", "compact", "long outages"),
     *("reset connections", "forget connections", "black hole", "strand calls"),
@@ -30,10 +30,12 @@ def test_a_seed_passes(seed):
     run(seed)
 
 
-def test_the_seeds_of_the_gate_run_every_application():
-    kinds = {type(application) for seed in GATE_SEEDS for application in World(seed).applications}
+def test_the_seeds_of_the_gate_run_every_application_and_both_kinds_of_run():
+    """If this fails after an application was added, choose other seeds."""
+    worlds = [World(seed) for seed in GATE_SEEDS]
 
-    assert kinds == set(APPLICATIONS)
+    assert {type(application) for world in worlds for application in world.applications} == set(APPLICATIONS)
+    assert {world.has_faults for world in worlds} == {True, False}
 
 
 @pytest.mark.full
@@ -69,13 +71,40 @@ def test_a_seed_determines_the_run_in_any_process_and_after_any_other_run():
     assert other_process.stdout.strip() == str(digests_of(reversed(GATE_SEEDS)))
 
 
-# Each mutant has a seed that finds it, and the words with which that seed must fail.
-MUTANTS = ()
+# Each mutant has the first seed that finds it, and words from the failure of that seed.
+MUTANTS = (
+    pytest.param(
+        mutants.renewals_stop_if_the_last_lease_ends_as_its_stream_fails,
+        10,
+        "lost the lease",
+        marks=pytest.mark.skipif(sys.version_info >= (3, 13), reason="the bug needs a flaw of TaskGroup before 3.13"),
+    ),
+    (mutants.waiters_fill_the_connection_to_a_proxy, 1, "recovery"),
+    (mutants.a_background_leader_ends_if_its_work_returns_after_a_loss, 34, "recovery"),
+    (mutants.a_watch_that_is_stuck_behind_a_proxy_is_never_reopened, 2, "recovery"),
+    (mutants.a_worker_forgets_a_saga_that_it_could_not_claim, 739, "recovery"),
+    (mutants.follow_keeps_the_keys_that_were_deleted_before_a_compaction, 29, "do not go with"),
+    (mutants.a_waiting_take_raises_when_its_lease_ends, 4, "a consumer without an item got LockLost"),
+    (mutants.consumers_behind_a_dead_one_report_an_empty_queue, 2, "was free in time"),
+    (mutants.a_put_forgets_its_guards, 2, "safety"),
+    (mutants.a_semaphore_has_one_permit_too_many, 0, "all held"),
+    (mutants.done_writes_the_result_before_it_removes_the_item, 5, "is done, waiting or dead 2 times"),
+    (mutants.a_new_leader_repeats_the_last_scheduled_run, 26, "was started twice"),
+    (mutants.a_former_owner_of_a_saga_still_writes, 6, "has repeated a write"),
+    (mutants.run_returns_in_silence_after_a_loss, 5, "has ended in silence"),
+    (mutants.a_saga_worker_logs_no_outage, 62, "has not reported an outage"),
+    (mutants.a_lost_registration_logs_no_error, 66, "has not reported an outage"),
+    (mutants.an_orderly_exit_is_logged_as_a_loss, 43, "logged the error"),
+    (mutants.the_release_of_a_saga_outlives_its_client, 163, "still has the tasks"),
+    (mutants.close_revokes_no_lease, 0, "no leftovers"),
+    (mutants.nobody_retrieves_the_error_of_a_release, 2, "never retrieved"),
+)
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(("mutant", "seed", "words"), MUTANTS, ids=[named(each[0]) for each in MUTANTS])
+@pytest.mark.timeout(3600)  # a change to raftkv can turn the known seed into another run, and a search is slow
+@pytest.mark.parametrize(("mutant", "seed", "words"), MUTANTS, ids=lambda each: getattr(each, "__name__", ""))
 def test_a_seed_finds_the_mutant(mutant, seed, words):
-    _, failure = find_by_seed(mutant, run, seed, seeds_max=200)
+    _, failure = find_by_seed(mutant, run, seed, seeds_max=1000)
 
     assert words in str(failure).splitlines()[0]

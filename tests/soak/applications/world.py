@@ -99,19 +99,12 @@ class World(CheckedCluster):
         self.proxy = BalancingProxy(self, self.streams_max)
         async with self.client() as self.feeder:
             feeders = [self.loop.spawn(self._feed(each)) for each in self.applications]
-            for machine in self.machines:
-                machine.start()
-            await asyncio.sleep(self.duration(0.01, 2 * self.ttl))
-            await (self.faults.run() if self.has_faults else self._deploy())
-            self._enter(Phase.CALM)
-            await self.judge.wait_for_calm()
-            self._enter(Phase.ROLL_CALL)
-            await self.judge.call_the_roll()
-            for process in self.processes:
-                await process.ended.wait()
-            for feeder in feeders:
-                feeder.cancel()
-            await asyncio.wait(feeders)
+            try:
+                await self._run_processes()
+            finally:
+                for feeder in feeders:
+                    feeder.cancel()
+                await asyncio.wait(feeders)
         left = self.ledger.renewable_leases()
         assert not left, f"{Rule.LEFTOVERS}: the leases {left} outlive their clients"
         self.ledger.check_output()
@@ -120,6 +113,18 @@ class World(CheckedCluster):
         # asyncio reports an exception that nobody has retrieved when it frees the task.
         gc.collect()
         await asyncio.sleep(0.01)
+
+    async def _run_processes(self) -> None:
+        for machine in self.machines:
+            machine.start()
+        await asyncio.sleep(self.duration(0.01, 2 * self.ttl))
+        await (self.faults.run() if self.has_faults else self._deploy())
+        self._enter(Phase.CALM)
+        await self.judge.wait_for_calm()
+        self._enter(Phase.ROLL_CALL)
+        await self.judge.call_the_roll()
+        for process in self.processes:
+            await process.ended.wait()
 
     def _enter(self, phase: Phase) -> None:
         self.phase = phase
