@@ -77,6 +77,7 @@ class Process:
         self.loop = _BusyLoop(machine)
         self.ended = asyncio.Event()
         self.workers: list[Worker] = []
+        self.side_tasks: list[asyncio.Task[None]] = []  # which the workers have started
         self._exit = world.random.choice(list(Exit))
         self._is_stop_wanted = asyncio.Event()
         self._main = self.loop.spawn(self._run())
@@ -106,6 +107,9 @@ class Process:
                     await self._close_first(client)
             finally:
                 await asyncio.wait([each.task for each in self.workers])
+                # A worker that is cancelled while it waits for a side task leaves that task to the program.
+                if unfinished := [each for each in self.side_tasks if not each.done()]:
+                    await asyncio.wait(unfinished)
 
     async def _close_first(self, client: AsyncClient) -> None:
         running = self._mark_stopping()

@@ -124,6 +124,7 @@ class Worker:
     async def in_background(self, step: Step, errors: Errors) -> AsyncIterator[None]:
         """Keep calling `step` in another task during the block."""
         task = self.process.loop.spawn(self.keep_calling(step, errors))
+        self.process.side_tasks.append(task)
         try:
             yield
         finally:
