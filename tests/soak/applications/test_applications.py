@@ -102,7 +102,8 @@ MUTANTS = (
 
 
 @pytest.mark.full
-@pytest.mark.timeout(3600)  # a change to raftkv can turn the known seed into another run, and a search is slow
+# A change to raftkv can turn the known seed into another run, and the search for a new seed is slow.
+@pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("mutant", "seed", "words"), MUTANTS, ids=lambda each: getattr(each, "__name__", ""))
 def test_a_seed_finds_the_mutant(mutant, seed, words):
     _, failure = find_by_seed(mutant, run, seed, seeds_max=1000)

@@ -27,7 +27,8 @@ class CheckedCluster(Cluster):
         self.counts = Counter({"simulator seeds": 1})
         self.network.delay_s = self.random.choice((0.001, 0.005, 0.02))
         self.ledger = self.new_ledger()
-        self.settings: dict[str, Any] = {}  # what the seed has chosen, for the report
+        # The report of a failure shows these choices of the seed.
+        self.settings: dict[str, Any] = {}
 
     def new_ledger(self) -> Ledger:
         return Ledger(self.scheduler, self.counts)

@@ -33,8 +33,9 @@ served_call: contextvars.ContextVar[Call | None] = contextvars.ContextVar("serve
 class Network:
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
-        self.delay_s = 0.001  # the longest, except for a spike
-        self.has_spikes = True  # whether one message in a hundred takes 30 times as long
+        self.delay_s = 0.001  # the longest ordinary delay
+        # With spikes, one message in a hundred takes 30 times as long, which can depose a leader.
+        self.has_spikes = True
         self.names: dict[str, str] = {}  # of the processes that listen, by host
         self.ends: dict[End, None] = {}  # those that are open
         self.firewalled: set[str] = set()  # the addresses that refuse new connections, while open ones go on

@@ -39,7 +39,8 @@ class BalancingProxy:
     def __init__(self, cluster: Cluster, streams_max: int) -> None:
         self._cluster = cluster
         self._streams_max = streams_max
-        self._lasting: dict[asyncio.Task[None], None] = {}  # the relays of watches and of waits for locks
+        # Only watches and waits for locks are stranded, because the client can recover only those behind a proxy.
+        self._lasting: dict[asyncio.Task[None], None] = {}
         self.loop = Loop(cluster.scheduler, self.name, cluster.network)
         cluster.network.names[HOST] = self.name
         self.loop.post(self._listen)

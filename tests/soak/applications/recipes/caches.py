@@ -74,7 +74,8 @@ class BufferedWrites(Application):
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         self._serials = itertools.count()
-        self._last_values: dict[str, int] = {}  # by key: the last value of a cache that was closed without an error
+        # A cache that has closed without an error must have stored the last value of its key.
+        self._last_values: dict[str, int] = {}
 
     async def run(self, worker: Worker) -> None:
         key = f"{self.name}/{next(self._serials)}"

@@ -27,7 +27,8 @@ class Orders(Application):
         self._workers_order = self.draw.random() < 0.3  # whether they also call `run`
         self._ids = map(str, itertools.count(1))
         self._accepted_at: dict[str, float] = {}  # by the saga's id
-        self._step_ids: dict[tuple[str, str], str] = {}  # by the saga's id and the step's name
+        # Every attempt at one step of one saga must get the same idempotency key.
+        self._step_ids: dict[tuple[str, str], str] = {}
 
     async def run(self, worker: Worker) -> None:
         async def reserve(step: StepAttempt) -> None:

@@ -57,7 +57,8 @@ class View(Application):
     def __init__(self, world: World, name: str) -> None:
         super().__init__(world, name)
         self.key = f"{name}/version"
-        self.odd_key = f"{name}/odd"  # exists while the number is odd
+        # This key exists only while the number is odd, so that a missed deletion shows.
+        self.odd_key = f"{name}/odd"
         self.written_at = {0: -math.inf}
         """For each value, a time that is before its write and after the write of the previous value."""
 
