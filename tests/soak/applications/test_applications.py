@@ -1,17 +1,15 @@
 """Fixed seeds of the simulation, its determinism, and the deliberate bugs that each of its rules must find."""
 
 import hashlib
-import os
-import subprocess
 import sys
 from collections import Counter
-from pathlib import Path
 
 import pytest
 
 from tests.soak.applications import mutants, run
 from tests.soak.applications.recipes import APPLICATIONS
 from tests.soak.applications.world import World
+from tests.soak.services.replay import output_of_another_process
 from tests.support.mutants import find_by_seed
 
 pytestmark = pytest.mark.timeout(600)
@@ -59,16 +57,8 @@ def digests_of(seeds):
 @pytest.mark.full
 def test_a_seed_determines_the_run_in_any_process_and_after_any_other_run():
     script = f"from tests.soak.applications.test_applications import digests_of; print(digests_of({GATE_SEEDS}))"
-    other_process = subprocess.run(
-        [sys.executable, "-c", script],
-        cwd=Path(__file__).parents[3],
-        env={**os.environ, "PYTHONHASHSEED": "12345"},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
 
-    assert other_process.stdout.strip() == str(digests_of(reversed(GATE_SEEDS)))
+    assert output_of_another_process(script).strip() == str(digests_of(reversed(GATE_SEEDS)))
 
 
 # Each mutant has the first seed that finds it, and words from the failure of that seed.

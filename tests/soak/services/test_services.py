@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
-import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -33,6 +30,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.sessions import SessionAnswers
 from tests.soak.services import run
+from tests.soak.services.replay import output_of_another_process
 from tests.soak.services.world import World
 from tests.support.mutants import Patch, find_by_seed
 from tests.support.virtual.loop import Loop, Scheduler
@@ -108,15 +106,7 @@ def test_a_seed_determines_the_run_in_any_process() -> None:
     events = events_of(seed)
     assert events_of(seed) == events
     script = f"from tests.soak.services.test_services import events_of; print(events_of({seed}), end='')"
-    other = subprocess.run(
-        [sys.executable, "-c", script],
-        cwd=Path(__file__).parents[3],
-        env={**os.environ, "PYTHONHASHSEED": "12345"},
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    assert other.stdout == events
+    assert output_of_another_process(script) == events
 
 
 def reads_skip_the_quorum(patch: pytest.MonkeyPatch) -> None:
