@@ -15,7 +15,7 @@ from tests.soak.blocking_applications.programs import PROGRAMS
 from tests.soak.blocking_applications.rounds import Round, Shift, play
 from tests.soak.finding import Finding, Undecided
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.alone, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
 # Some mutants show only if a holder loses its lease, so they get many rounds. The first failure ends the run.
 MANY_FAULTS = [Shift.faults] * 20
@@ -30,7 +30,8 @@ def play_one_crew(workers: list[list[str]], its_rounds: list[Round], mutant: str
     try:
         return play(1, lambda soak: soak.play(workers, its_rounds), mutant=mutant)
     except Undecided as doubt:
-        pytest.skip(f"the machine is too busy: {doubt}")
+        # An `Undecided` is a `Finding`, and must not pass for the discovery of a mutant.
+        pytest.fail(f"the machine is too busy: {doubt}")
 
 
 def test_every_program_works_again_after_faults_and_after_an_outage() -> None:
