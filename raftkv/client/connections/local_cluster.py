@@ -1,14 +1,25 @@
 """Finds the local cluster that this user has started with `raftkv cluster up`.
 
-A client that was given no endpoints uses the nodes of that cluster.
+A client that was given no endpoints uses the nodes of that cluster, but only if one of them has the default address.
+The command line uses that cluster at any address.
 """
 
 from __future__ import annotations
 
+import logging
+import os
+import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Final
 
-from raftkv.client.connections.addresses import DEFAULT_ENDPOINT
+from raftkv.client.connections.addresses import DEFAULT_ENDPOINT, DEFAULT_PORT
+
+LOG: Final = logging.getLogger("raftkv")
+# A node that listens at any of these addresses accepts the connections to `DEFAULT_ENDPOINT`.
+_DEFAULT_LISTENERS: Final = frozenset({DEFAULT_ENDPOINT, f"0.0.0.0:{DEFAULT_PORT}", f"[::]:{DEFAULT_PORT}"})
+# The local nodes that `report_other_server` has logged, by process ID, because a forked child inherits this dictionary.
+_reported: Final[dict[int, LocalNodes]] = {}
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,6 +33,11 @@ class LocalNodes:
     def name_at(self, address: str) -> str:
         """Return the name of the node at `host:port`, or ""."""
         return self.names.get(_numeric(address), "")
+
+    @property
+    def export_command(self) -> str:
+        """The shell command that makes clients connect to these nodes."""
+        return " ".join(["export", *(f"{name}={shlex.quote(value)}" for name, value in self.variables.items())])
 
     @property
     def default_endpoints(self) -> tuple[str, ...]:
@@ -41,6 +57,27 @@ def find_local_nodes() -> LocalNodes:
     if stored is None:
         return LocalNodes({}, {})
     return LocalNodes({_numeric(stored.client(node)): node.name for node in stored.nodes}, stored.client_environment())
+
+
+def report_other_server() -> None:
+    """Log once per process that the server at the default address is not the running local cluster, if that is so.
+
+    Call this when a client that was given no endpoints has connected to the default address.
+    """
+    local = find_local_nodes()
+    if not local.names or not _DEFAULT_LISTENERS.isdisjoint(local.names):
+        return
+    # `setdefault` is atomic, so only one of several threads finds its own object.
+    if _reported.setdefault(os.getpid(), local) is local:
+        # The level is ERROR, because the SDK prints no warnings until the program has configured logging.
+        LOG.error(
+            "raftkv client: no endpoints were given, so this program uses the server at %s, and not your local "
+            "cluster, which the `raftkv` command uses. To use the local cluster, run `%s` before the program. To use "
+            "the other server, run `export RAFTKV_ENDPOINTS=%s`, or pass that address to the client",
+            DEFAULT_ENDPOINT,
+            local.export_command,
+            DEFAULT_ENDPOINT,
+        )
 
 
 def _numeric(address: str) -> str:

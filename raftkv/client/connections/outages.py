@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import shlex
 from collections.abc import Iterable
 from typing import Final, Protocol
 
@@ -94,9 +93,8 @@ class Outages:
         pool = self._pool
         local = self._local()
         local_names = set(map(local.name_at, pool.addresses)) - {""}
-        settings = " ".join(f"{name}={shlex.quote(value)}" for name, value in local.variables.items())
         if local_names and pool.settings.tls is None and "RAFTKV_CACERT" in local.variables:
-            yield f"the local cluster needs TLS: pass `tls`, or use `export {settings}` and no endpoints"
+            yield f"the local cluster needs TLS: pass `tls`, or use `{local.export_command}` and no endpoints"
             return
         others = [address for address, name in local.names.items() if name not in local_names] if local_names else []
         if others := others or pool.members.unused_addresses():
@@ -106,7 +104,7 @@ class Outages:
         elif pool.is_default and others:
             yield DIRECTORY_HINT
         elif pool.is_default and local.names:
-            yield f"a local cluster runs at other addresses: to use it, `export {settings}`"
+            yield f"a local cluster runs at other addresses: to use it, `{local.export_command}`"
         elif pool.is_default:
             yield UP_HINT
 

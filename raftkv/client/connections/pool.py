@@ -36,13 +36,14 @@ from functools import partial
 from typing import Any, Final, NoReturn, TypeAlias, TypeVar
 
 from raftkv.client.callbacks import call_logged
-from raftkv.client.connections.addresses import proxy_for
+from raftkv.client.connections.addresses import DEFAULT_ENDPOINT, proxy_for
 from raftkv.client.connections.breaker import BreakerState
 from raftkv.client.connections.endpoint import LIMITS, Endpoint, grpc_channel
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.grace import Grace
 from raftkv.client.connections.host_checks import check_asyncio, check_grpcio
 from raftkv.client.connections.lifecycle import Access, Lifecycle
+from raftkv.client.connections.local_cluster import report_other_server
 from raftkv.client.connections.login import Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
@@ -479,6 +480,8 @@ class Pool:
         if endpoint.is_ready():
             LOG.debug("raftkv client: connected to %s", endpoint.label)
             endpoint.connect_error = ""
+            if self.is_default and endpoint.address == DEFAULT_ENDPOINT:
+                report_other_server()
             self._set_state(ConnectionState.CONNECTED)
         else:
             LOG.info("raftkv client: lost the connection to %s", endpoint.label)

@@ -96,6 +96,23 @@ async def test_a_cluster_at_other_addresses_is_named_and_not_used(virtual, tmp_p
         assert client.endpoints == ("127.0.0.1:2379",)
 
 
+@pytest.mark.parametrize(
+    ("state_file", "endpoints"),
+    [
+        pytest.param({}, None, id="the server is the local cluster"),
+        pytest.param({"host": "0.0.0.0"}, None, id="the local cluster listens on all addresses"),
+        pytest.param({"base_port": 3379, "runs": False}, None, id="the local cluster is stopped"),
+        pytest.param({"base_port": 3379}, "127.0.0.1:2379", id="the program has named the server"),
+    ],
+)
+async def test_the_server_at_the_default_address_is_no_surprise(virtual, tmp_path, caplog, state_file, endpoints):
+    await cluster_up(virtual, tmp_path)
+    save_state_file(tmp_path, **state_file)
+    async with AsyncClient(endpoints) as client:
+        await client.put("k", "1")
+    assert "no endpoints were given" not in caplog.text
+
+
 async def test_a_local_cluster_that_needs_tls_says_so(virtual, tmp_path):
     save_state_file(tmp_path, tls=True)
     async with AsyncClient() as client:
