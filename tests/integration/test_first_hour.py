@@ -173,9 +173,11 @@ def test_the_readme_and_the_tutorial_with_any_nodes_killed(user: User, tmp_path:
     for _, language, text in readme:
         user.follow(language, text)
     (new_program,) = [user.save(text) for _, language, text in readme if language == "python"]
-    user.type("raftkv cluster down")
 
-    blocks = iter(BLOCK.findall(TUTORIAL.read_text()))
+    # The README's cluster is still running, so the user replaces the tutorial's first command, as the tutorial says.
+    tutorial = TUTORIAL.read_text()
+    (replacement,) = re.findall(r"replace the first command with `([^`]+)`", tutorial)
+    blocks = iter(BLOCK.findall(tutorial.replace("raftkv cluster up -n 5 --detach", replacement)))
     printed = ""
     for note, language, text in blocks:
         if note == "runs until it is interrupted":
