@@ -175,12 +175,17 @@ def is_unused_recovery(directory: Path) -> bool:
     return _replaced_id(directory) is not None
 
 
+def has_node_run(directory: Path) -> bool:
+    """Return whether `directory` has files that a node writes when it starts, and that a restore does not write."""
+    identity_files = (directory / store_identity.FILE_NAME, directory / store_identity.SPARE_NAME)
+    return any(map(Path.exists, identity_files)) or bool(marked_batches(directory))
+
+
 def _replaced_id(directory: Path) -> str | None:
     with contextlib.suppress(OSError, ValueError):
         replaced_id = (directory / RECOVERED_FROM_NAME).read_text()
         # Older versions of raftkv do not remove `recovered-from` when they start, so look for other signs of a start.
-        identity_files = (directory / store_identity.FILE_NAME, directory / store_identity.SPARE_NAME)
-        if not (any(map(Path.exists, identity_files)) or marked_batches(directory)):
+        if not has_node_run(directory):
             return replaced_id
     return None
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +23,7 @@ from raftkv.cli.printing.output import format_size
 from raftkv.common.private_files import temporary_umask
 
 if TYPE_CHECKING:
-    from raftkv.server.recovery.restore import Converted
+    from raftkv.server.recovery.restore import Converted, Restored
 
 # The default amount by which a restore raises the revision. etcd's documentation uses the same value.
 _BUMP_REVISION_DEFAULT = 1_000_000_000
@@ -39,7 +39,7 @@ _replace_option = click.option(
     "--replace",
     is_flag=True,
     help="Replace the data of the stopped node in --data-dir, once the new data is complete. The old data is kept in "
-    "a subdirectory replaced-….",
+    "a subdirectory replaced-…. The command warns if that data has a higher revision than the new data.",
 )
 _token_option = click.option(
     "--initial-cluster-token",
@@ -181,6 +181,24 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
                 f"{_BUMP_REVISION_DEFAULT} instead, or revisions and fencing tokens will repeat."
             )
         _print_notes(imported)
+    if config.replace:
+        _warn_of_reused_revisions(data_dir, restored)
+
+
+def _warn_of_reused_revisions(data_dir: Path, restored: Restored, sources: Collection[Path] = ()) -> None:
+    """Warn if the data that --replace has moved aside has a higher revision than the new data.
+
+    The directories in `sources` are not read, because the new data was made from them.
+    """
+    from raftkv.cli.admin.recovery_report import describe_reused_revisions
+    from raftkv.cli.signals import exit_on_signals
+    from raftkv.server.recovery.replaced_data import read_replaced_data
+
+    _show_step("Reading the revision of the previous data")
+    with exit_on_signals(), temporary_umask():
+        replaced = read_replaced_data(data_dir, ignored=sources)
+    for line in describe_reused_revisions(replaced, restored):
+        click.echo(line, err=True)
 
 
 @click.command("export")
@@ -314,6 +332,8 @@ def recover(
         )
         recovered = recover_node(directories, config, _show_step)
     click.echo(report(recovered))
+    if replace:
+        _warn_of_reused_revisions(data_dir, recovered.restored, sources=[recovered.old_cluster.path])
 
 
 def _show_step(step: str) -> None:
