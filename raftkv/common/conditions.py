@@ -38,6 +38,12 @@ class Condition(NamedTuple):
 
 
 RECOVER: Final = "`raftkv recover OLD_DIR --data-dir NEW_DIR`"
+FIRST_START_HINT: Final = (
+    "If this is the cluster's very first start, start all nodes once with --initial-cluster-state new (for Docker "
+    "Compose, with FIRST_START=new; see cluster/README.md). Never do that if the cluster has existed before, because "
+    "nodes without data would form a second, empty cluster"
+)
+"""The advice for empty nodes that wait for each other. The nodes' log and `raftkv doctor` both give it."""
 _COMPACT: Final = "`raftkv compact REVISION --if-needed` with the revision from `raftkv endpoint status -o json`"
 
 # fmt: off
@@ -123,7 +129,8 @@ _ROWS: Final = (
     ),
     Condition(
         "another_history", "critical", "The node's data comes from another bootstrap, restore or recovery.",
-        "To replace its data with the cluster's, run `raftkv member replace NAME` against the running cluster.",
+        "If the other members are serving, run `raftkv member replace NAME` against them, which replaces the node's "
+        "data with theirs. Otherwise stop or restore the node whose data differs from that of the majority.",
         "a-node-has-other-data", 60, reason="another history",
     ),
     Condition(

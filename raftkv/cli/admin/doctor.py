@@ -141,7 +141,11 @@ def _lines(
 
     if members:
         titles = [column.upper() for column in _MEMBER_COLUMNS]
-        yield from role_table(titles, [[cell or "-" for cell in row] for row in members])
+        # The JSON output keeps etcd's word for a member without a client address, although its node may be running.
+        shown = [
+            [name, endpoint, role.replace("unstarted", "unknown"), version] for name, endpoint, role, version in members
+        ]
+        yield from role_table(titles, [[cell or "-" for cell in row] for row in shown])
         yield ""
     if any(upkeep):
         yield from (*map(_printable, filter(None, upkeep)), "")

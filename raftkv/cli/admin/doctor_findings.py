@@ -19,12 +19,13 @@ from raftkv._pb.activity_pb2 import NodeFacts
 from raftkv._pb.cluster_pb2 import Member
 from raftkv._pb.maintenance_pb2 import StatusResponse
 from raftkv._pb.usage_pb2 import LargestResponse
+from raftkv.cli.admin.doctor_lineages import ANOTHER_HISTORY, Stalemate, find_stalemate, has_another_history
 from raftkv.cli.admin.doctor_space import ABOUT_THE_QUOTA, largest_lines
 from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.client.cluster import version_text
 from raftkv.client.connections.addresses import is_loopback
 from raftkv.client.status_errors import conditions_in
-from raftkv.common.conditions import CONDITIONS, NOTES, RECOVER, Condition
+from raftkv.common.conditions import CONDITIONS, FIRST_START_HINT, NOTES, RECOVER, Condition
 from raftkv.common.host_port import split_host_port
 
 SEVERITIES = ("critical", "warning", "note")
@@ -102,6 +103,29 @@ class Survey:
         """The members that are not learners."""
         return [member for member in self.members if not member.isLearner]
 
+    @property
+    def has_leader(self) -> bool:
+        """Whether some node knows a leader."""
+        return any(status.leader for _, status, _ in self.nodes)
+
+    @functools.cached_property
+    def outsiders(self) -> list[Member]:
+        """The members that the running cluster rejects, because their data belongs to another lineage."""
+        return [member for member in self.members if self.has_leader and member.standing == ANOTHER_HISTORY.reason]
+
+    @functools.cached_property
+    def stalemate(self) -> Stalemate | None:
+        """The conflict between lineages that keeps all nodes from serving, if there is one."""
+        return find_stalemate(self)
+
+    @functools.cached_property
+    def in_lineage_conflict(self) -> frozenset[int]:
+        """The ids of the members that are running, but cannot serve because they have met another lineage."""
+        if self.stalemate:
+            return self.stalemate.involved
+        reporters = (status.header.member_id for _, status, _ in self.nodes if has_another_history(status))
+        return frozenset([*reporters, *(member.ID for member in self.outsiders)])
+
     def answer_of(self, member: Member) -> Answer | None:
         """Return the `Answer` that contains the status of `member`, or None if the member has reported none."""
         return next((answer for _, status, answer in self.nodes if status.header.member_id == member.ID), None)
@@ -133,9 +157,10 @@ def name_of(member: Member) -> str:
 
 def diagnose(survey: Survey) -> list[Finding]:
     """Return the findings, the most severe first. Findings that differ only in members and details are merged."""
-    checks = (_quorum, _silent, _strangers, _conditions, _voters, _exposure, _versions, _settings, _disks, _clocks)
+    problems = (_lineages, _quorum, _silent, _strangers, _conditions)
+    risks = (_voters, _exposure, _versions, _settings, _disks, _clocks)
     groups: dict[Finding, list[Finding]] = {}
-    for check in (*checks, _unchecked):
+    for check in (*problems, *risks, _unchecked):
         for finding in check(survey):
             groups.setdefault(dataclasses.replace(finding, members=(), details=()), []).append(finding)
     findings = (
@@ -162,7 +187,28 @@ def _with_largest(findings: list[Finding], survey: Survey) -> list[Finding]:
 # ---- what is wrong now ----
 
 
+def _lineages(survey: Survey) -> Iterator[Finding]:
+    row = ANOTHER_HISTORY
+    if stalemate := survey.stalemate:
+        details = tuple(f"{name} is at revision {status.header.revision}" for name, status, _ in survey.nodes)
+        yield Finding(row.name, row.severity, stalemate.summary, stalemate.remedy, stalemate.names, row.manual, details)
+        return
+    serving = [answer.address for _, status, answer in survey.nodes if status.leader]
+    if serving and survey.answers[0].address not in serving:
+        # The user's own endpoints may lead only to the node that differs, which would reject the command.
+        row = row._replace(remedy=row.remedy.replace("replace NAME", f"replace NAME --endpoints {','.join(serving)}"))
+    details_by_name = {name_of(member): "" for member in survey.outsiders}
+    for name, status, _ in survey.nodes:
+        for each in conditions_in(status):
+            if each.condition is ANOTHER_HISTORY:
+                details_by_name[name] = each.detail
+    yield from (_from_table(row, name, detail) for name, detail in details_by_name.items())
+
+
 def _quorum(survey: Survey) -> Iterator[Finding]:
+    if survey.stalemate:
+        # The voters of a stalemate are running, even if doctor does not know their addresses.
+        return
     # A voter that rejects doctor's credentials counts as running. A voter that doctor cannot reach may still follow a
     # leader, so the quorum is not reported as lost if some node knows a leader and has no error.
     voters = survey.voters
@@ -192,17 +238,24 @@ def _silent(survey: Survey) -> Iterator[Finding]:
         if survey.answer_of(member) or any(answer.is_refused for answer in attempts):
             continue
         explained.update(answer.address for answer in attempts)
-        remove = f"If it is gone for good, run `raftkv member remove {shlex.quote(name)}`."
+        if member.ID in survey.in_lineage_conflict:
+            # The member's node is running, and `_lineages` reports it.
+            continue
         if not member.clientURLs:
-            yield Finding(
-                "member_unstarted", "warning", "The member has never started.", f"Start its node. {remove}", (name,)
+            summary = "The cluster knows no client address of the member, so doctor cannot tell whether it is running."
+            remedy = (
+                "Start its node, or read its log if it is running. If it still has its data from before a restore or "
+                "recovery, first restore it like the others. If it is gone for good, run "
+                f"`raftkv member remove {shlex.quote(name)}`."
             )
+            yield Finding("member_unstarted", "warning", summary, remedy, (name,))
             continue
         reasons = [
             f"{each.address}: {each.error if each.status is None else 'another node answers'}" for each in attempts
         ]
         row = CONDITIONS["member_unreachable"]._replace(summary="The member does not answer.")
         yield _from_table(row, name, "; ".join(reasons) or "it advertises no TCP address")
+    has_any_answer = any(each.status or each.is_refused or each.is_login_stuck for each in survey.answers)
     for answer in survey.answers:
         if answer.is_login_stuck:
             summary = "The node accepts connections, but the login timed out. etcd needs a quorum for a login."
@@ -211,6 +264,8 @@ def _silent(survey: Survey) -> Iterator[Finding]:
         elif answer.address not in explained:
             summary = f"The endpoint did not report its status ({answer.error})."
             remedy = "Start its node or read its log, or correct --endpoints and the TLS options."
+            if not has_any_answer:
+                remedy += f" A node that logs waiting_for_cluster has not opened its ports yet. {FIRST_START_HINT}."
             yield Finding(
                 "endpoint_unreachable", "warning" if survey.nodes else "critical", summary, remedy, (answer.address,)
             )
@@ -251,6 +306,14 @@ def _conditions(survey: Survey) -> Iterator[Finding]:
             if row.name == "member_unreachable" and member in silent:
                 # `_silent` already reports this unreachable member, with more detail.
                 continue
+            is_result_of_lineage = (
+                row.name in ("no_leader", "member_unreachable") and member in survey.in_lineage_conflict
+            )
+            if row is ANOTHER_HISTORY or is_result_of_lineage:
+                # `_lineages` reports the cause, with the only remedy that helps.
+                continue
+            if row.name == "learner" and any(member == each.ID for each in _future_voters(survey)):
+                row = row._replace(remedy=_await_promotion(survey))
             subject = name if member == status.header.member_id else names.get(member, f"{member:x}")
             if row.name == "mixed_versions":
                 # Members of different versions each report the other's version as different, so the finding names no
@@ -277,7 +340,8 @@ def _voters(survey: Survey) -> Iterator[Finding]:
     add = "`raftkv member add NAME --peer HOST:PORT`"
     if count == 1:
         severity = "note" if _is_local(survey) else "warning"
-        yield Finding("single_voter", severity, "One voter tolerates no failure.", f"Add two members with {add}.")
+        remedy = _await_promotion(survey) if _future_voters(survey) else f"Add two members with {add}."
+        yield Finding("single_voter", severity, "One voter tolerates no failure.", remedy)
     elif count and count % 2 == 0:
         summary = f"{count} voters tolerate no more failures than {count - 1}."
         remedy = f"Add a member with {add}" + (", or run `raftkv member remove NAME`." if count > 2 else ".")
@@ -289,6 +353,17 @@ def _voters(survey: Survey) -> Iterator[Finding]:
             summary = f"These voters share the host {host}, and its failure would stop the cluster."
             remedy = f"Add members on other machines with {add}, then run `raftkv member remove NAME`."
             yield Finding("shared_host", "warning", summary, remedy, tuple(names))
+
+
+def _future_voters(survey: Survey) -> list[Member]:
+    """Return the learners that a single voter is waiting for, if there are enough of them to make three voters."""
+    joining = [member for member in survey.members if member.joining]
+    return joining if len(survey.voters) == 1 and len(joining) >= 2 else []
+
+
+def _await_promotion(survey: Survey) -> str:
+    names = ", ".join(map(name_of, _future_voters(survey)))
+    return f"Fix any other finding about {names}. They become voters automatically once two of them have caught up."
 
 
 def _exposure(survey: Survey) -> Iterator[Finding]:

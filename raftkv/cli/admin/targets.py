@@ -32,7 +32,7 @@ def target_endpoints(settings: Settings, all_members: bool) -> list[str]:
         raise click.ClickException(
             f"no member was asked, because the node has learned no member's client address in {settings.timeout_s:g} s."
             " A new, restored or emptied node learns the addresses only while a majority of the cluster runs. Start the"
-            " other nodes, or leave out --cluster"
+            " other nodes, or leave out --cluster. If they are running, `raftkv doctor` says why they do not serve"
         )
     for member in members:
         if not member.clientURLs:

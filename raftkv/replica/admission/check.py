@@ -818,6 +818,11 @@ class AdmissionCheck:
         """Return whether the member has been started, as far as this node knows."""
         return member in self._greetings or member in self._rivals or member == self._raft.node_id
 
+    @property
+    def rivals(self) -> list[NodeId]:
+        """The peers that are running with data of another lineage, sorted by id."""
+        return sorted(self._rivals)
+
     def reason_votes_ignored(self, member: NodeId) -> str:
         """Return the reason why a member's votes and acknowledgements are ignored, or "" if they count."""
         if member == self._raft.node_id:

@@ -39,7 +39,8 @@ class Remedy(enum.Enum):
         "the data directories that are left"
     )
     CHOOSE = (
-        "start the members that are down: the cluster resumes if a majority of its voters still has its data. "
+        "if a node was left out of a restore or recovery, stop it and restore it like the others. If not, start the "
+        "members that are down: the cluster resumes if a majority of its voters still has its data. "
         "Otherwise stop all nodes, and give all of them the same data, with `raftkv recover` "
         "or with `raftkv snapshot restore` of one backup"
     )

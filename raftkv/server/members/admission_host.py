@@ -68,6 +68,7 @@ class NodeAdmissionHost:
         self._restart = restart
         self._on_votes_ignored = on_votes_ignored
         self._logged = standing.GOOD
+        self._logged_rivals: set[NodeId] = set()
         self.admission_check = AdmissionCheck(
             raft,
             history_at_start(storage.log.history, storage.log, storage.machine.rolling_hash),
@@ -93,15 +94,20 @@ class NodeAdmissionHost:
     def _log_standing(self) -> None:
         previous = self._logged
         current = self.admission_check.standing
-        if current == previous:
+        rivals = self.admission_check.rivals if current.reason == standing.OTHER_HISTORY else []
+        if current == previous and self._logged_rivals.issuperset(rivals):
             return
         self._logged = current
+        self._logged_rivals = set(rivals)
         log = structlog.get_logger()
         if current == standing.GOOD:
             log.info(current.event)
             return
-        way_out = current.remedy.value.replace("NAME", self._config.name)
-        log.error(current.event, detail=current.detail, **({"way_out": way_out} if way_out else {}))
+        fields = {
+            "differs_from": ", ".join(sorted(self._storage.name_of(peer) or f"{peer:x}" for peer in rivals)),
+            "way_out": current.remedy.value.replace("NAME", self._config.name),
+        }
+        log.error(current.event, detail=current.detail, **{name: text for name, text in fields.items() if text})
         if current.reason == standing.NOT_ON_RECORD != previous.reason:
             self._on_votes_ignored()
 

@@ -32,6 +32,7 @@ from raftkv._pb.cluster_pb2 import (
     MemberListResponse,
 )
 from raftkv.common import time_limits
+from raftkv.common.conditions import FIRST_START_HINT
 from raftkv.common.safe_messages import SafeToLog
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.dialing import Dial
@@ -66,6 +67,8 @@ tries the next member.
 """
 RETRY_S = 0.5
 """The pause before retrying after all addresses have failed."""
+_STILL_FORMING: Final = "the cluster is still being formed"
+_NO_CLUSTER_YET: Final = "this node has no data, and refuses connections until a running cluster has admitted it"
 # Retrying a call that failed with one of these codes would not help.
 _PERMANENT_ERROR_CODES = (
     grpc.StatusCode.INVALID_ARGUMENT,
@@ -96,6 +99,9 @@ async def join(config: NodeConfig, environment: Environment) -> JoinInfo:
         )
     # Logs the failed attempts, rate-limited for each address and reason.
     failure_log = RateLimitedLog(log, "waiting_for_cluster", distinct_by=("address", "reason"))
+    # A node that waits opens no port, so the empty nodes of a cluster that was never formed refuse each other's
+    # connections. That looks like a fault of the network.
+    hint = {} if config.join else {"hint": f"{_NO_CLUSTER_YET}. {FIRST_START_HINT}"}
     while True:
         unusable: _AddressUnusable | None = None
         for address in _contact_addresses(config):
@@ -116,10 +122,13 @@ async def join(config: NodeConfig, environment: Environment) -> JoinInfo:
                     raise JoinRefused(f"{address} is not a node's peer address: {status.reason}") from status
                 if status.code in _PERMANENT_ERROR_CODES:
                     raise JoinRefused(f"{address} refused to let this node join: {status.reason}") from status
-                failure_log.add(address=address, reason=status.reason)
+                if _is_answer(status) and status.reason != _STILL_FORMING:
+                    # A member has answered, so the cluster exists, and the hint would be dangerous.
+                    hint = {}
+                failure_log.add(address=address, reason=status.reason, **hint)
             except OSError as error:
                 # `OSError` includes timeouts and failed DNS lookups.
-                failure_log.add(address=address, reason=describe_connection_error(error))
+                failure_log.add(address=address, reason=describe_connection_error(error), **hint)
         if unusable is not None:
             raise unusable
         await asyncio.sleep(RETRY_S)
@@ -284,7 +293,7 @@ class MemberListService:
         # `founders` is empty once the cluster is formed.
         if not node.conf.members() or node.conf.founders:
             trailers = ((ERROR_TRAILER, "NO_LEADER"),)
-            raise CallStatus(grpc.StatusCode.UNAVAILABLE, "the cluster is still being formed", trailers)
+            raise CallStatus(grpc.StatusCode.UNAVAILABLE, _STILL_FORMING, trailers)
         try:
             if MemberListRequest.FromString(request_bytes or b"").linearizable:
                 timeout_s = max(READ_BARRIER_TIMEOUT_S, 2 * node.config.election_ms / 1000)

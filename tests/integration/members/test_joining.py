@@ -10,7 +10,10 @@ import pytest
 
 import raftkv
 from raftkv.local import LocalCluster
-from tests.support.nodes import Nodes, wait_voters
+from tests.support.nodes import Nodes, facts, wait_voters
+from tests.support.operated import Site
+from tests.support.remedies import Operator
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -48,6 +51,37 @@ def test_a_node_that_waits_for_its_cluster_stops_when_told(nodes: Nodes) -> None
     nodes.start("n1", "--join", nodes.spare)  # nobody is there
     nodes.wait_logged("n1", "waiting_for_cluster")
     nodes.stop("n1")
+
+
+def test_a_first_start_with_existing_names_the_setting_in_the_log_and_in_doctor(tmp_path: Path) -> None:
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name, "--initial-cluster-state=existing", "--rejoin")
+        hint = until(lambda: facts(nodes, "n1", "waiting_for_cluster"))[0]["hint"]
+        operator = Operator(nodes.endpoints)
+        remedy = operator.find("endpoint_unreachable")["remedy"]
+        for advice in (hint, remedy):
+            assert "start all nodes once with --initial-cluster-state new" in advice
+            assert "FIRST_START=new" in advice
+            assert "Never do that if the cluster has existed before" in advice
+
+        for name in nodes.names:
+            nodes.kill(name)
+            nodes.start(name, "--initial-cluster-state=new", "--rejoin")
+        operator.sees_it_clear()
+
+
+def test_nobody_advises_a_first_start_once_a_member_of_the_cluster_has_answered(site: Site) -> None:
+    """n3 has lost its disk while n2 is down, so n1 has the only running copy of the data, and no quorum."""
+    site.down("n2", "n3")
+    shutil.rmtree(site.directory / "n3")
+    (site.directory / "n3.log").unlink()
+    site.start("n3", "--initial-cluster-state=existing")
+
+    # n3 asks n1 first, and then n2.
+    until(lambda: site.peer["n2"] in [line["address"] for line in site.events("n3", "waiting_for_cluster")])
+    assert "--initial-cluster-state new" not in site.log("n3")
+    assert "--initial-cluster-state new" not in str(Operator(site.endpoints).examine())
 
 
 def test_a_member_that_was_added_before_finds_its_cluster(raftkv_cluster_factory: Factory, nodes: Nodes) -> None:

@@ -148,3 +148,17 @@ def test_the_manual_lists_every_finding() -> None:
     names = set(re.findall(r'Finding\(\s*"(\w+)"', source))
     assert len(names) > 10
     assert not [name for name in names if f"`{name}`" not in (ROOT / "docs/operate/doctor.md").read_text()]
+
+
+def test_empty_nodes_that_are_a_majority_are_not_preferred_to_the_node_with_the_data() -> None:
+    """n1 and n2 have lost their disks, and try to bootstrap the cluster again beside n3."""
+    members = [Member(ID=number, name=f"n{number}") for number in (1, 2, 3)]
+    members[0].standing = "another history"
+    members[2].standing = "another history"
+    status = StatusResponse(header=ResponseHeader(cluster_id=7, member_id=1, revision=1), raftkv_version="0.11.0")
+    status.conditions.add(name="another_history")
+    second = StatusResponse(header=ResponseHeader(cluster_id=7, member_id=2, revision=1), raftkv_version="0.11.0")
+
+    finding = found([Answer("192.0.2.1:2379", status, tuple(members)), Answer("192.0.2.2:2379", second)])
+
+    assert finding["another_history"].remedy.startswith("Start the members that are down")
