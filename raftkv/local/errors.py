@@ -26,15 +26,27 @@ def _command(subcommand: str, directory: Path) -> str:
 
 
 class PortInUse(LocalClusterError):
-    """A node's port is already taken. `use` names the node and the kind of traffic, as in "n1, clients"."""
+    """A node's port is already taken. `use` names the node and the kind of traffic, as in "n1, clients".
 
-    def __init__(self, port: int, use: str, host: str) -> None:
+    `directory` is given for a cluster that exists already. Its members know each other by their ports, so it cannot
+    move to other ports.
+    """
+
+    def __init__(self, port: int, use: str, host: str, *, directory: Path | None = None) -> None:
         self.port = port
         self.use = use
         self.host = host
+        if directory is None:
+            alternative = ", or choose other ports with --base-port (0 picks free ports)"
+        else:
+            alternative = (
+                f", because the cluster in {directory} cannot change its ports. To leave that cluster as it is and "
+                "start an empty one, run `raftkv cluster up --dir NEW_DIRECTORY --base-port 0`. To delete all of its "
+                f"data and start again, run {_command('down --remove', directory)} and then "
+                f"{_command('up --base-port 0', directory)}"
+            )
         super().__init__(
-            f"port {port} on {host} ({use}) is already in use: "
-            f"stop the process that is using it, or choose other ports with --base-port (0 picks free ports)"
+            f"port {port} on {host} ({use}) is already in use: stop the process that is using it{alternative}"
         )
 
 
@@ -172,7 +184,7 @@ class TopologyMismatch(LocalClusterError):
         held = f"{stored} node{'s' * (stored != 1)}" if field == "nodes" else f"{field} {stored}"
         super().__init__(
             f"{directory} holds a cluster with {held}, not {wanted}: omit the option to reuse it, "
-            f"choose another --dir, or remove it with {_command('down --remove', directory)}"
+            f"choose another --dir, or remove it and its data with {_command('down --remove', directory)}"
         )
 
 

@@ -46,6 +46,7 @@ from raftkv.local.errors import (
     LocalClusterError,
     NodeExited,
     NotReady,
+    PortInUse,
     StateFileDamaged,
     TopologyMismatch,
     UnknownNode,
@@ -717,7 +718,7 @@ class AsyncLocalCluster:
                 self._layout = saved_layout
                 self._check_topology(self._layout)
                 self._host = self._layout.host
-                self._port_reservation = self._reserve_fixed(self._layout.nodes)
+                self._port_reservation = self._reserve_saved_ports(self._layout)
             else:
                 self._layout = Layout(directory, self._host, self._choose_ports())
             if self._tls is not None:
@@ -756,6 +757,13 @@ class AsyncLocalCluster:
         self._port_reservation = ports.reserve_free(2 * count, self._host)
         free_ports = iter(self._port_reservation.ports)
         return tuple(NodeSpec(f"n{i + 1}", next(free_ports), next(free_ports)) for i in range(count))
+
+    def _reserve_saved_ports(self, layout: Layout) -> ports.PortReservation:
+        """Reserve the ports of a cluster that has run before."""
+        try:
+            return self._reserve_fixed(layout.nodes)
+        except PortInUse as error:
+            raise PortInUse(error.port, error.use, error.host, directory=layout.directory) from None
 
     def _reserve_fixed(self, nodes: Sequence[NodeSpec]) -> ports.PortReservation:
         port_purposes = [(node.client_port, f"{node.name}, clients") for node in nodes]

@@ -205,3 +205,29 @@ def test_a_start_without_the_config_file_names_the_settings_that_it_drops(termin
     assert not notice_of_start("cluster", "up")
     assert not notice_of_start(*shlex.split(notice.split("`")[1])[1:])
     assert notice_of_start("cluster", "up") == notice
+
+
+def test_each_advice_for_the_taken_port_of_a_stopped_cluster_leads_to_a_cluster(tmp_path: Path) -> None:
+    with Terminal(tmp_path / "old", cwd=tmp_path) as terminal, Terminal(tmp_path / "NEW_DIRECTORY") as beside:
+        shown = terminal.run("cluster", "up", "--nodes", "1", "--base-port", "0", "--detach")
+        (port,) = re.findall(r"export RAFTKV_ENDPOINTS=127.0.0.1:(\d+)", shown)
+        terminal.run("put", "greeting", "hello")
+        terminal.run("cluster", "down")
+
+        with socket.create_server(("127.0.0.1", int(port))):
+            error = terminal.run("cluster", "up", "--detach", code=1)
+            assert f"port {port} on 127.0.0.1 (n1, clients) is already in use: stop the process" in error
+            assert "To delete all of its data and start again, run `raftkv cluster down --remove`" in error
+            start_beside, remove, start_again = (shlex.split(each) for each in re.findall("`raftkv (.*?)`", error))
+            terminal.run(*start_beside, "--nodes", "1", "--detach")
+            assert beside.run("put", "greeting", "beside") == "OK\n"
+
+        # The port is free again, and the second cluster has left the data of the first alone.
+        terminal.run("cluster", "up", "--detach")
+        assert terminal.run("get", "greeting") == "greeting\nhello\n"
+        terminal.run("cluster", "down")
+
+        with socket.create_server(("127.0.0.1", int(port))):
+            terminal.run(*remove)
+            terminal.run(*start_again, "--nodes", "1", "--detach")
+            assert terminal.run("put", "greeting", "again") == "OK\n"
