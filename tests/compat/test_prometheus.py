@@ -102,3 +102,15 @@ def test_five_nodes_lose_their_leader_and_then_their_majority(tmp_path: Path) ->
 
         cluster.heal()
         observer.wait_for('absent(ALERTS{alertname=~"RaftkvNoLeader|RaftkvMemberAway"})')
+
+
+@pytest.mark.integration
+@pytest.mark.slow
+def test_prometheus_knows_the_type_of_every_metric(tmp_path: Path) -> None:
+    with running_cluster("raftkv", tmp_path / "nodes", 1) as cluster, scraping(cluster.endpoints, tmp_path) as observer:
+        observer.wait_for("up == 1")
+        declared = dict(re.findall(r"^# TYPE (\w+) (\w+)$", http(cluster.leader(), "/metrics")[1], re.MULTILINE))
+        metadata = get_json(observer.address, "/api/v1/metadata")["data"]
+    seen = {name: descriptions[0]["type"] for name, descriptions in metadata.items()}
+    assert seen["etcd_server_health_success"] == "counter"
+    assert seen == declared

@@ -62,6 +62,8 @@ _KEY_COUNT_WAIT_S: Final = 0.2
 """The longest time that a scrape waits after it has started to count the keys. The count then continues in the
 background.
 """
+_ACCEPTS_TEXT: Final = re.compile(r"text/plain|text/\*|\*/\*")
+"""Matches an Accept header that allows Prometheus's text format."""
 _UNSUFFIXED_COUNTER_TYPE: Final = re.compile(rb"(# TYPE etcd_server_health_\w+) untyped")
 """Matches the TYPE lines of etcd's counters whose names lack "_total". prometheus-client appends that suffix to every
 counter, so these metrics are created as untyped, and their type is corrected in the encoded text.
@@ -118,7 +120,10 @@ class Metrics:
             self._has_library = True
         from prometheus_client.exposition import choose_encoder
 
-        encode, content_type = choose_encoder(request.headers.get("accept", ""))
+        # Like etcd, prefer Prometheus's text format. OpenMetrics cannot declare a counter whose name lacks "_total",
+        # and it describes every other counter under its name without that suffix.
+        accepted_types = request.headers.get("accept", "")
+        encode, content_type = choose_encoder("" if _ACCEPTS_TEXT.search(accepted_types) else accepted_types)
         is_compressed = _accepts_gzip(request.headers.get("accept-encoding", ""))
 
         def encode_body(scrape: _Scrape) -> bytes:

@@ -195,6 +195,30 @@ def test_the_page_is_compressed_on_request(node, accepted, encoding):
     assert b'etcd_cluster_version{cluster_version="3.6"} 1' in (gzip.decompress(body) if encoding else body)
 
 
+@pytest.mark.parametrize(
+    "accepted",
+    [
+        "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5",
+        "application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.4",
+    ],
+)
+def test_a_scraper_that_prefers_openmetrics_gets_the_types_of_etcd(node, accepted):
+    with opened(node, "/metrics", headers={"Accept": accepted}) as response:
+        assert response.getheader("Content-Type").startswith("text/plain")
+        lines = response.read().decode().splitlines()
+    assert "# TYPE etcd_server_health_success counter" in lines
+    assert "# TYPE etcd_server_health_failures counter" in lines
+    assert "# TYPE etcd_mvcc_put_total counter" in lines
+
+
+def test_a_scraper_that_accepts_only_openmetrics_gets_it(node):
+    with opened(node, "/metrics", headers={"Accept": "application/openmetrics-text;version=1.0.0"}) as response:
+        assert response.getheader("Content-Type").startswith("application/openmetrics-text")
+        lines = response.read().decode().splitlines()
+    assert "# TYPE etcd_server_health_success unknown" in lines
+    assert lines[-1] == "# EOF"
+
+
 def test_the_number_of_keys_survives_a_release_that_does_not_track_it_and_a_restore(tmp_path, release_0_2):
     def run(command, key):
         nodes.command = command
