@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from typing import Final
 
 from raftkv.common.unreadable import Unreadable
@@ -52,7 +53,8 @@ class Defragmenter:
         """Rewrite the state's LevelDB tables to reclaim the space of deleted and overwritten records.
 
         As in etcd, the work continues if the caller is cancelled. If `is_urgent` is set, a running scrub is
-        interrupted. Otherwise the scrub continues, and the space is freed when it ends.
+        interrupted, and the space is free on return, unless a reader stays open for another `RETURN_PAUSE_S`. Otherwise
+        the scrub continues, and the space is freed when it ends.
 
         Raises:
             NoRoom: even the smallest part does not fit. The space of the parts before it was reclaimed.
@@ -65,6 +67,8 @@ class Defragmenter:
             try:
                 async with self._lock:
                     await self._rewrite_in_parts(is_urgent)
+                    if is_urgent:
+                        await self._remove_tables_after_readers()
             except (NoRoom, Unreadable) as error:
                 failures.append(error)
             finally:
@@ -136,6 +140,20 @@ class Defragmenter:
                 may_wait = False
                 await asyncio.sleep(RETURN_PAUSE_S)
                 await self.remove_replaced_tables()
+
+    async def _remove_tables_after_readers(self) -> None:
+        """Delete the tables that readers have kept during the rewrite. Wait about `RETURN_PAUSE_S` for open readers."""
+        storage = self._storage
+        state = storage.state
+        if not state.replaced_bytes():
+            return
+        # A scrub may have begun while the last part was rewritten.
+        storage.budget.long_reads.end_scrub()
+        for _ in range(math.ceil(RETURN_PAUSE_S / self._tick_s)):
+            if not state.has_readers:
+                break
+            await asyncio.sleep(self._tick_s)
+        await self.remove_replaced_tables()
 
     def _reserve_for_compaction(self, compaction_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
         storage = self._storage

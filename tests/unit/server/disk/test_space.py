@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from raftkv.server.disk import defragmenter
 from raftkv.server.disk.budget import LAST_BYTES, DiskBudget
 from raftkv.server.disk.long_reads import SCRUBBING
 from raftkv.server.errors import NoRoom
@@ -70,6 +71,60 @@ async def test_a_defragmentation_waits_for_a_scrub_that_began_during_its_pause(t
             await space.defragmenter.defragment()
         assert scrubs[0].preempt.called
         storage.exit_fatal.assert_not_called()
+
+
+@pytest.mark.parametrize("scrub_begins", ["before", "during"])
+async def test_a_defragmentation_returns_the_space_that_an_interrupted_scrub_kept(tmp_path, monkeypatch, scrub_begins):
+    """A scrub closes its view some time after it is interrupted. Here it does so only after LevelDB's compaction."""
+    with closing(StateStore.open(tmp_path, create=True)) as state:
+        state.write([(b"deleted", bytes(4 * MIB)), (b"kept", bytes(MIB))], ())
+        state.compact()
+        state.write((), [b"deleted"])
+        budget = DiskBudget(lambda: (1 << 40, 1 << 40))
+        machine = mock.Mock(sweeping=False)
+        storage = mock.Mock(directory=tmp_path, state=state, budget=budget, snapshot_bytes=int, machine=machine)
+        space = space_manager(storage)
+        view = state.view()
+        interrupted = asyncio.Event()
+        compacted = asyncio.Event()
+        scrubs = []
+        loop = asyncio.get_running_loop()
+
+        def begin_scrub():
+            scrubs.append(budget.long_reads.add(SCRUBBING, lambda _: interrupted.set()))
+
+        async def close_view_late():
+            await interrupted.wait()
+            await compacted.wait()
+            view.close()
+
+        def compact(start, stop):
+            if scrub_begins == "during":
+                loop.call_soon_threadsafe(begin_scrub)
+            StateStore.compact(state, start, stop)
+            loop.call_soon_threadsafe(compacted.set)
+
+        if scrub_begins == "before":
+            begin_scrub()
+        monkeypatch.setattr(state, "compact", compact)
+        scrub_task = asyncio.create_task(close_view_late())
+        await space.defragmenter.defragment()
+        assert space.meter.file_bytes() < 2 * MIB
+        await scrub_task
+
+
+async def test_a_defragmentation_ends_although_a_reader_stays_open(tmp_path, monkeypatch):
+    monkeypatch.setattr(defragmenter, "RETURN_PAUSE_S", 0.05)
+    with closing(StateStore.open(tmp_path, create=True)) as state:
+        state.write([(b"deleted", bytes(MIB))], ())
+        state.compact()
+        budget = DiskBudget(lambda: (1 << 40, 1 << 40))
+        machine = mock.Mock(sweeping=False)
+        storage = mock.Mock(directory=tmp_path, state=state, budget=budget, snapshot_bytes=int, machine=machine)
+        with closing(state.view()) as view:
+            state.write((), [b"deleted"])
+            await space_manager(storage).defragmenter.defragment()
+            assert view.get(b"deleted") == bytes(MIB)
 
 
 async def test_replaced_tables_are_removed_after_a_snapshot_has_replaced_the_state(tmp_path):
