@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from raftkv.dashboard.event_descriptions import MAJOR_KINDS, NodeEvent, describe_event, timeline_step
 from raftkv.dashboard.node_history import Sighting
@@ -62,10 +62,21 @@ class Story(Recording):
     """The milliseconds for which writes were interrupted, or None unless clients were writing the whole time."""
     resumed: float | None
     """The milliseconds from the start of the failover until writes resumed, or None if `gap` is None."""
+    gap_reasons: list[str]
+    """Sentences that say why `gap` is shorter than the time from the last write's step to the first write's step."""
     summary: list[RecordedStep]
     """The most important events of the failover, each described in a sentence."""
     callers: list[str]
     """Sentences about the errors and latency that clients experienced."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Interruption:
+    """The period in which a failover kept writes from completing. `reasons` becomes `Story.gap_reasons`."""
+
+    since: float
+    until: float
+    reasons: list[str]
 
 
 def find_elections(events: Iterable[NodeEvent]) -> dict[int, NodeEvent]:
@@ -145,8 +156,9 @@ def build_story(
         term=term,
         began=began,
         elected=round((new_election.at - began) * 1000, 3),
-        gap=round((interruption[1] - interruption[0]) * 1000, 3) if interruption else None,
-        resumed=round((interruption[1] - began) * 1000, 3) if interruption else None,
+        gap=round((interruption.until - interruption.since) * 1000, 3) if interruption else None,
+        resumed=round((interruption.until - began) * 1000, 3) if interruption else None,
+        gap_reasons=interruption.reasons if interruption else [],
         # `ClusterView` fills in `callers` later.
         callers=[],
         start=start,
@@ -211,8 +223,8 @@ def _interruption(
     began: float,
     election: NodeEvent,
     had_load: Callable[[float, float], bool],
-) -> tuple[float, float] | None:
-    """Return the start and end of the period in which the failover kept writes from completing.
+) -> _Interruption | None:
+    """Return the period in which the failover kept writes from completing.
 
     Return None if the clients may simply have been idle for part of that period.
     """
@@ -226,7 +238,15 @@ def _interruption(
         inherited = (event.at for event in events if event.kind == "inherited_write" and event.term == election.term)
         since = max(since, began)
         until = min(until, next(inherited, election.at))
-    return began if began - since > IDLE_S else since, until
+    reasons = []
+    if began - since > IDLE_S:
+        since = began
+        reasons.append("Before that, clients may have been idle.")
+    elif since > last_write.at:
+        reasons.append("Before that, the old leader may have completed further writes.")
+    if until < first_write.at:
+        reasons.append("After that, the new leader could complete writes that the old one had begun.")
+    return _Interruption(since, until, reasons)
 
 
 def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> float:

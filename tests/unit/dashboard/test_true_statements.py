@@ -61,6 +61,26 @@ def test_the_old_leader_may_have_written_more_than_was_reported() -> None:
     assert story["gap"] == 20  # revision 8 completed before the kill, or when the new leader committed it
 
 
+def test_a_gap_that_is_shorter_than_the_steps_says_why() -> None:
+    """The steps of the two writes are 70 ms apart, but revision 8 has completed at some time between them."""
+    story = story_with(KILL, *writes(9.99, 10.06, first_revision=9), NodeEvent(10.048, "b", "inherited_write", 2))
+    assert story["gap"] == 48
+    assert story["gap_reasons"] == [
+        "Before that, the old leader may have completed further writes.",
+        "After that, the new leader could complete writes that the old one had begun.",
+    ]
+
+
+def test_a_gap_that_leaves_out_idle_time_says_so() -> None:
+    assert story_with(KILL, *writes(9.5, 10.02))["gap_reasons"] == ["Before that, clients may have been idle."]
+
+
+def test_a_gap_from_one_write_to_the_next_needs_no_reason() -> None:
+    story = story_with(KILL, *writes(9.99, 10.02))
+    assert story["gap"] == 30
+    assert story["gap_reasons"] == []
+
+
 def test_a_silence_begins_with_the_last_message_and_not_with_an_unrelated_fault() -> None:
     fault = RecordedFault(id=1, kind="partition", text="d is cut off", nodes=["d"], links=[("a", "d"), ("d", "a")])
     story = story_with(

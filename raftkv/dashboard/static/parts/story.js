@@ -1,5 +1,5 @@
 // The story of one failover (see `failover.py`): its result, and its replay.
-import { milliseconds } from "../lib/format.js";
+import { milliseconds, moment } from "../lib/format.js";
 import { sceneAt, usePlayback } from "../lib/playback.js";
 import { html } from "../lib/ui.js";
 import { Flights, Legend } from "./flights.js";
@@ -14,6 +14,12 @@ export function NoStories({ measured, title, command, children }) {
     : html`<${Empty} title="Failovers are not recorded">These nodes do not report their elections to this page.<//>`;
 }
 
+/** Says which part of the steps counts as the time without a write, and why the rest does not. */
+function GapPeriod({ story: { gap, resumed, gap_reasons } }) {
+  const period = `The time without a write runs from ${moment(resumed - gap)} to ${moment(resumed)}.`;
+  return html`<p class="gap-period">${[period, ...gap_reasons].join(" ")}</p>`;
+}
+
 export function Outcome({ story }) {
   const figure = (value, what) =>
     html`<p><b class="figure">${milliseconds(value)}</b> <span class="muted">${what}</span></p>`;
@@ -21,6 +27,7 @@ export function Outcome({ story }) {
     <div class="outcome">
       ${story.gap != null && figure(story.gap, "without a write")} ${figure(story.elected, "to a new leader")}
     </div>
+    ${story.gap != null && html`<${GapPeriod} story=${story} />`}
     <p class="callers">
       ${story.callers.join(" ") || "No traffic was recorded. Turn on the test load to measure the next failover."}
     </p>
