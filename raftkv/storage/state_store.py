@@ -433,6 +433,8 @@ class StateStore:
         with self._readers_changed:
             self._readers_changed.wait_for(lambda: not self._readers)
         with self._maintenance_lock:
+            # plyvel holds the GIL while LevelDB finishes a background write, so a stalled disk stops every thread here.
+            # A compaction would wait without the GIL, but it writes tables for which the disk's budget has no space.
             self._engine.close()
             # If any files remain, the next start removes them.
             remove_folder(self.path, DATABASE)
