@@ -25,7 +25,7 @@ class DB:
     closed: bool
     def __init__(
         self,
-        name: str,
+        name: str | bytes,
         *,
         create_if_missing: bool = False,
         paranoid_checks: bool | None = None,

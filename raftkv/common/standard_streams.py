@@ -47,6 +47,15 @@ def reopen_closed_streams() -> None:
             setattr(sys, f"__{name}__", stream)
 
 
+def allow_any_file_name() -> None:
+    """Let stdout print a file name that is not valid in the locale's encoding, as the bytes that it consists of.
+
+    Python does this by itself only in the C locales. Elsewhere, a command would fail while it reports its success.
+    """
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="surrogateescape")
+
+
 def adapt_to_windows() -> None:
     """On Windows, write UTF-8 with Unix line ends to files and pipes, as etcdctl does. Let a console show colours."""
     if not _IS_WINDOWS:

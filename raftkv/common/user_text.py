@@ -61,6 +61,11 @@ def shell_word(word: object) -> str:
     return f"$'{''.join(escaped)}'"
 
 
+def escape_surrogates(text: str) -> str:
+    """Return `text` in a form that UTF-8 can encode. A file name that is not UTF-8 contains lone surrogates."""
+    return text.encode(errors="backslashreplace").decode()
+
+
 def read_text(path: Path) -> str:
     """Read a text file, detecting its encoding and normalizing its line endings.
 

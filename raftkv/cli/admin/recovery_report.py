@@ -6,7 +6,6 @@ and the operator's next steps. `raftkv snapshot restore` shares the lines about 
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING
 from raftkv.cli.printing.output import escaped
 from raftkv.common.node_files import REPLACED
 from raftkv.common.own_files import foreign_paths
+from raftkv.common.user_text import shell_word
 
 if TYPE_CHECKING:
     from raftkv.server.recovery.replaced_data import ReplacedData
@@ -86,7 +86,7 @@ def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
     if survivor.mended:
         yield from describe_mending(survivor.mended)
     for path in survivor.preserved:
-        quoted = shlex.quote(str(path))
+        quoted = shell_word(path)
         yield f"Writes in {path}, which its node set aside. They may have been acknowledged, and were not read."
         yield f"  Export them with `raftkv lost-writes {quoted}`; if it asks for --from-revision, 1 exports everything."
         yield f"  Or recover from that data instead: `raftkv recover {quoted} --data-dir NEW`."
@@ -163,9 +163,9 @@ def _next_steps(survivor: OldClusterSummary, config: RestoreConfig) -> Iterator[
     if peers:
         yield f"2. Run this command for {', '.join(peers)} too, with their --name and --data-dir. Then start all nodes."
         if survivor.path.name.startswith("replaced-"):
-            yield f"   As OLD_DIR, give them {shlex.quote(str(survivor.path))} or a copy of it."
+            yield f"   As OLD_DIR, give them {shell_word(survivor.path)} or a copy of it."
     yield f"{3 if peers else 2}. Start this node with these options instead of its old ones; keep its other options:"
-    yield f"   {shlex.join(_start_command(survivor, config))}"
+    yield f"   {' '.join(map(shell_word, _start_command(survivor, config)))}"
 
 
 def _start_command(survivor: OldClusterSummary, config: RestoreConfig) -> Iterator[str]:

@@ -536,7 +536,7 @@ def exit_fatal(error: BaseException, config: NodeConfig) -> None:
         # `safe_message_of` withholds the error's message unless it is safe to log.
         text = last_words(error, safe_message_of(error), config)
         line = f"raftkv: fatal: {kind}: {type(error).__name__}{location}: {text}\n"
-        os.write(sys.stderr.fileno(), journal.as_error(line).encode())
+        os.write(sys.stderr.fileno(), journal.as_error(line).encode(errors="backslashreplace"))
     finally:
         # Exit even if the write fails too, as it may if stderr is a file on the failing disk.
         os._exit(EXIT_FATAL)

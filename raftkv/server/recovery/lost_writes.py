@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import shlex
 import threading
 from pathlib import Path
 
@@ -22,6 +21,7 @@ import structlog
 
 from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
 from raftkv.common.unreadable import Unreadable
+from raftkv.common.user_text import shell_word
 from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server.errors import NoRoom, RequestError
 from raftkv.server.node_api import NodeApi
@@ -55,7 +55,7 @@ async def report_lost_writes(node: NodeApi) -> None:
     losses = [preserved.load_loss(directory) or await _compare(node, directory) for directory in directories]
     for directory, loss in zip(directories, losses, strict=True):
         loss.directory = str(directory).encode(errors="replace").decode()
-        loss.detail = f"{preserved.describe(loss)}; on {node.config.name}, {_way_out(Path(loss.directory))}"
+        loss.detail = f"{preserved.describe(loss)}; on {node.config.name}, {_way_out(directory)}"
         log.error("lost_writes", path=loss.directory, detail=loss.detail)
     for directory, loss in zip(directories, losses, strict=True):
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=node.node_id, alarm=LOST_WRITES, lost_writes=loss)
@@ -67,7 +67,7 @@ async def report_lost_writes(node: NodeApi) -> None:
 
 
 def _way_out(directory: Path) -> str:
-    return f"export them with `raftkv lost-writes {shlex.quote(str(directory))}`"
+    return f"export them with `raftkv lost-writes {shell_word(directory)}`"
 
 
 async def _compare(node: NodeApi, directory: Path) -> LostWrites:

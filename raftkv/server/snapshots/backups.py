@@ -18,6 +18,7 @@ import structlog
 from raftkv._pb.activity_pb2 import RunningBackup
 from raftkv.common.shield import shield
 from raftkv.common.unreadable import Unreadable
+from raftkv.common.user_text import escape_surrogates
 from raftkv.raft.core import Raft
 from raftkv.server.disk.damage import note_damage
 from raftkv.server.disk.node_storage import NodeStorage
@@ -96,7 +97,7 @@ class BackupStream:
     async def _check_producer(self) -> None:
         error = await self._outcome
         if isinstance(error, SnapshotFailed | WorkerFailed | OSError):
-            raise NoBackup(f"this node cannot write the backup: {error}") from error
+            raise NoBackup(escape_surrogates(f"this node cannot write the backup: {error}")) from error
         if error is not None:
             raise error
 

@@ -15,6 +15,7 @@ from typing import Protocol
 import structlog
 
 from raftkv._pb import raft_pb2
+from raftkv.common.user_text import escape_surrogates
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId, SnapshotMeta, Term
 from raftkv.rpc.call import Call
@@ -111,7 +112,7 @@ class SnapshotReceiver:
                     await asyncio.sleep(NO_ROOM_PAUSE_S)
                     acknowledge(call, raft_pb2.SnapshotAck(error=str(error)))
                 except SnapshotFailed as error:
-                    acknowledge(call, raft_pb2.SnapshotAck(error=str(error)))
+                    acknowledge(call, raft_pb2.SnapshotAck(error=escape_surrogates(str(error))))
                 except NodeFatal as error:
                     # This node can no longer trust its disk.
                     self._storage.exit_fatal(error)

@@ -296,7 +296,7 @@ class DB:
 
     def __init__(
         self,
-        name: str,
+        name: str | bytes,
         *,
         create_if_missing: bool = False,
         paranoid_checks: bool | None = None,

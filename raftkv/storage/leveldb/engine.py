@@ -131,7 +131,8 @@ class Engine:
                 # creates the database from scratch.
                 (path / "CURRENT").unlink(missing_ok=True)
             handle = leveldb.DB(
-                str(path),
+                # plyvel cannot encode a name that is not valid in the file system's encoding, but it accepts bytes.
+                os.fsencode(path),
                 create_if_missing=create,
                 paranoid_checks=True,
                 write_buffer_size=options.write_buffer_bytes,

@@ -14,6 +14,7 @@ See: LevelDB util/env_posix.cc, doc/table_format.md.
 from __future__ import annotations
 
 import atexit
+import os
 import struct
 from pathlib import Path
 
@@ -51,7 +52,7 @@ def use_up_mappings(data_dir: Path) -> str:
             link_or_copy(original, f"{directory}/{number:06}.ldb")
         (directory / "MANIFEST-0").write_bytes(manifest_of_tables(keys, len(table)))
         (directory / "CURRENT").write_text("MANIFEST-0\n")
-        database = leveldb.DB(str(directory), create_if_missing=False, max_open_files=4 * _MAPPINGS_MAX)
+        database = leveldb.DB(os.fsencode(directory), create_if_missing=False, max_open_files=4 * _MAPPINGS_MAX)
         for key in keys.values():
             database.get(key)  # opens the key's table
         _held.append(database)

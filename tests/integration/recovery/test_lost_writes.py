@@ -125,3 +125,18 @@ def test_lost_writes_raise_an_alarm_and_can_be_applied_again(
         until(lambda: not unreported(data), "the report is repeated")
         operator.sees_it_clear()
         assert client.maintenance.alarms() == ()
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS has no such names")
+def test_the_way_out_names_a_directory_whose_name_is_not_utf_8(tmp_path: Path) -> None:
+    directory = tmp_path / os.fsdecode(b"caf\xe9")
+    with LocalCluster(3, directory=directory) as cluster, raftkv.Client(cluster.endpoint("n1"), timeout=30) as client:
+        lose(cluster, client, {b"lost": b"found"})
+        client.put("same number", "1")
+        cluster.restart("n3", wait=False)
+        until(lambda: losses(client), "the alarm is raised")
+        _, listed, _ = ask_raftkv(cluster.endpoint("n1"), "alarm", "list")
+        command = listed.split("`")[1]
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        script = subprocess.run(["bash", "-c", command], env={"PATH": path}, stdout=subprocess.PIPE, check=True).stdout
+        assert b'put -- "lost" "found"' in script

@@ -24,6 +24,7 @@ from raftkv.server.disk.long_reads import LONG_S
 from raftkv.server.errors import NoBackup, NoRoom
 from raftkv.server.snapshots.backups import Backups
 from raftkv.server.snapshots.portable import PortableBackup, open_any_backup
+from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.etcd import bolt
 from raftkv.storage.snapshots.format import write_snapshot
 from raftkv.storage.state_store import StateStore
@@ -161,6 +162,17 @@ async def test_a_backup_may_be_cancelled_before_its_first_byte(node, producer, t
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
+
+
+async def test_a_failure_in_a_directory_whose_name_is_not_utf_8_can_be_sent_to_the_client(node, tmp_path):
+    # On a full disk, the backup is written in a thread of this process.
+    node.free_bytes = 0
+    failure = SnapshotFailed("/caf\udce9: the disk fails")
+    with (
+        mock.patch("raftkv.server.snapshots.backups.write_backup", side_effect=failure),
+        pytest.raises(NoBackup, match=r"/caf\\udce9: the disk fails"),
+    ):
+        await save(node, tmp_path / "backup", portable=False)
 
 
 async def test_a_backup_whose_worker_dies_is_not_completed(node):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
@@ -10,6 +12,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
@@ -24,6 +27,7 @@ from raftkv.server.peers.links import SNAPSHOT_PATH
 from raftkv.server.snapshots import transfer
 from raftkv.server.snapshots.receiver import SnapshotReceiver
 from raftkv.server.snapshots.transfer import OutgoingTransfer
+from raftkv.server.snapshots.worker_process import WorkerProcess
 from raftkv.state.store import MemoryStore
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile, SnapshotSpool
@@ -229,6 +233,22 @@ async def test_a_broken_transfer_goes_on(tmp_path: Path, node: Started, monkeypa
     assert receiver.received == []
     assert await send(file, receiver.address) < 0.6 * file.size
     assert receiver.received == [(1, 7, 120, content())]
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="macOS has no such names")
+async def test_the_sender_learns_of_a_failure_in_a_directory_whose_name_is_not_utf_8(tmp_path: Path) -> None:
+    file = spooled(tmp_path / "sender", content())
+    receiver = Node(tmp_path / os.fsdecode(b"caf\xe9"), {})
+    await receiver.start()
+    try:
+        with (
+            mock.patch.object(WorkerProcess, "build", side_effect=OSError("the disk fails")),
+            pytest.raises(SnapshotFailed, match=r"caf\\udce9.*: the disk fails"),
+        ):
+            await send(file, receiver.address)
+    finally:
+        await receiver.server.stop(0)
+        receiver.state.close()
 
 
 @pytest.mark.slow
