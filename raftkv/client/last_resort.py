@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 
 
@@ -22,4 +23,6 @@ class LastResort(logging.Handler):
                 return
             logger = logger.parent if logger.propagate else None
         if logging.lastResort is not None:
-            logging.lastResort.handle(record)
+            # If the program has closed `sys.stderr`, the handler's own error report raises `ValueError`.
+            with contextlib.suppress(ValueError):
+                logging.lastResort.handle(record)

@@ -52,3 +52,9 @@ def test_one_line_on_stderr_says_how_to_choose_either_server(network):
     assert with_other.stderr == ""
     assert color_at() == "green"
     assert color_at("--endpoints=127.0.0.1:2379") == "blue"
+
+
+def test_a_program_that_has_closed_stderr_keeps_working(network):
+    program = network.run(sys.executable, "-c", f"import sys; sys.stderr.close(){PROGRAM}", "red")
+
+    assert program.returncode == 0
