@@ -178,6 +178,7 @@ def check_restore(site):
     site.first.run(f"if {damaged} then false; fi")
     assert site.first.pid == old_pid
     site.follow("Restore the cluster", 1)
+    site.follow("Restore the cluster", 2)
     assert site.values("shop/greeting") == {"hello"}
     assert "permission denied" in site.refusal("put other 1")
 
