@@ -129,8 +129,9 @@ _ROWS: Final = (
     ),
     Condition(
         "another_history", "critical", "The node's data comes from another bootstrap, restore or recovery.",
-        "If the other members are serving, run `raftkv member replace NAME` against them, which replaces the node's "
-        "data with theirs. Otherwise stop or restore the node whose data differs from that of the majority.",
+        "If the other members are serving, run `raftkv member replace NAME` against them. The node then sets its data "
+        "aside, and raises LOST_WRITES if they lack some of it. To keep this node's data instead, stop all nodes and "
+        f"run {RECOVER} on it. If no member serves, stop or restore the node that differs from the majority.",
         "a-node-has-other-data", 60, reason="another history",
     ),
     Condition(

@@ -18,7 +18,7 @@ from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
 
 if TYPE_CHECKING:
-    from raftkv.cli.admin.doctor_findings import Finding, Survey
+    from raftkv.cli.admin.doctor_records import Finding, Survey
 
 _COLOURS = {"critical": "red", "warning": "yellow", "note": "cyan"}
 _ABOUT_SILENT_NODES = (
@@ -121,7 +121,7 @@ def _for_this_terminal(findings: Sequence[Finding], survey: Survey) -> Iterator[
 
 
 def _member_rows(survey: Survey) -> list[list[str]]:
-    from raftkv.cli.admin.doctor_findings import name_of
+    from raftkv.cli.admin.doctor_records import name_of
     from raftkv.cli.admin.node_tables import client_addresses, role_of, role_without_status
     from raftkv.client.cluster import version_text
 

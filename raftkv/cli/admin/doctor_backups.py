@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 
-from raftkv.cli.admin.doctor_findings import Survey
+from raftkv.cli.admin.doctor_records import Survey
 
 IDLE_S = 2
 """If the client of a running backup has read nothing for at least this long, `doctor` says so."""

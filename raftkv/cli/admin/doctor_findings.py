@@ -11,17 +11,13 @@ with --strict-auth, and to all users except root on etcd 3.5.30.
 from __future__ import annotations
 
 import dataclasses
-import functools
 import shlex
 from collections.abc import Iterable, Iterator
 
-from raftkv._pb.activity_pb2 import NodeFacts
 from raftkv._pb.cluster_pb2 import Member
-from raftkv._pb.maintenance_pb2 import StatusResponse
-from raftkv._pb.usage_pb2 import LargestResponse
-from raftkv.cli.admin.doctor_lineages import ANOTHER_HISTORY, Stalemate, find_stalemate, has_another_history
+from raftkv.cli.admin.doctor_lineages import ANOTHER_HISTORY, lineage_findings, members_in_conflict
+from raftkv.cli.admin.doctor_records import Answer, Finding, Survey, from_table, name_of
 from raftkv.cli.admin.doctor_space import ABOUT_THE_QUOTA, largest_lines
-from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.client.cluster import version_text
 from raftkv.client.connections.addresses import is_loopback
 from raftkv.client.status_errors import conditions_in
@@ -34,130 +30,12 @@ CLOCK_OFFSET_MAX_S = 1.0
 SLOW_SYNC_S = 0.1
 # A disk is reported as slow only after this many slow log syncs, because fewer say little about the disk.
 SLOW_SYNCS_MIN = 10
-_PAGE = "docs/operate/doctor.md#findings"
 _AS_ROOT = "Run `raftkv doctor --user root`, or pass root's certificate with --cert and --key."
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Answer:
-    """The information that `doctor` has collected from the node at one address."""
-
-    address: str
-    status: StatusResponse | None = None
-    members: tuple[Member, ...] = ()
-    # The error of the status request if `status` is None. Otherwise the error of doctor's test read, if that failed.
-    error: str = ""
-    # True if `error` means that the node has rejected the credentials.
-    is_refused: bool = False
-    # True if the node accepts connections, but the login has timed out.
-    is_login_stuck: bool = False
-    facts: NodeFacts | None = None
-    are_facts_refused: bool = False
-    # The lower and the upper bound of how far the node's clock is ahead of this machine's clock.
-    clock_offset_s: tuple[float, float] | None = None
-    # True if authentication is disabled. This field is set only for nodes whose status has no `exposure` field.
-    lacks_authentication: bool = False
-    has_client_certificate: bool = False
-    # The key folders that use the most space. They are fetched only if the node reports a condition in
-    # `ABOUT_THE_QUOTA`.
-    largest: LargestResponse | None = None
-
-
-@dataclasses.dataclass(frozen=True)
-class Survey:
-    """The `Answer`s from all addresses that `doctor` has queried. The endpoints that the user has given come first."""
-
-    answers: tuple[Answer, ...]
-
-    @functools.cached_property
-    def cluster_id(self) -> int:
-        """The cluster ID of the first endpoint that reported its status, or 0 if none did."""
-        return next((each.status.header.cluster_id for each in self.answers if each.status), 0)
-
-    @functools.cached_property
-    def nodes(self) -> list[tuple[str, StatusResponse, Answer]]:
-        """The name, status and `Answer` of each node of the cluster that has responded, sorted by name.
-
-        A node that has responded at several addresses appears only once.
-        """
-        names = {member.ID: name_of(member) for member in self.members}
-        by_id = {
-            status.header.member_id: (names.get(status.header.member_id, answer.address), status, answer)
-            for answer in reversed(self.answers)
-            if (status := answer.status) and status.header.cluster_id == self.cluster_id
-        }
-        return sorted(by_id.values(), key=lambda node: node[0])
-
-    @functools.cached_property
-    def members(self) -> list[Member]:
-        """The members, sorted by name, as listed by the node with the highest term and applied index."""
-        lists = [
-            (status.raftTerm if status.leader else 0, status.raftAppliedIndex, answer.members)
-            for answer in self.answers
-            if answer.members and (status := answer.status) and status.header.cluster_id == self.cluster_id
-        ]
-        return sorted(max(lists, key=lambda each: each[:2])[2], key=name_of) if lists else []
-
-    @property
-    def voters(self) -> list[Member]:
-        """The members that are not learners."""
-        return [member for member in self.members if not member.isLearner]
-
-    @property
-    def has_leader(self) -> bool:
-        """Whether some node knows a leader."""
-        return any(status.leader for _, status, _ in self.nodes)
-
-    @functools.cached_property
-    def outsiders(self) -> list[Member]:
-        """The members that the running cluster rejects, because their data belongs to another lineage."""
-        return [member for member in self.members if self.has_leader and member.standing == ANOTHER_HISTORY.reason]
-
-    @functools.cached_property
-    def stalemate(self) -> Stalemate | None:
-        """The conflict between lineages that keeps all nodes from serving, if there is one."""
-        return find_stalemate(self)
-
-    @functools.cached_property
-    def in_lineage_conflict(self) -> frozenset[int]:
-        """The ids of the members that are running, but cannot serve because they have met another lineage."""
-        if self.stalemate:
-            return self.stalemate.involved
-        reporters = (status.header.member_id for _, status, _ in self.nodes if has_another_history(status))
-        return frozenset([*reporters, *(member.ID for member in self.outsiders)])
-
-    def answer_of(self, member: Member) -> Answer | None:
-        """Return the `Answer` that contains the status of `member`, or None if the member has reported none."""
-        return next((answer for _, status, answer in self.nodes if status.header.member_id == member.ID), None)
-
-    def attempts_at(self, member: Member) -> list[Answer]:
-        """Return the `Answer`s from the client addresses that `member` advertises, including the failed ones."""
-        return [answer for answer in self.answers if answer.address in client_addresses(member)]
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Finding:
-    """One item of doctor's report. A finding counts as a problem unless its severity is "note"."""
-
-    name: str
-    severity: str  # one of SEVERITIES
-    summary: str
-    remedy: str
-    # The names or addresses of the affected members. This is empty if the finding concerns the whole cluster.
-    members: tuple[str, ...] = ()
-    manual: str = _PAGE
-    # Additional lines of text. Unlike `summary`, they may differ between the affected members.
-    details: tuple[str, ...] = ()
-
-
-def name_of(member: Member) -> str:
-    """Return a member's name, or its id if it has none yet."""
-    return member.name or f"{member.ID:x}"
 
 
 def diagnose(survey: Survey) -> list[Finding]:
     """Return the findings, the most severe first. Findings that differ only in members and details are merged."""
-    problems = (_lineages, _quorum, _silent, _strangers, _conditions)
+    problems = (lineage_findings, _quorum, _silent, _strangers, _conditions)
     risks = (_voters, _exposure, _versions, _settings, _disks, _clocks)
     groups: dict[Finding, list[Finding]] = {}
     for check in (*problems, *risks, _unchecked):
@@ -187,33 +65,15 @@ def _with_largest(findings: list[Finding], survey: Survey) -> list[Finding]:
 # ---- what is wrong now ----
 
 
-def _lineages(survey: Survey) -> Iterator[Finding]:
-    row = ANOTHER_HISTORY
-    if stalemate := survey.stalemate:
-        details = tuple(f"{name} is at revision {status.header.revision}" for name, status, _ in survey.nodes)
-        yield Finding(row.name, row.severity, stalemate.summary, stalemate.remedy, stalemate.names, row.manual, details)
-        return
-    serving = [answer.address for _, status, answer in survey.nodes if status.leader]
-    if serving and survey.answers[0].address not in serving:
-        # The user's own endpoints may lead only to the node that differs, which would reject the command.
-        row = row._replace(remedy=row.remedy.replace("replace NAME", f"replace NAME --endpoints {','.join(serving)}"))
-    details_by_name = {name_of(member): "" for member in survey.outsiders}
-    for name, status, _ in survey.nodes:
-        for each in conditions_in(status):
-            if each.condition is ANOTHER_HISTORY:
-                details_by_name[name] = each.detail
-    yield from (_from_table(row, name, detail) for name, detail in details_by_name.items())
-
-
 def _quorum(survey: Survey) -> Iterator[Finding]:
-    if survey.stalemate:
-        # The voters of a stalemate are running, even if doctor does not know their addresses.
-        return
     # A voter that rejects doctor's credentials counts as running. A voter that doctor cannot reach may still follow a
     # leader, so the quorum is not reported as lost if some node knows a leader and has no error.
     voters = survey.voters
+    in_conflict = members_in_conflict(survey)
     running = [
-        each for each in voters if survey.answer_of(each) or any(one.is_refused for one in survey.attempts_at(each))
+        each
+        for each in voters
+        if survey.answer_of(each) or each.ID in in_conflict or any(one.is_refused for one in survey.attempts_at(each))
     ]
     needed = len(voters) // 2 + 1
     if voters and len(running) < needed and not any(status.leader and not a.error for _, status, a in survey.nodes):
@@ -231,6 +91,7 @@ def _silent(survey: Survey) -> Iterator[Finding]:
         if answer.is_refused:
             summary = "The node runs, but doctor needs root's credentials to examine it."
             yield Finding("needs_root", "critical", summary, _AS_ROOT, (answer.address,), details=(answer.error,))
+    in_conflict = members_in_conflict(survey)
     explained = {answer.address for answer in survey.answers if answer.is_refused or answer.status}
     for member in survey.members:
         name = name_of(member)
@@ -238,24 +99,25 @@ def _silent(survey: Survey) -> Iterator[Finding]:
         if survey.answer_of(member) or any(answer.is_refused for answer in attempts):
             continue
         explained.update(answer.address for answer in attempts)
-        if member.ID in survey.in_lineage_conflict:
-            # The member's node is running, and `_lineages` reports it.
+        if member.ID in in_conflict:
+            # The member's node is running, and `lineage_findings` reports it.
             continue
         if not member.clientURLs:
             summary = "The cluster knows no client address of the member, so doctor cannot tell whether it is running."
             remedy = (
                 "Start its node, or read its log if it is running. If it still has its data from before a restore or "
-                "recovery, first restore it like the others. If it is gone for good, run "
-                f"`raftkv member remove {shlex.quote(name)}`."
+                "recovery, first restore it like the others."
             )
+            if survey.has_leader:
+                remedy += f" If it is gone for good, run `raftkv member remove {shlex.quote(name)}`."
             yield Finding("member_unstarted", "warning", summary, remedy, (name,))
             continue
         reasons = [
             f"{each.address}: {each.error if each.status is None else 'another node answers'}" for each in attempts
         ]
         row = CONDITIONS["member_unreachable"]._replace(summary="The member does not answer.")
-        yield _from_table(row, name, "; ".join(reasons) or "it advertises no TCP address")
-    has_any_answer = any(each.status or each.is_refused or each.is_login_stuck for each in survey.answers)
+        yield from_table(row, name, "; ".join(reasons) or "it advertises no TCP address")
+    has_any_answer = any(each.status or each.was_connected for each in survey.answers)
     for answer in survey.answers:
         if answer.is_login_stuck:
             summary = "The node accepts connections, but the login timed out. etcd needs a quorum for a login."
@@ -283,17 +145,9 @@ def _strangers(survey: Survey) -> Iterator[Finding]:
             )
 
 
-def _from_table(row: Condition, name: str, detail: str) -> Finding:
-    remedy = row.remedy.replace("NAME", shlex.quote(name)) if name else row.remedy
-    if detail and name and not detail.startswith(f"{name} "):
-        detail = f"{name}: {detail}"
-    names = (name,) if name else ()
-    details = (detail,) if detail else ()
-    return Finding(row.name, row.severity, row.summary, remedy, names, row.manual, details)
-
-
 def _conditions(survey: Survey) -> Iterator[Finding]:
     names = {member.ID: name_of(member) for member in survey.members}
+    in_conflict = members_in_conflict(survey)
     silent = {
         member.ID
         for member in survey.members
@@ -306,22 +160,19 @@ def _conditions(survey: Survey) -> Iterator[Finding]:
             if row.name == "member_unreachable" and member in silent:
                 # `_silent` already reports this unreachable member, with more detail.
                 continue
-            is_result_of_lineage = (
-                row.name in ("no_leader", "member_unreachable") and member in survey.in_lineage_conflict
-            )
+            is_result_of_lineage = row.name in ("no_leader", "member_unreachable") and member in in_conflict
             if row is ANOTHER_HISTORY or is_result_of_lineage:
-                # `_lineages` reports the cause, with the only remedy that helps.
+                # `lineage_findings` reports the cause, with the only remedy that helps.
                 continue
-            if row.name == "learner" and any(member == each.ID for each in _future_voters(survey)):
-                row = row._replace(remedy=_await_promotion(survey))
+            row = row._replace(remedy=_remedy_in(survey, row, member))
             subject = name if member == status.header.member_id else names.get(member, f"{member:x}")
             if row.name == "mixed_versions":
                 # Members of different versions each report the other's version as different, so the finding names no
                 # member.
-                yield _from_table(row, "", detail)
+                yield from_table(row, "", detail)
             else:
-                yield _from_table(row, subject if member else "", "" if row.alarm else detail)
-        yield from (_from_table(NOTES[each.name], name, each.detail) for each in status.notes if each.name in NOTES)
+                yield from_table(row, subject if member else "", "" if row.alarm else detail)
+        yield from (from_table(NOTES[each.name], name, each.detail) for each in status.notes if each.name in NOTES)
         if answer.error and not answer.is_refused and not any(each.severity == "critical" for each in conditions):
             yield Finding(
                 "read_failed",
@@ -330,6 +181,20 @@ def _conditions(survey: Survey) -> Iterator[Finding]:
                 "Repeat it with `raftkv health --cluster`, and look for peer_unreachable in the node's log.",
                 (name,),
             )
+
+
+def _remedy_in(survey: Survey, row: Condition, member: int) -> str:
+    """Return the remedy for a member's condition. The usual remedy cannot help in some states of the cluster."""
+    if row.name == "learner" and any(member == each.ID for each in _future_voters(survey)):
+        return _await_promotion(survey)
+    if row.name == "store_not_on_record" and not survey.has_leader:
+        registered = ", ".join(name_of(each) for each in survey.voters if each.name and not each.standing)
+        return (
+            "Start the members that are down, and run `raftkv member replace NAME` once there is a leader. If you have "
+            f"restored this node but not {registered or 'the others'}, stop all nodes, and restore every one of them "
+            f"before you start any. If half or more have lost their data, stop all nodes and run {RECOVER}."
+        )
+    return row.remedy
 
 
 # ---- risks ----
@@ -401,7 +266,7 @@ def _advertised_exposure(member: Member, answer: Answer) -> str:
 
 def _versions(survey: Survey) -> Iterator[Finding]:
     if len(versions := _grouped((name, version_text(status)) for name, status, _ in survey.nodes)) > 1:
-        yield _from_table(CONDITIONS["mixed_versions"], "", _listed(versions))
+        yield from_table(CONDITIONS["mixed_versions"], "", _listed(versions))
 
 
 def _settings(survey: Survey) -> Iterator[Finding]:

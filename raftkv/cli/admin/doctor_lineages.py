@@ -1,22 +1,20 @@
-"""Explains a cluster that cannot serve because its members' data belongs to different lineages. There is no I/O here.
+"""Decides what `doctor` reports if the members' data belongs to different lineages. This module does no I/O.
 
-In such a *stalemate*, every node reports `another history`, so the conditions do not show which node differs. However,
-each node's member list gives that standing only to the node itself and to the peers whose lineage differs from its own.
+If no lineage has a leader, the nodes are in a *stalemate*. Every node then reports `another history`, so the conditions
+do not show which node differs. However, each node's member list gives that standing only to the node itself and to the
+peers whose lineage differs from its own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from raftkv._pb.cluster_pb2 import Member
 from raftkv._pb.maintenance_pb2 import StatusResponse
+from raftkv.cli.admin.doctor_records import Finding, Survey, from_table, name_of
 from raftkv.client.status_errors import conditions_in
 from raftkv.common.conditions import CONDITIONS, RECOVER
-
-if TYPE_CHECKING:
-    from raftkv.cli.admin.doctor_findings import Survey
 
 ANOTHER_HISTORY = CONDITIONS["another_history"]
 _EMPTY_REVISION = 1
@@ -27,11 +25,11 @@ _CHOOSE = (
 
 
 @dataclass(frozen=True, slots=True)
-class Stalemate:
+class _Stalemate:
     """Members of different lineages that keep each other from serving."""
 
     involved: frozenset[int]
-    """The ids of the members that have answered doctor, or that a node in the stalemate has heard from."""
+    """The ids of the members that have answered doctor, or that have the same restored data as a node that has."""
     names: tuple[str, ...]
     """The members that differ from a restored majority, or all that report the problem if there is no such majority."""
     summary: str
@@ -42,6 +40,7 @@ class Stalemate:
 class _View:
     """What one node that reports `another history` knows about the lineages of the members."""
 
+    revision: int
     members: tuple[Member, ...]
     rivals: list[Member]
     """The peers of other lineages."""
@@ -49,14 +48,56 @@ class _View:
     """If the node was restored and has not formed its cluster yet: the node, and the peers with the same data."""
 
 
-def has_another_history(status: StatusResponse) -> bool:
+def lineage_findings(survey: Survey) -> Iterator[Finding]:
+    """Yield one finding for a stalemate, or else one for each member that has data of another lineage."""
+    row = ANOTHER_HISTORY
+    if stalemate := _find_stalemate(survey):
+        details = tuple(f"{name} is at revision {status.header.revision}" for name, status, _ in survey.nodes)
+        yield Finding(row.name, row.severity, stalemate.summary, stalemate.remedy, stalemate.names, row.manual, details)
+        return
+    serving = [answer.address for _, status, answer in survey.nodes if status.leader]
+    if survey.answers[0].address not in serving:
+        # The user's own endpoints may lead only to the node that differs, which would reject the command.
+        endpoints = ",".join(serving) or "THEIR_ADDRESSES"
+        row = row._replace(remedy=row.remedy.replace("replace NAME", f"replace NAME --endpoints {endpoints}"))
+    details_by_name = {name_of(member): "" for member in _outsiders(survey)}
+    for name, status, _ in survey.nodes:
+        for each in conditions_in(status):
+            if each.condition is ANOTHER_HISTORY:
+                details_by_name[name] = each.detail
+    yield from (from_table(row, name, detail) for name, detail in details_by_name.items())
+
+
+def members_in_conflict(survey: Survey) -> set[int]:
+    """Return the ids of the running members whose silence or lack of a leader `lineage_findings` explains."""
+    ids = {member.ID for member in _outsiders(survey)}
+    if stalemate := _find_stalemate(survey):
+        ids.update(stalemate.involved)
+    for _, status, answer in survey.nodes:
+        if _has_another_history(status):
+            ids.add(status.header.member_id)
+            ids.update(member.ID for member in _rivals_in(status, answer.members) if not survey.has_leader)
+    return ids
+
+
+def _outsiders(survey: Survey) -> list[Member]:
+    """Return the members that the running cluster rejects, because their data belongs to another lineage."""
+    return [member for member in survey.members if survey.has_leader and member.standing == ANOTHER_HISTORY.reason]
+
+
+def _has_another_history(status: StatusResponse) -> bool:
     """Return whether the node is out of service because it has met another lineage."""
     return any(each.condition is ANOTHER_HISTORY for each in conditions_in(status))
 
 
-def find_stalemate(survey: Survey) -> Stalemate | None:
+def _rivals_in(status: StatusResponse, members: Iterable[Member]) -> list[Member]:
+    """Return the running peers of other lineages, given a node's status and its own member list."""
+    return [each for each in members if each.standing == ANOTHER_HISTORY.reason and status.header.member_id != each.ID]
+
+
+def _find_stalemate(survey: Survey) -> _Stalemate | None:
     """Return the stalemate that the survey shows, or None if there is none, or if one side may be serving."""
-    reporters = [node for node in survey.nodes if has_another_history(node[1])]
+    reporters = [node for node in survey.nodes if _has_another_history(node[1])]
     views = [_view_of(status, answer.members) for _, status, answer in reporters]
     leaderless = {status.header.member_id for _, status, _ in survey.nodes}
     leaderless.update(member.ID for view in views for member in view.restored)
@@ -64,39 +105,50 @@ def find_stalemate(survey: Survey) -> Stalemate | None:
     unknown_count = sum(voter.ID not in leaderless for voter in survey.voters)
     if not reporters or survey.has_leader or not survey.voters or unknown_count > len(survey.voters) // 2:
         return None
-    involved = frozenset(leaderless | {member.ID for view in views for member in view.rivals})
+    involved = frozenset(leaderless)
+    revisions = {status.header.member_id: status.header.revision for _, status, _ in survey.nodes}
     for view in views:
         if view.rivals and len(view.restored) > len(view.members) // 2:
             summary = f"Its data differs from the restored data of {_listed(view.restored)}, so no node serves."
-            return Stalemate(involved, _names(view.rivals), summary, _restore_the_rest(view))
+            return _Stalemate(involved, _names(view.rivals), summary, _remedy_for(view, revisions))
     summary = "The members' data comes from different bootstraps, restores or recoveries, and no node serves."
-    return Stalemate(involved, tuple(name for name, _, _ in reporters), summary, _CHOOSE)
+    return _Stalemate(involved, tuple(name for name, _, _ in reporters), summary, _CHOOSE)
 
 
 def _view_of(status: StatusResponse, members: tuple[Member, ...]) -> _View:
-    own_id = status.header.member_id
-    rivals = [each for each in members if each.standing == ANOTHER_HISTORY.reason and own_id != each.ID]
+    rivals = _rivals_in(status, members)
     # Members publish their client addresses once their cluster is formed. A node that has data but knows no such
     # address was therefore restored. It lists the name of a member only after that member has connected to it.
     is_restored = status.header.revision > _EMPTY_REVISION and not any(each.clientURLs for each in members)
     restored = [each for each in members if each.name and each not in rivals] if is_restored else []
-    return _View(members, rivals, restored)
+    return _View(status.header.revision, members, rivals, restored)
 
 
-def _restore_the_rest(view: _View) -> str:
+def _remedy_for(view: _View, revisions: Mapping[int, int]) -> str:
+    """Return the remedy for the rivals of a restored majority. `revisions` has the revision of each node, by its id."""
     rivals = _listed(view.rivals)
     restored = _listed(view.restored)
-    # The founding members are the first majority by name. A member whose name is unknown sorts first, to be safe.
+    keep_rivals = f"To keep the data of {rivals} instead, stop all nodes and run {RECOVER} on that data."
+    if (highest := max(revisions.get(each.ID, 0) for each in view.rivals)) > view.revision:
+        return (
+            f"Stop {restored} first, because they would issue revisions and fencing tokens that {rivals} has already "
+            f"reached. Then stop {rivals}, and restore all nodes with a --bump-revision that takes them well beyond "
+            f"revision {highest}. {keep_rivals}"
+        )
+    steps = []
+    if any(each.ID not in revisions for each in view.rivals):
+        steps.append(f"If this is not the first restore, add {rivals} to --endpoints to have its revision checked.")
+    steps.append(
+        f"Stop {rivals}, repeat there the `raftkv snapshot restore` or `raftkv recover` that you ran for {restored}, "
+        "changing only --name and --data-dir, and start it again."
+    )
+    # The founding members are the first majority by name. A member whose name is unknown may be among them.
     founders = sorted(view.members, key=lambda each: each.name)[: len(view.members) // 2 + 1]
     if all(each in view.restored for each in founders):
-        effect = f"{restored} begin to serve a few seconds after the stop."
-    else:
-        effect = "Stopping alone is not enough, because the new cluster needs all its founding members."
-    return (
-        f"Stop {rivals}, repeat there the `raftkv snapshot restore` or `raftkv recover` that you ran for {restored}, "
-        f"changing only --name and --data-dir, and start it again. {effect} To keep the data of {rivals} instead, stop "
-        f"all nodes and run {RECOVER} on that data."
-    )
+        steps.append(f"{restored} begin to serve a few seconds after the stop.")
+    elif any(each in view.rivals for each in founders):
+        steps.append("Stopping alone is not enough, because the new cluster needs all its founding members.")
+    return " ".join([*steps, keep_rivals])
 
 
 def _names(members: Iterable[Member]) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Literal
 
 from raftkv.cli.admin.doctor_backups import age_text
-from raftkv.cli.admin.doctor_findings import Survey
+from raftkv.cli.admin.doctor_records import Survey
 
 Result = Literal["none", "damaged", "differs", "sound", "agrees"]
 _PHRASES: dict[Result, str] = {

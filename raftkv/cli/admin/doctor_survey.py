@@ -11,7 +11,7 @@ from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest
 from raftkv._pb.auth_pb2 import AuthStatusRequest
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.usage_pb2 import LargestRequest, LargestResponse
-from raftkv.cli.admin.doctor_findings import Answer, Survey
+from raftkv.cli.admin.doctor_records import Answer, Survey
 from raftkv.cli.admin.doctor_space import ABOUT_THE_QUOTA
 from raftkv.cli.admin.node_health import timed_read
 from raftkv.cli.admin.node_tables import client_addresses
@@ -55,8 +55,11 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
     node.headers = PROBE_HEADERS
     try:
         status = await node.status()
-    except DeadlineExceeded as error:
-        return Answer(node.endpoint.address, error=error.message, is_login_stuck=node.pool.login.is_required)
+    except RaftkvError as error:
+        is_login_stuck = isinstance(error, DeadlineExceeded) and node.pool.login.is_required
+        return dataclasses.replace(
+            _failure(node.endpoint.address, error), is_login_stuck=is_login_stuck, was_connected=True
+        )
     answer = Answer(node.endpoint.address, status, has_client_certificate=bool(settings.tls and settings.tls.cert))
     # A login may need a quorum, so the member list is first requested without logging in.
     for needs_login in (False, True):

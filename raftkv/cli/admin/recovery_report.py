@@ -109,7 +109,7 @@ def _effects_on_clients(recovered: Recovered) -> Iterator[str]:
     """Yield the lines that explain how the recovery affects clients."""
     survivor = recovered.old_cluster
     yield f"leases     {survivor.leases}, kept with their keys; each gets its full TTL again when the cluster starts"
-    yield "locks      still held, with the same fencing tokens; new tokens are greater than all earlier ones"
+    yield "locks      still held, with the same fencing tokens; new tokens are greater than the old cluster's"
     # A session is the server-side state that lets a client retry a write without applying it twice.
     yield (
         f"sessions   {survivor.sessions}, closed; their in-flight writes are not retried and fail with OutcomeUnknown"

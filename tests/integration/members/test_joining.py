@@ -82,6 +82,7 @@ def test_nobody_advises_a_first_start_once_a_member_of_the_cluster_has_answered(
     until(lambda: site.peer["n2"] in [line["address"] for line in site.events("n3", "waiting_for_cluster")])
     assert "--initial-cluster-state new" not in site.log("n3")
     assert "--initial-cluster-state new" not in str(Operator(site.endpoints).examine())
+    assert "--initial-cluster-state new" not in str(Operator([site.peer["n1"]]).examine())
 
 
 def test_a_member_that_was_added_before_finds_its_cluster(raftkv_cluster_factory: Factory, nodes: Nodes) -> None:

@@ -23,9 +23,17 @@ def restore_and_start(site, backup, *names):
     site.up(*names)
 
 
-def advice_on(operator, name):
-    """Wait until doctor blames the node `name`, and no other node, for the other data. Return the remedy."""
-    until(lambda: operator.find("another_history")["members"] == [name])
+def wait_for_advice(operator, names, words):
+    """Wait until doctor reports other data on just these nodes, with `words` in its remedy. Return the remedy.
+
+    The advice can differ at first, while the nodes are still connecting to each other.
+    """
+
+    def is_given():
+        finding = operator.find("another_history")
+        return finding["members"] == names and words in finding["remedy"]
+
+    until(is_given, f"the advice {words!r} about {names}")
     return operator.finding["remedy"]
 
 
@@ -36,8 +44,7 @@ def test_a_forgotten_node_that_runs_first_is_named_and_stopping_it_helps(site, b
     # The advice is the same whether doctor is given all nodes, only a restored one, or only the forgotten one.
     for endpoints in (site.endpoints, [site.client["n1"]], [site.client["n3"]]):
         operator = Operator(endpoints)
-        remedy = advice_on(operator, "n3")
-        assert remedy.startswith("Stop n3, repeat there the `raftkv snapshot restore`")
+        remedy = wait_for_advice(operator, ["n3"], "Stop n3, repeat there the `raftkv snapshot restore`")
         assert "n1, n2 begin to serve a few seconds after the stop" in remedy
         assert list(operator.findings) == ["another_history"]
     assert until(lambda: site.events("n1", "other_history"))[0]["differs_from"] == "n3"
@@ -53,7 +60,7 @@ def test_a_forgotten_founding_member_has_to_be_restored(site, backup):
     restore_and_start(site, backup, "n2", "n3")
     operator = Operator(site.endpoints)
 
-    assert "Stopping alone is not enough" in advice_on(operator, "n1")
+    wait_for_advice(operator, ["n1"], "Stopping alone is not enough")
 
     site.down("n1")
     restore_and_start(site, backup, "n1")
@@ -73,25 +80,74 @@ def test_a_forgotten_node_that_starts_later_is_named_and_replaced(site, backup):
     assert "Add two members" not in operator.find("single_voter")["remedy"]
 
     site.up("n3")
-    advice_on(operator, "n3")
+    wait_for_advice(operator, ["n3"], "run `raftkv member replace n3")
     assert "member_unstarted" not in operator.findings
 
     # The command must also work for an operator who has given doctor only the address of the forgotten node.
     on_its_machine = Operator([site.client["n3"]])
-    advice_on(on_its_machine, "n3")
+    wait_for_advice(on_its_machine, ["n3"], "run `raftkv member replace n3 --endpoints 127.0.0.1:")
     on_its_machine.run("member replace")
     site.wait_healthy(*site.names)
     assert site.get("n3", "k") == b"old"
 
 
+@pytest.mark.full
 def test_without_a_restored_majority_no_node_is_blamed(site, backup):
     """Only n1 is restored, n2 has the old data, and n3 is down. Starting n3 brings the old cluster back."""
     site.up("n2")
     restore_and_start(site, backup, "n1")
     operator = Operator(site.endpoints)
 
-    until(lambda: operator.find("another_history")["members"] == ["n1", "n2"])
-    operator.is_told("Start the members that are down")
+    wait_for_advice(operator, ["n1", "n2"], "Start the members that are down")
 
     site.up("n3")
     assert site.get("n2", "k") == b"new"
+
+
+@pytest.mark.full
+def test_a_forgotten_node_with_a_higher_revision_calls_for_a_larger_bump(site, backup):
+    """n3 has the data of an earlier restore. If it just stopped, n1 and n2 would issue its revisions again."""
+    restore_and_start(site, backup, *site.names)
+    used_revision = site.put("n3", "k", "first attempt")
+    later_backup = site.save("n3", "later")
+    site.down()
+    restore_and_start(site, later_backup, "n3")
+    restore_and_start(site, backup, "n1", "n2")
+
+    remedy = wait_for_advice(Operator(site.endpoints), ["n3"], "Stop n1, n2 first, because they would issue revisions")
+
+    assert f"--bump-revision that takes them well beyond revision {used_revision + 1_000_000_000}" in remedy
+
+
+@pytest.mark.full
+def test_a_node_that_is_forgotten_in_a_second_restore_of_the_same_backup(site, backup):
+    """The lineages then look alike, so n3 takes n1 and n2 for members that have lost their disks."""
+    restore_and_start(site, backup, *site.names)
+    site.wait_healthy(*site.names)
+    site.down("n1", "n2")
+    restore_and_start(site, backup, "n1", "n2")
+    operator = Operator(site.endpoints)
+
+    advice = "If you have restored this node but not n3, stop all nodes, and restore every one of them"
+    until(lambda: advice in operator.find("store_not_on_record")["remedy"])
+
+    site.down()
+    restore_and_start(site, backup, *site.names)
+    operator.sees_it_clear()
+
+
+@pytest.mark.full
+def test_a_node_that_was_restored_alone_does_not_take_the_others_for_lost(site, backup):
+    """Doctor is given only the restored node, which does not know the client addresses of the serving majority."""
+    site.up("n2", "n3")
+    site.put("n2", "k", "served")
+    restore_and_start(site, backup, "n1")
+    operator = Operator([site.client["n1"]])
+
+    until(lambda: list(operator.examine()) == ["another_history"])
+
+    operator.find("another_history")
+    until(lambda: site.standing("n2", "n1") == "another history")
+    operator.run("member replace", THEIR_ADDRESSES=site.client["n2"])
+    site.wait_healthy(*site.names)
+    assert site.get("n1", "k") == b"served"

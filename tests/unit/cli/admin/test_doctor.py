@@ -11,7 +11,8 @@ from raftkv._pb.activity_pb2 import LatencyBucket, NodeFacts
 from raftkv._pb.cluster_pb2 import Member
 from raftkv._pb.common_pb2 import ResponseHeader
 from raftkv._pb.maintenance_pb2 import StatusResponse
-from raftkv.cli.admin.doctor_findings import Answer, Finding, Survey, diagnose
+from raftkv.cli.admin.doctor_findings import diagnose
+from raftkv.cli.admin.doctor_records import Answer, Finding, Survey
 from raftkv.common.conditions import CONDITIONS
 from tests.support import ROOT
 
@@ -162,3 +163,18 @@ def test_empty_nodes_that_are_a_majority_are_not_preferred_to_the_node_with_the_
     finding = found([Answer("192.0.2.1:2379", status, tuple(members)), Answer("192.0.2.2:2379", second)])
 
     assert finding["another_history"].remedy.startswith("Start the members that are down")
+
+
+def test_doctor_does_not_guess_whether_a_forgotten_node_is_a_founding_member() -> None:
+    """n1 to n3 are restored, and n5 has old data. n4 has not connected, so its name and its rank are unknown."""
+    members = [Member(ID=number, name=name) for number, name in enumerate(("n1", "n2", "n3", "", "n5"), 1)]
+    members[0].standing = "another history"
+    members[4].standing = "another history"
+    status = StatusResponse(header=ResponseHeader(cluster_id=7, member_id=1, revision=10**9), raftkv_version="0.11.0")
+    status.conditions.add(name="another_history")
+
+    finding = found([Answer("192.0.2.1:2379", status, tuple(members))])["another_history"]
+
+    assert finding.members == ("n5",)
+    assert "Stopping alone is not enough" not in finding.remedy
+    assert "begin to serve" not in finding.remedy
