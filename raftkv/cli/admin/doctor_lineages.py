@@ -58,7 +58,7 @@ def lineage_findings(survey: Survey) -> Iterator[Finding]:
     serving = [answer.address for _, status, answer in survey.nodes if status.leader]
     if survey.answers[0].address not in serving:
         # The user's own endpoints may lead only to the node that differs, which would reject the command.
-        endpoints = ",".join(serving) or "THEIR_ADDRESSES"
+        endpoints = ",".join(serving) or "HOST:PORT"
         row = row._replace(remedy=row.remedy.replace("replace NAME", f"replace NAME --endpoints {endpoints}"))
     details_by_name = {name_of(member): "" for member in _outsiders(survey)}
     for name, status, _ in survey.nodes:

@@ -148,6 +148,6 @@ def test_a_node_that_was_restored_alone_does_not_take_the_others_for_lost(site, 
 
     operator.find("another_history")
     until(lambda: site.standing("n2", "n1") == "another history")
-    operator.run("member replace", THEIR_ADDRESSES=site.client["n2"])
+    operator.run("member replace", **{"HOST:PORT": site.client["n2"]})
     site.wait_healthy(*site.names)
     assert site.get("n1", "k") == b"served"
