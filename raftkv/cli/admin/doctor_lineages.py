@@ -137,7 +137,10 @@ def _remedy_for(view: _View, revisions: Mapping[int, int]) -> str:
         )
     steps = []
     if any(each.ID not in revisions for each in view.rivals):
-        steps.append(f"If this is not the first restore, add {rivals} to --endpoints to have its revision checked.")
+        steps.append(
+            f"If this is not the first restore, first add the client address of {rivals} to --endpoints, so that "
+            "doctor can compare the revisions."
+        )
     steps.append(
         f"Stop {rivals}, repeat there the `raftkv snapshot restore` or `raftkv recover` that you ran for {restored}, "
         "changing only --name and --data-dir, and start it again."
