@@ -31,20 +31,24 @@ services:
   n1:
     <<: *node
     command: [node, --name, n1, --advertise-client, "n1:2379", --advertise-peer, "n1:2380"]
-    volumes: ["n1:/var/lib/raftkv", /tmp]
+    volumes: ["n1:/var/lib/raftkv", "n1-tmp:/tmp"]
     ports: ["127.0.0.1:2379:2379"]
   n2:
     <<: *node
     command: [node, --name, n2, --advertise-client, "n2:2379", --advertise-peer, "n2:2380"]
-    volumes: ["n2:/var/lib/raftkv", /tmp]
+    volumes: ["n2:/var/lib/raftkv", "n2-tmp:/tmp"]
     ports: ["127.0.0.1:2381:2379"]
   n3:
     <<: *node
     command: [node, --name, n3, --advertise-client, "n3:2379", --advertise-peer, "n3:2380"]
-    volumes: ["n3:/var/lib/raftkv", /tmp]
+    volumes: ["n3:/var/lib/raftkv", "n3-tmp:/tmp"]
     ports: ["127.0.0.1:2383:2379"]
 
 volumes:
   n1:
   n2:
   n3:
+  # These have names, because each `docker compose down` would leave anonymous volumes behind.
+  n1-tmp:
+  n2-tmp:
+  n3-tmp:

@@ -157,7 +157,8 @@ def test_every_place_keeps_data_on_a_volume_that_outlives_the_node(settings_of: 
 
     compose = yaml.safe_load(places.COMPOSE.read_text())
     volumes = [each["volumes"][0].partition(":") for each in compose["services"].values()]
-    assert [volume for volume, _, _ in volumes] == list(compose["volumes"])  # one each
+    assert [volume for volume, _, _ in volumes] == ["n1", "n2", "n3"]
+    assert {"n1", "n2", "n3"} <= set(compose["volumes"])
     for start, (_, _, folder) in zip(SERVICES, volumes, strict=True):
         assert settings_of(start).data_dir.is_relative_to(folder)
 
@@ -168,4 +169,7 @@ def test_the_read_only_containers_have_a_temporary_directory() -> None:
     pod = places.kubernetes()["StatefulSet/raftkv"]["spec"]["template"]["spec"]
     [name] = [mount["name"] for mount in places.container()["volumeMounts"] if mount["mountPath"] == "/tmp"]
     assert {"name": name, "emptyDir": {}} in pod["volumes"]
-    assert all("/tmp" in each["volumes"] for each in yaml.safe_load(places.COMPOSE.read_text())["services"].values())
+    compose = yaml.safe_load(places.COMPOSE.read_text())
+    for name, service in compose["services"].items():
+        assert f"{name}-tmp:/tmp" in service["volumes"]
+        assert f"{name}-tmp" in compose["volumes"]
