@@ -6,6 +6,7 @@ import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from string import Template
 from typing import Any
 
@@ -20,6 +21,7 @@ KUBERNETES = FOLDER / "kubernetes.yaml"
 UNIT = FOLDER / "raftkv.service"
 UNIT_SETTINGS = FOLDER / "raftkv.env"
 PRODUCTION = ROOT / "docs" / "operate" / "production.md"
+README = FOLDER / "README.md"
 NAMESPACE = "default"
 
 
@@ -74,7 +76,12 @@ def service(name: str, *, first_start: bool = False) -> Start:
 
 def production_commands() -> dict[str, list[str]]:
     """The blocks of commands on the production page, by heading and without their prompts."""
-    sections = (section.partition("\n") for section in PRODUCTION.read_text().split("\n## ")[1:])
+    return commands_of(PRODUCTION)
+
+
+def commands_of(page: Path) -> dict[str, list[str]]:
+    """Return the blocks of commands on a page, by heading and without their prompts."""
+    sections = (section.partition("\n") for section in re.split(r"\n##+ ", page.read_text())[1:])
     return {
         heading: [re.sub(r"(?m)^\$ ", "", block) for block in re.findall(r"(?s)```console\n(.*?)```", text)]
         for heading, _, text in sections
@@ -103,7 +110,7 @@ def machine(number: int, *, first_start: bool = False) -> Start:
 
 def _from_readme(pattern: str) -> str:
     """What the operator types for the first start: the group of `pattern` in the README."""
-    [found] = re.findall(pattern, (FOLDER / "README.md").read_text())
+    [found] = re.findall(pattern, README.read_text())
     return str(found)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -25,6 +26,14 @@ pytestmark = [pytest.mark.integration, pytest.mark.system]
 
 READY_S = 30.0
 READINESS = places.container()["readinessProbe"]["grpc"]["service"]
+PAGE = places.commands_of(places.README)
+# Stands in for `kubectl exec [-i] POD -- COMMAND`, which passes stdin on only with -i.
+KUBECTL = """kubectl() (
+    [ "$1" = exec ] && shift || exit
+    if [ "$1" = -i ]; then shift; else exec < /dev/null; fi
+    . ~/"$1".env && shift 2 && exec "$@"
+)
+"""
 
 
 class Node:
@@ -40,13 +49,15 @@ class Node:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """As the place does, but for where the data is and which of the machine's addresses it has."""
+        command = tuple("raftkv" if Path(word).name == "raftkv" else word for word in self._start.command)
+        self._process = self._network.start(command, self.environment(), self.log)
+
+    def environment(self) -> dict[str, str]:
+        """Return the place's variables, but for where the data is and which of the machine's addresses it has."""
         own = {"DATA_DIR": str(self.data), "LISTEN_CLIENT": self.endpoint, "LISTEN_PEER": f"{self._address}:2380"}
         environment = {**self._start.environment, **{f"RAFTKV_{name}": value for name, value in own.items()}}
         # The certificates of the systemd unit are left to tests/integration/production.
-        environment = {name: value for name, value in environment.items() if not re.search("CERT|_FILE$", name)}
-        command = tuple("raftkv" if Path(word).name == "raftkv" else word for word in self._start.command)
-        self._process = self._network.start(command, environment, self.log)
+        return {name: value for name, value in environment.items() if not re.search("CERT|_FILE$", name)}
 
     def publish(self) -> None:
         """Let the names resolve under which others look for it."""
@@ -160,3 +171,34 @@ def test_a_set_of_three_pods_grows_to_five(network: Network, tmp_path: Path) -> 
     assert sorted(each["name"] for each in members(network, pods[0])) == [f"raftkv-{ordinal}" for ordinal in range(5)]
     replace_disk(network, pods[4], 4)
     assert len(members(network, pods[0])) == 5
+
+
+@pytest.mark.full
+def test_the_readme_backs_up_and_restores_pods(network: Network, tmp_path: Path) -> None:
+    """The README's `kubectl exec` commands run with each pod's variables. The test stops and starts the pods itself."""
+    pods = nodes_of([places.pod(ordinal, first_start=True) for ordinal in range(3)], network, tmp_path)
+    for ordinal, pod in enumerate(pods):
+        variables = {**pod.environment(), "RAFTKV_ENDPOINTS": pod.endpoint, "RAFTKV_TIMEOUT": "20s"}
+        exports = shlex.join(f"{name}={value}" for name, value in variables.items())
+        (tmp_path / f"raftkv-{ordinal}.env").write_text(f"export {exports}")
+    start_before_names(pods)
+    raftkv(network, pods[0], "put", "greeting", "hello")
+
+    saved = network.run("sh", "-c", KUBECTL + PAGE["Back up on Kubernetes"][0])
+    assert saved.returncode == 0, saved.stderr
+    [backup] = tmp_path.glob("raftkv-*.backup")
+    raftkv(network, pods[0], "put", "greeting", "after the backup")
+
+    for pod in pods:
+        pod.kill()
+    shutil.copy(backup, tmp_path / "restore.backup")
+    restored = network.run("sh", "-c", KUBECTL + PAGE["Restore on Kubernetes"][1])
+    assert restored.returncode == 0, restored.stderr
+
+    pods = nodes_of([places.pod(ordinal) for ordinal in range(3)], network, tmp_path)
+    for pod in pods:
+        pod.start()
+    for pod in pods:
+        assert pod.serves(READINESS, READY_S), pod.log.read_text()
+        assert raftkv(network, pod, "get", "greeting") == "greeting\nhello\n"
+    assert raftkv(network, pods[0], "health", "--cluster").count(" is healthy") == 3

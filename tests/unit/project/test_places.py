@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import sysconfig
@@ -173,3 +174,13 @@ def test_the_read_only_containers_have_a_temporary_directory() -> None:
     for name, service in compose["services"].items():
         assert f"{name}-tmp:/tmp" in service["volumes"]
         assert f"{name}-tmp" in compose["volumes"]
+
+
+def test_the_pods_of_a_restore_have_no_probe_left() -> None:
+    """They run no node, so any probe would keep them from becoming ready, or kill them during the restore."""
+    commands = places.commands_of(places.README)["Restore on Kubernetes"][0]
+    [patch] = re.findall(r"(?s)<<END &&\n(.*?)END", commands)
+    [changes] = yaml.safe_load(patch)["spec"]["template"]["spec"]["containers"]
+    removed = {key for key, value in changes.items() if value is None}
+    assert changes["name"] == places.container()["name"]
+    assert removed == {key for key in places.container() if key.endswith("Probe")}
