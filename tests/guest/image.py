@@ -1,4 +1,4 @@
-"""Builds the guest's disk from Debian's packages. pip runs here, in a chroot, because the guest is slow."""
+"""Builds a guest's disk from Debian's packages. pip runs here, in a chroot, because the guest is slow."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import raftkv
 from tests.support import ROOT
+from tests.support.released import LAST, VERSIONS, extract
 
-PACKAGES = (
-    "systemd,systemd-sysv,udev,dbus,kmod,iproute2,procps,openssl,curl,e2fsprogs,python3,python3-venv,"
-    "linux-image-cloud-amd64,tiny-initramfs"
-)
+# The guests get the working tree and the release before it.
+NEW = raftkv.__version__
+OLD = LAST if LAST != NEW else list(VERSIONS)[-2]
+PACKAGES = "systemd,systemd-sysv,udev,dbus,kmod,procps,curl,python3,python3-venv,linux-image-cloud-amd64,tiny-initramfs"
 NEEDLESS_UNITS = (
     "getty.target systemd-logind.service e2scrub_reap.service e2scrub_all.timer fstrim.timer apt-daily.timer "
     "apt-daily-upgrade.timer dpkg-db-backup.timer"
@@ -35,36 +37,64 @@ def in_chroot(root: Path, commands: str) -> None:
     run("chroot", root, "bash", "-c", commands, env={"PATH": "/usr/sbin:/usr/bin", "HOME": "/root"})
 
 
-def make_debian(root: Path) -> None:
-    """Create the system, with the wheels that the page's pip needs. A finished one is reused."""
-    if (root / "etc/pip.conf").exists():
-        return
+def unpack_debian(root: Path, suite: str, packages: str) -> None:
+    """Install a suite of Debian in `root`, from the archive that this machine uses."""
     shutil.rmtree(root, ignore_errors=True)
-    sources = Path("/etc/apt/sources.list.d/debian.sources")
-    options = ("--variant=apt", "--dpkgopt=force-unsafe-io", f"--include={PACKAGES}")
-    run("mmdebstrap", *options, "bookworm", root, *([sources] if sources.exists() else []))
+    own_sources = Path("/etc/apt/sources.list.d/debian.sources")
+    command = ["mmdebstrap", "--variant=apt", "--dpkgopt=force-unsafe-io", f"--include={packages}", suite, root]
+    if own_sources.exists():
+        run(*command, "-", input=own_sources.read_text().replace("bookworm", suite), text=True)
+    else:
+        run(*command)
+    in_chroot(root, "rm -f /etc/hostname /etc/apt/sources.list.d/*; : >/etc/resolv.conf; : >/etc/machine-id")
+
+
+def add_wheels(root: Path, python_version: str) -> None:
+    """Download the wheels that pip needs to install the checkout, and make the system's pip use them."""
+    target = (f"--python-version={python_version}", "--only-binary=:all:")
+    # uv chooses the versions, because pip would evaluate the dependencies' markers for this machine's Python.
+    resolve = [sys.executable, "-m", "uv", "pip", "compile", "-q", "--python", sys.executable, *target]
+    wanted = ("-c", "constraints/pinned.txt", "--extra=server", "pyproject.toml", "-")
+    pins = subprocess.check_output([*resolve, *wanted], input=b"hatchling", cwd=ROOT)
+    download = (sys.executable, "-m", "pip", "download", "-q", *target, "--no-deps", "-d", root / "wheels")
+    run(*download, "-r", "/dev/stdin", input=pins)
+    (root / "etc/pip.conf").write_text("[global]\nno-index=true\nfind-links=/wheels\nquiet=1\n")
+
+
+def is_finished(root: Path) -> bool:
+    """Tell whether `add_wheels`, the last step in making a system, has succeeded."""
+    return (root / "etc/pip.conf").exists()
+
+
+def make_debian(root: Path, suite: str, packages: str, python_version: str) -> None:
+    """Create a system that boots, with more packages and with wheels for its Python. A finished one is reused."""
+    if is_finished(root):
+        return
+    unpack_debian(root, suite, f"{PACKAGES},{packages}")
     modules = "--include-modules=virtio_pci,virtio_blk,virtio_console"
     in_chroot(
         root, f"mktirfs -o /boot/initrd -m no -M no {modules} $(ls /lib/modules) && cp /boot/vmlinuz-* /boot/kernel"
     )
-    in_chroot(root, "rm -f /etc/hostname /etc/apt/sources.list.d/*; : >/etc/resolv.conf; : >/etc/machine-id")
-    wanted = ("--python-version=3.11", "--only-binary=:all:", "-c", "constraints/pinned.txt", ".[server]", "hatchling")
-    run(sys.executable, "-m", "pip", "download", "-q", "-d", root / "wheels", *wanted, cwd=ROOT)
-    (root / "etc/pip.conf").write_text("[global]\nno-index=true\nfind-links=/wheels\nquiet=1\n")
+    add_wheels(root, python_version)
 
 
-def install(root: Path, version: str, commit: str | None, commands: str) -> None:
-    """Put a commit, or else the working tree, in ~/VERSION, and run the page's commands that install it."""
+def check_out(root: Path, version: str) -> None:
+    """Put the source of `OLD` or of `NEW` in ~/VERSION."""
     checkout = root / "root" / version
-    if commit and (root / "opt/raftkv" / version / "cluster").exists():
-        return
-    for path in (checkout, root / "opt/raftkv" / version):
-        shutil.rmtree(path, ignore_errors=True)
-    if commit:
-        checkout.mkdir()
-        run("tar", "x", cwd=checkout, input=subprocess.check_output(["git", "archive", commit], cwd=ROOT))
-    else:
+    shutil.rmtree(checkout, ignore_errors=True)
+    if version == NEW:
         shutil.copytree(ROOT, checkout, ignore=shutil.ignore_patterns(".*", "__pycache__", "tests"))
+    else:
+        extract(version, checkout)
+
+
+def install(root: Path, version: str, commands: str) -> None:
+    """Check out a version, and run the commands that install it in /opt/raftkv. An installed release is reused."""
+    installed = root / "opt/raftkv" / version
+    if version != NEW and (installed / "cluster").exists():
+        return
+    shutil.rmtree(installed, ignore_errors=True)
+    check_out(root, version)
     in_chroot(root, f"VERSION={version}; cd ~/{version}\n{commands}")
 
 

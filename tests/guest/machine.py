@@ -1,4 +1,4 @@
-"""A QEMU guest with a system disk, a data disk and no network card. Its agent runs commands as root."""
+"""A QEMU guest without a network card. Its agent runs commands as root."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import socket
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 SILENCE_MAX_S = 600
@@ -18,10 +18,14 @@ KERNEL_ARGUMENTS = (
 
 
 class Guest:
-    """`directory` has what `image` has built. Every script begins with `profile`."""
+    """`directory` has what `image` has built. The guest boots from the first of the `disks` there.
 
-    def __init__(self, directory: Path) -> None:
+    Every script begins with `profile`.
+    """
+
+    def __init__(self, directory: Path, disks: Sequence[str]) -> None:
         self.directory = directory
+        self.disks = disks
         self.profile = ""
         self._qemu = None
 
@@ -34,7 +38,7 @@ class Guest:
         command = ["qemu-system-x86_64", "-nodefaults", "-accel", "tcg", "-cpu", "qemu64", "-m", "1500", "-nic", "none"]
         command += ["-display", "none", "-no-reboot", "-serial", "file:console.log", "-device", "virtio-rng-pci"]
         command += ["-kernel", boot / "kernel", "-initrd", boot / "initrd", "-append", KERNEL_ARGUMENTS]
-        for disk in ("system.img", "data.img"):
+        for disk in self.disks:
             command += ["-drive", f"file={disk},format=raw,if=virtio,cache=unsafe"]
         command += ["-device", "virtio-serial-pci", "-chardev", f"socket,id=agent,fd={other_end.fileno()}"]
         command += ["-device", "virtserialport,chardev=agent"]

@@ -1,19 +1,21 @@
-"""What happens to the guest, in order. It is the first machine of the production page, as a cluster of one."""
+"""Follows the production page on systemd. The guest is the page's first machine, as a cluster of one."""
 
 from __future__ import annotations
 
 import itertools
 import json
 import re
+from pathlib import Path
 
-import raftkv
+from tests.guest import image
+from tests.guest.image import NEW, OLD
 from tests.guest.machine import Guest
 from tests.support import places
-from tests.support.released import LAST, VERSIONS
 
 PAGE = places.production_commands()
-NEW = raftkv.__version__
-OLD = LAST if LAST != NEW else list(VERSIONS)[-2]
+SUBDIRECTORY = "."
+DISKS = ("system.img", "data.img")
+DIAGNOSIS = "systemctl --failed; systemctl list-jobs; journalctl -n 60"
 OTHER_MEMBERS = ",n2=$N2:2380,n3=$N3:2380"
 PATIENCE = "RAFTKV_READY_TIMEOUT=10m"  # an emulated node may need more than a minute to start
 NEWEST_BACKUP = "$(ls /var/lib/raftkv-backups/*.backup | tail -n 1)"
@@ -28,6 +30,16 @@ with raftkv.Client(os.environ["RAFTKV_ENDPOINTS"], tls=tls, timeout=300) as clie
         client.put(f"cut/{number}", str(number) * 100)
         print(number, flush=True)
 """
+
+
+def build(directory: Path) -> None:
+    root = directory / "root"
+    image.make_debian(root, "bookworm", "iproute2,openssl,e2fsprogs", "3.11")
+    for version in (OLD, NEW):
+        image.install(root, version, PAGE["Install a version"][0])
+    image.make_disk(root, directory / "system.img")
+    with (directory / "data.img").open("wb") as disk:
+        disk.truncate(4 << 30)
 
 
 def block(heading: str, number: int = 0) -> str:
