@@ -114,6 +114,7 @@ def restore(guest: Guest) -> None:
     assert guest.property("raftkv", "ActiveState") == "inactive"
     guest.run(f"cp {NEWEST_BACKUP} ~/restore.backup")
     guest.run(block("Restore the cluster", 1))
+    guest.run(block("Restore the cluster", 2))
     guest.until(STARTED)
     assert greeting(guest) == "hello"
     guest.run("test -d /var/lib/raftkv/replaced-*/log")
@@ -160,6 +161,7 @@ def use_another_directory(guest: Guest) -> None:
         "install -d -o raftkv -g raftkv /srv/raftkv && echo RAFTKV_DATA_DIR=/srv/raftkv >> /etc/raftkv/raftkv.env"
     )
     guest.run(PAGE["Restore the cluster"][1].replace("/var/lib/raftkv", "/srv/raftkv"))
+    guest.run(PAGE["Restore the cluster"][2])
     guest.until("journalctl -u raftkv -p err | grep ReadWritePaths=")
     guest.run("systemctl stop raftkv")
     [drop_in] = re.findall(r"(?s)```ini\n(.*?)```", places.PRODUCTION.read_text())
