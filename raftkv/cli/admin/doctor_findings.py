@@ -121,7 +121,10 @@ def _silent(survey: Survey) -> Iterator[Finding]:
     for answer in survey.answers:
         if answer.is_login_stuck:
             summary = "The node accepts connections, but the login timed out. etcd needs a quorum for a login."
-            remedy = "Start the members that are down, or run `raftkv doctor` with root's --cert and --key."
+            remedy = (
+                "Start the members that are down, or run `raftkv doctor` with root's --cert and --key. If none is "
+                "down, read the nodes' logs."
+            )
             yield Finding("login_stuck", "critical", summary, remedy, (answer.address,), details=(answer.error,))
         elif answer.address not in explained:
             summary = f"The endpoint did not report its status ({answer.error})."

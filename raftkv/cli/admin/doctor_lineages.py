@@ -7,8 +7,8 @@ peers whose lineage differs from its own.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
 
 from raftkv._pb.cluster_pb2 import Member
 from raftkv._pb.maintenance_pb2 import StatusResponse
@@ -24,7 +24,7 @@ _CHOOSE = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class _Stalemate:
     """Members of different lineages that keep each other from serving."""
 
@@ -36,7 +36,7 @@ class _Stalemate:
     remedy: str
 
 
-@dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class _View:
     """What one node that reports `another history` knows about the lineages of the members."""
 
@@ -51,9 +51,11 @@ class _View:
 def lineage_findings(survey: Survey) -> Iterator[Finding]:
     """Yield one finding for a stalemate, or else one for each member that has data of another lineage."""
     row = ANOTHER_HISTORY
+    revisions = tuple(f"{name} is at revision {status.header.revision}" for name, status, _ in survey.nodes)
     if stalemate := _find_stalemate(survey):
-        details = tuple(f"{name} is at revision {status.header.revision}" for name, status, _ in survey.nodes)
-        yield Finding(row.name, row.severity, stalemate.summary, stalemate.remedy, stalemate.names, row.manual, details)
+        yield Finding(
+            row.name, row.severity, stalemate.summary, stalemate.remedy, stalemate.names, row.manual, revisions
+        )
         return
     serving = [answer.address for _, status, answer in survey.nodes if status.leader]
     if survey.answers[0].address not in serving:
@@ -65,7 +67,10 @@ def lineage_findings(survey: Survey) -> Iterator[Finding]:
         for each in conditions_in(status):
             if each.condition is ANOTHER_HISTORY:
                 details_by_name[name] = each.detail
-    yield from (from_table(row, name, detail) for name, detail in details_by_name.items())
+    for name, detail in details_by_name.items():
+        finding = from_table(row, name, detail)
+        remedy = _warning_of_reuse(survey, name) + finding.remedy
+        yield dataclasses.replace(finding, remedy=remedy, details=(*finding.details, *revisions))
 
 
 def members_in_conflict(survey: Survey) -> set[int]:
@@ -78,6 +83,24 @@ def members_in_conflict(survey: Survey) -> set[int]:
             ids.add(status.header.member_id)
             ids.update(member.ID for member in _rivals_in(status, answer.members) if not survey.has_leader)
     return ids
+
+
+def _warning_of_reuse(survey: Survey, name: str) -> str:
+    """Return a warning if the node `name` has served at a higher revision than the serving members have, or else ""."""
+    serving_revision = max((status.header.revision for _, status, _ in survey.nodes if status.leader), default=0)
+    for each, status, answer in survey.nodes:
+        if each == name and _has_formed(answer.members) and 0 < serving_revision < status.header.revision:
+            return (
+                f"The serving members are issuing revisions and fencing tokens that {name} has already reached. To "
+                "keep their data without that, save a backup from them, and restore all nodes from it with a "
+                f"--bump-revision that takes them well beyond revision {status.header.revision}. "
+            )
+    return ""
+
+
+def _has_formed(members: Iterable[Member]) -> bool:
+    """Return whether a node's member list is that of a formed cluster, whose members publish their client addresses."""
+    return any(member.clientURLs for member in members)
 
 
 def _outsiders(survey: Survey) -> list[Member]:
@@ -117,9 +140,9 @@ def _find_stalemate(survey: Survey) -> _Stalemate | None:
 
 def _view_of(status: StatusResponse, members: tuple[Member, ...]) -> _View:
     rivals = _rivals_in(status, members)
-    # Members publish their client addresses once their cluster is formed. A node that has data but knows no such
-    # address was therefore restored. It lists the name of a member only after that member has connected to it.
-    is_restored = status.header.revision > _EMPTY_REVISION and not any(each.clientURLs for each in members)
+    # A node that has data before its cluster is formed was restored. Such a node lists the name of a member only after
+    # that member has connected to it.
+    is_restored = status.header.revision > _EMPTY_REVISION and not _has_formed(members)
     restored = [each for each in members if each.name and each not in rivals] if is_restored else []
     return _View(status.header.revision, members, rivals, restored)
 

@@ -148,6 +148,25 @@ def test_a_node_that_was_restored_alone_does_not_take_the_others_for_lost(site, 
 
     operator.find("another_history")
     until(lambda: site.standing("n2", "n1") == "another history")
+    # The restore has given n1 a higher revision than the others have, but no client has seen it.
+    assert "fencing tokens" not in Operator(site.endpoints).find("another_history")["remedy"]
     operator.run("member replace", **{"HOST:PORT": site.client["n2"]})
     site.wait_healthy(*site.names)
     assert site.get("n1", "k") == b"served"
+
+
+@pytest.mark.full
+def test_a_late_node_with_a_higher_revision_shows_that_the_cluster_repeats_revisions(site, backup):
+    """n3 has the data of an earlier restore, and starts after n1 and n2 have formed a cluster from the same backup."""
+    restore_and_start(site, backup, *site.names)
+    site.wait_healthy(*site.names)
+    for _ in range(5):
+        used_revision = site.put("n3", "k", "first attempt")
+    site.down()
+    restore_and_start(site, backup, "n1", "n2")
+    site.put("n1", "k", "second attempt")
+    site.up("n3")
+
+    remedy = wait_for_advice(Operator(site.endpoints), ["n3"], "fencing tokens that n3 has already reached")
+
+    assert f"--bump-revision that takes them well beyond revision {used_revision}." in remedy
