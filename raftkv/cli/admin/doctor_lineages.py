@@ -93,7 +93,8 @@ def _warning_of_reuse(survey: Survey, name: str) -> str:
             return (
                 f"The serving members are issuing revisions and fencing tokens that {name} has already reached. To "
                 "keep their data without that, save a backup from them, and restore all nodes from it with a "
-                f"--bump-revision that takes them well beyond revision {status.header.revision}. "
+                f"--bump-revision that takes them well beyond revision {status.header.revision}. Use the "
+                "next command instead only if no client or other system remembers those revisions. "
             )
     return ""
 
