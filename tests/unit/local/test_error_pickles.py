@@ -18,6 +18,7 @@ EXAMPLES = {
     "str": "n1",
     "tuple[str, ...]": ("n2",),
     "Path": Path("data"),
+    "Path | None": Path("data"),
 }
 SUBCLASSES = [each for each in errors.LocalClusterError.__subclasses__() if each.__module__ == errors.__name__]
 
