@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import logging
 import os
-import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from raftkv.client.connections.addresses import DEFAULT_ENDPOINT, DEFAULT_PORT
+from raftkv.common.user_text import shell_word
 
 LOG: Final = logging.getLogger("raftkv")
 # A node that listens at any of these addresses accepts the connections to `DEFAULT_ENDPOINT`.
@@ -37,7 +37,7 @@ class LocalNodes:
     @property
     def export_command(self) -> str:
         """The shell command that makes clients connect to these nodes."""
-        return " ".join(["export", *(f"{name}={shlex.quote(value)}" for name, value in self.variables.items())])
+        return " ".join(["export", *(f"{name}={shell_word(value)}" for name, value in self.variables.items())])
 
     @property
     def default_endpoints(self) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ import pickle
 import pytest
 
 from raftkv.client import AsyncClient, DeadlineExceeded, NoLeaderInTime, OutcomeUnknown, RaftkvError, Retry, Unavailable
+from raftkv.client.connections.local_cluster import LocalNodes
 from raftkv.common import supervisor_record
 from raftkv.local.layout import Layout, NodeSpec
 from raftkv.server.settings.config import NodeConfig
@@ -117,6 +118,11 @@ async def test_a_local_cluster_that_needs_tls_says_so(virtual, tmp_path):
     save_state_file(tmp_path, tls=True)
     async with AsyncClient() as client:
         assert f"RAFTKV_CACERT={tmp_path}" in await error_of(client.get("k"))
+
+
+def test_the_export_command_can_be_pasted_if_a_path_is_not_utf_8():
+    local = LocalNodes({}, {"RAFTKV_CACERT": "/caf\udce9/ca.pem"})
+    assert local.export_command == "export RAFTKV_CACERT=$'/caf\\xe9/ca.pem'"
 
 
 @pytest.mark.parametrize("is_local", [True, False])
