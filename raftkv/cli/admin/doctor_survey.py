@@ -18,7 +18,7 @@ from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoints
 from raftkv.cli.common.options import Settings
 from raftkv.client.calls.one_node import prepare_stream
-from raftkv.client.errors import AuthError, DeadlineExceeded, RaftkvError
+from raftkv.client.errors import AuthError, ConfigError, DeadlineExceeded, RaftkvError
 from raftkv.client.methods import AUTH_STATUS, MEMBER_LIST, Method
 from raftkv.client.status_errors import other_errors
 from raftkv.common import time_limits
@@ -55,6 +55,9 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
     node.headers = PROBE_HEADERS
     try:
         status = await node.status()
+    except ConfigError:
+        # A wrong setting is the user's error, and no finding about the node.
+        raise
     except RaftkvError as error:
         is_login_stuck = isinstance(error, DeadlineExceeded) and node.pool.login.is_required
         return dataclasses.replace(
