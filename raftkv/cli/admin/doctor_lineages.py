@@ -18,6 +18,10 @@ from raftkv.common.conditions import CONDITIONS, RECOVER
 
 ANOTHER_HISTORY = CONDITIONS["another_history"]
 _EMPTY_REVISION = 1
+_ASK_FOR_ADDRESS = (
+    "If this is not the first restore, first add the client address of {} to --endpoints, so that doctor can compare "
+    "the revisions."
+)
 _CHOOSE = (
     "Start the members that are down: the cluster resumes if a majority of its voters has the same data. Otherwise "
     f"stop all nodes, and give all of them the same data, with {RECOVER} or with `raftkv snapshot restore`."
@@ -86,7 +90,9 @@ def members_in_conflict(survey: Survey) -> set[int]:
 
 
 def _warning_of_reuse(survey: Survey, name: str) -> str:
-    """Return a warning if the node `name` has served at a higher revision than the serving members have, or else ""."""
+    """Return a warning if the node `name` may have served at a higher revision than the serving members, or else ""."""
+    if all(each != name for each, _, _ in survey.nodes):
+        return f"{_ASK_FOR_ADDRESS.format(name)} "
     serving_revision = max((status.header.revision for _, status, _ in survey.nodes if status.leader), default=0)
     for each, status, answer in survey.nodes:
         if each == name and _has_formed(answer.members) and 0 < serving_revision < status.header.revision:
@@ -161,10 +167,7 @@ def _remedy_for(view: _View, revisions: Mapping[int, int]) -> str:
         )
     steps = []
     if any(each.ID not in revisions for each in view.rivals):
-        steps.append(
-            f"If this is not the first restore, first add the client address of {rivals} to --endpoints, so that "
-            "doctor can compare the revisions."
-        )
+        steps.append(_ASK_FOR_ADDRESS.format(rivals))
     steps.append(
         f"Stop {rivals}, repeat there the `raftkv snapshot restore` or `raftkv recover` that you ran for {restored}, "
         "changing only --name and --data-dir, and start it again."

@@ -170,3 +170,5 @@ def test_a_late_node_with_a_higher_revision_shows_that_the_cluster_repeats_revis
     remedy = wait_for_advice(Operator(site.endpoints), ["n3"], "fencing tokens that n3 has already reached")
 
     assert f"--bump-revision that takes them well beyond revision {used_revision}." in remedy
+    # The cluster does not know n3's client address, so doctor has to ask for it.
+    wait_for_advice(Operator([site.client["n1"]]), ["n3"], "first add the client address of n3 to --endpoints")
