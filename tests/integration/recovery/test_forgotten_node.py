@@ -37,6 +37,14 @@ def wait_for_advice(operator, names, words):
     return operator.finding["remedy"]
 
 
+def wait_for_sole_finding(operator, name):
+    """Wait until `name` is all that doctor reports.
+
+    A node that has just logged `node_started` is also reported as `starting`, until its first health update.
+    """
+    until(lambda: list(operator.examine()) == [name], f"no finding but {name}")
+
+
 def test_a_forgotten_node_that_runs_first_is_named_and_stopping_it_helps(site, backup):
     site.up("n3")
     restore_and_start(site, backup, "n1", "n2")
@@ -46,7 +54,7 @@ def test_a_forgotten_node_that_runs_first_is_named_and_stopping_it_helps(site, b
         operator = Operator(endpoints)
         remedy = wait_for_advice(operator, ["n3"], "Stop n3, repeat there the `raftkv snapshot restore`")
         assert "n1, n2 begin to serve a few seconds after the stop" in remedy
-        assert list(operator.findings) == ["another_history"]
+        wait_for_sole_finding(operator, "another_history")
     assert until(lambda: site.events("n1", "other_history"))[0]["differs_from"] == "n3"
 
     site.down("n3")
@@ -144,7 +152,7 @@ def test_a_node_that_was_restored_alone_does_not_take_the_others_for_lost(site, 
     restore_and_start(site, backup, "n1")
     operator = Operator([site.client["n1"]])
 
-    until(lambda: list(operator.examine()) == ["another_history"])
+    wait_for_sole_finding(operator, "another_history")
 
     operator.find("another_history")
     until(lambda: site.standing("n2", "n1") == "another history")
