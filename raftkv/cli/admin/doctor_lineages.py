@@ -19,8 +19,8 @@ from raftkv.common.conditions import CONDITIONS, RECOVER
 ANOTHER_HISTORY = CONDITIONS["another_history"]
 _EMPTY_REVISION = 1
 _ASK_FOR_ADDRESS = (
-    "If this is not the first restore, first add the client address of {} to --endpoints, so that doctor can compare "
-    "the revisions."
+    "If there was another restore or recovery before this one, first add the client address of {} to --endpoints, so "
+    "that doctor can compare the revisions."
 )
 _CHOOSE = (
     "Start the members that are down: the cluster resumes if a majority of its voters has the same data. Otherwise "
@@ -98,9 +98,10 @@ def _warning_of_reuse(survey: Survey, name: str) -> str:
         if each == name and _has_formed(answer.members) and 0 < serving_revision < status.header.revision:
             return (
                 f"The serving members are issuing revisions and fencing tokens that {name} has already reached. To "
-                "keep their data without that, save a backup from them, and restore all nodes from it with a "
-                f"--bump-revision that takes them well beyond revision {status.header.revision}. Use the "
-                "next command instead only if no client or other system remembers those revisions. "
+                "keep their data without that, stop all programs that write, save a backup from a serving member, and "
+                "restore all nodes from it with a --bump-revision that takes them well beyond revision "
+                f"{status.header.revision}. Use the next command instead only if no client or other system remembers "
+                "those revisions. "
             )
     return ""
 

@@ -175,8 +175,11 @@ def test_a_late_node_with_a_higher_revision_shows_that_the_cluster_repeats_revis
     site.put("n1", "k", "second attempt")
     site.up("n3")
 
-    remedy = wait_for_advice(Operator(site.endpoints), ["n3"], "fencing tokens that n3 has already reached")
+    bump = f"--bump-revision that takes them well beyond revision {used_revision}."
+    remedy = wait_for_advice(Operator(site.endpoints), ["n3"], bump)
 
-    assert f"--bump-revision that takes them well beyond revision {used_revision}." in remedy
+    assert "fencing tokens that n3 has already reached" in remedy
+    assert "stop all programs that write, save a backup" in remedy
     # The cluster does not know n3's client address, so doctor has to ask for it.
-    wait_for_advice(Operator([site.client["n1"]]), ["n3"], "first add the client address of n3 to --endpoints")
+    remedy = wait_for_advice(Operator([site.client["n1"]]), ["n3"], "first add the client address of n3 to --endpoints")
+    assert remedy.startswith("If there was another restore or recovery before this one")
