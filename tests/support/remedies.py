@@ -27,7 +27,7 @@ class Operator:
 
     def find(self, name):
         """Wait until doctor reports `name`. Later calls of `run` follow its remedy."""
-        self._until(lambda: name in self.examine(), name)
+        self.wait_until(lambda: name in self.examine(), name)
         self.finding = self.findings[name]
         return self.finding
 
@@ -53,10 +53,11 @@ class Operator:
         def is_clear():
             return {name for name, each in self.examine().items() if each["severity"] != "note"} <= set(remaining)
 
-        self._until(is_clear, "a healthy cluster")
+        self.wait_until(is_clear, "a healthy cluster")
         assert self.finding["name"] not in self.findings
 
-    def _until(self, condition, what):
+    def wait_until(self, condition, what):
+        """Wait until `condition` holds. If it never does, fail with doctor's latest findings."""
         try:
             self._wait(condition)
         except AssertionError as error:

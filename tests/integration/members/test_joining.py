@@ -78,9 +78,12 @@ def test_nobody_advises_a_first_start_once_a_member_of_the_cluster_has_answered(
     (site.directory / "n3.log").unlink()
     site.start("n3", "--initial-cluster-state=existing")
 
-    # n3 asks n1 first, and then n2.
-    until(lambda: site.peer["n2"] in [line["address"] for line in site.events("n3", "waiting_for_cluster")])
-    assert "--initial-cluster-state new" not in site.log("n3")
+    def addresses_logged_without_the_hint() -> set[str]:
+        lines = site.events("n3", "waiting_for_cluster")
+        return {line["address"] for line in lines if "--initial-cluster-state new" not in str(line)}
+
+    # n3 asks n1 first, and then n2. If n1 is too slow for the first attempt, the lines until its answer have the hint.
+    until(lambda: addresses_logged_without_the_hint() == {site.peer["n1"], site.peer["n2"]})
     assert "--initial-cluster-state new" not in str(Operator(site.endpoints).examine())
     assert "--initial-cluster-state new" not in str(Operator([site.peer["n1"]]).examine())
 

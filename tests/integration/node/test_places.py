@@ -21,6 +21,7 @@ from tests.integration.node import health_probe
 from tests.integration.node.network import Network
 from tests.support import places
 from tests.support.places import Start
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 
@@ -201,4 +202,5 @@ def test_the_readme_backs_up_and_restores_pods(network: Network, tmp_path: Path)
     for pod in pods:
         assert pod.serves(READINESS, READY_S), pod.log.read_text()
         assert raftkv(network, pod, "get", "greeting") == "greeting\nhello\n"
-    assert raftkv(network, pods[0], "health", "--cluster").count(" is healthy") == 3
+    # A member can serve reads before it has published the address at which `health --cluster` finds it.
+    until(lambda: raftkv(network, pods[0], "health", "--cluster").count(" is healthy") == 3, "three healthy members")

@@ -42,7 +42,7 @@ def wait_for_sole_finding(operator, name):
 
     A node that has just logged `node_started` is also reported as `starting`, until its first health update.
     """
-    until(lambda: list(operator.examine()) == [name], f"no finding but {name}")
+    operator.wait_until(lambda: list(operator.examine()) == [name], f"no finding but {name}")
 
 
 def test_a_forgotten_node_that_runs_first_is_named_and_stopping_it_helps(site, backup):
@@ -78,7 +78,7 @@ def test_a_forgotten_founding_member_has_to_be_restored(site, backup):
 
 def test_a_forgotten_node_that_starts_later_is_named_and_replaced(site, backup):
     restore_and_start(site, backup, "n1", "n2")
-    site.put("n1", "formed", "without n3")
+    until(lambda: sum("clientURLs" in member for member in site.members("n1")) == 2, "the addresses of n1 and n2")
     operator = Operator([site.client["n1"]])
 
     # Until n3 starts, the cluster has never heard from it.
