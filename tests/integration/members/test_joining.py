@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -78,12 +79,15 @@ def test_nobody_advises_a_first_start_once_a_member_of_the_cluster_has_answered(
     (site.directory / "n3.log").unlink()
     site.start("n3", "--initial-cluster-state=existing")
 
-    def addresses_logged_without_the_hint() -> set[str]:
-        lines = site.events("n3", "waiting_for_cluster")
-        return {line["address"] for line in lines if "--initial-cluster-state new" not in str(line)}
+    def log_since_the_answer() -> str:
+        """Return n3's log from n1's answer on. Earlier attempts, which n1 was too slow for, may give the hint."""
+        lines = site.log("n3").splitlines()
+        # Like every error that a member returns here, the answer begins with "etcdserver:".
+        return "\n".join(itertools.dropwhile(lambda line: '"reason":"etcdserver:' not in line, lines))
 
-    # n3 asks n1 first, and then n2. If n1 is too slow for the first attempt, the lines until its answer have the hint.
-    until(lambda: addresses_logged_without_the_hint() == {site.peer["n1"], site.peer["n2"]})
+    # n3 asks n1 first, and then n2.
+    until(lambda: site.peer["n2"] in log_since_the_answer())
+    assert "--initial-cluster-state new" not in log_since_the_answer()
     assert "--initial-cluster-state new" not in str(Operator(site.endpoints).examine())
     assert "--initial-cluster-state new" not in str(Operator([site.peer["n1"]]).examine())
 

@@ -203,4 +203,5 @@ def test_the_readme_backs_up_and_restores_pods(network: Network, tmp_path: Path)
         assert pod.serves(READINESS, READY_S), pod.log.read_text()
         assert raftkv(network, pod, "get", "greeting") == "greeting\nhello\n"
     # A member can serve reads before it has published the address at which `health --cluster` finds it.
-    until(lambda: raftkv(network, pods[0], "health", "--cluster").count(" is healthy") == 3, "three healthy members")
+    until(lambda: all(member.get("clientURLs") for member in members(network, pods[0])), "all client addresses")
+    assert raftkv(network, pods[0], "health", "--cluster").count(" is healthy") == 3

@@ -54,6 +54,7 @@ def test_a_forgotten_node_that_runs_first_is_named_and_stopping_it_helps(site, b
         operator = Operator(endpoints)
         remedy = wait_for_advice(operator, ["n3"], "Stop n3, repeat there the `raftkv snapshot restore`")
         assert "n1, n2 begin to serve a few seconds after the stop" in remedy
+        assert operator.findings.keys() - {"starting"} == {"another_history"}
         wait_for_sole_finding(operator, "another_history")
     assert until(lambda: site.events("n1", "other_history"))[0]["differs_from"] == "n3"
 
@@ -78,6 +79,7 @@ def test_a_forgotten_founding_member_has_to_be_restored(site, backup):
 
 def test_a_forgotten_node_that_starts_later_is_named_and_replaced(site, backup):
     restore_and_start(site, backup, "n1", "n2")
+    site.put("n1", "formed", "without n3")
     until(lambda: sum("clientURLs" in member for member in site.members("n1")) == 2, "the addresses of n1 and n2")
     operator = Operator([site.client["n1"]])
 
