@@ -12,7 +12,7 @@ from raftkv.local import LocalCluster
 from tests.support.clusters import Cluster, running_cluster
 from tests.support.commands import Terminal
 from tests.support.etcd_user import etcd_with_user
-from tests.support.operated import Site
+from tests.support.operated import OperatedNodes
 from tests.support.released import FIRST, LAST, Release, unpack_once
 
 
@@ -47,9 +47,9 @@ def release_0_2(tmp_path_factory: pytest.TempPathFactory) -> Release:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path) -> Iterator[OperatedNodes]:
     """Three healthy nodes that hold k=old."""
-    with Site(tmp_path) as site:
+    with OperatedNodes(tmp_path) as site:
         site.up(*site.names)
         site.wait_healthy(*site.names)
         site.put("n1", "k", "old")

@@ -44,7 +44,7 @@ OTHER_FILES = re.compile(
 )
 FAULT = re.compile(r"(?<!\bos)(?<!jobs)\.(kill|kill_leaders|pause|power_cut|inject|upgrade)(\([^)]|,)")
 STARTS_NODES = re.compile(
-    r"\b((Async)?LocalCluster|Nodes|Site|running_cluster|cluster_with_auth)\(|raftkv_(fresh_cluster|cluster_factory)"
+    r"\b((Async)?LocalCluster|(Operated)?Nodes|Site|running_cluster|cluster_with_auth)\(|raftkv_(fresh_cluster|cluster_factory)"
     r'|"(up|demo|chaos|node)"|\bNODE\b'
 )
 SHARED = re.compile(r'scope="(module|session)"')

@@ -40,7 +40,7 @@ from raftkv.raft.errors import RaftRefused
 from raftkv.raft.messages import Heartbeat, HeartbeatReply
 from raftkv.raft.ready import Ready
 from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Role
-from tests.unit.raft.harness import FAST, Cluster, Envelope, Node
+from tests.unit.raft.harness import FAST, Cluster, Envelope, SteppedRaft
 
 SIGNS = {"+": ConfChangeKind.ADD_VOTER, "~": ConfChangeKind.ADD_LEARNER, "-": ConfChangeKind.REMOVE}
 MESSAGE_KINDS = {name: getattr(messages, name) for name in messages.__all__ if name != "Message"}
@@ -129,7 +129,7 @@ class Transcript:
                     f"{head:<11}{'' if len(head) < 11 else ' '}{describe.message(envelope.message)}{fate}"
                 )
 
-    def watch(self, node: Node, ready: Ready) -> None:
+    def watch(self, node: SteppedRaft, ready: Ready) -> None:
         """Record what a node does."""
         for event in ready.events:
             if event.kind not in ("vote_granted", "stepped_down", "snapshot_needed") or event.peer == 0:
@@ -327,5 +327,5 @@ class Transcript:
     def do_show(self, words: list[str]) -> None:
         self.heartbeats = words == ["heartbeats"]
 
-    def node(self, word: str) -> Node:
+    def node(self, word: str) -> SteppedRaft:
         return self.cluster[int(word)]

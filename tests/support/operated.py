@@ -16,7 +16,7 @@ from tests.support.nodes import Nodes, facts, http
 from tests.support.waiting import until
 
 
-class Site(Nodes):
+class OperatedNodes(Nodes):
     """Three machines and a fourth that may join, with what an operator does to them."""
 
     def __init__(self, directory: Path) -> None:
@@ -115,14 +115,14 @@ class Site(Nodes):
         return self.run(at, *shlex.split(self.run(at, "alarm", "list").split("`")[1])[1:])
 
 
-def snapshot_volume(site: Site, name: str) -> None:
+def snapshot_volume(site: OperatedNodes, name: str) -> None:
     site.get(name, "k")
     site.down(name)
     shutil.copytree(site.directory / name, site.directory / "volume")
     site.up(name)
 
 
-def roll_back_volume(site: Site, name: str) -> None:
+def roll_back_volume(site: OperatedNodes, name: str) -> None:
     """As a volume snapshot does, this keeps birth times and leaves no newer file."""
     data, volume = site.directory / name, site.directory / "volume"
     for path in data.iterdir():
@@ -131,7 +131,7 @@ def roll_back_volume(site: Site, name: str) -> None:
     subprocess.run(["cp", "-a", f"{volume}/.", data], check=True)
 
 
-def lose_a_write(site: Site, elections: int) -> int:
+def lose_a_write(site: OperatedNodes, elections: int) -> int:
     """Only n1 keeps a write that n2 had too, because n2 is rolled back past some elections. Return its revision."""
     site.run("n1", "move-leader", "n3", f"--endpoints={','.join(site.endpoints)}")
     snapshot_volume(site, "n2")

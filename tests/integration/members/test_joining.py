@@ -12,7 +12,7 @@ import pytest
 import raftkv
 from raftkv.local import LocalCluster
 from tests.support.nodes import Nodes, facts, wait_voters
-from tests.support.operated import Site
+from tests.support.operated import OperatedNodes
 from tests.support.remedies import Operator
 from tests.support.waiting import until
 
@@ -72,7 +72,7 @@ def test_a_first_start_with_existing_names_the_setting_in_the_log_and_in_doctor(
         operator.sees_it_clear()
 
 
-def test_nobody_advises_a_first_start_once_a_member_of_the_cluster_has_answered(site: Site) -> None:
+def test_nobody_advises_a_first_start_once_a_member_of_the_cluster_has_answered(site: OperatedNodes) -> None:
     """n3 has lost its disk while n2 is down, so n1 has the only running copy of the data, and no quorum."""
     site.down("n2", "n3")
     shutil.rmtree(site.directory / "n3")

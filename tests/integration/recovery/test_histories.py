@@ -11,14 +11,14 @@ import pytest
 import raftkv
 from raftkv.storage.set_aside import mark
 from tests.support.nodes import Nodes, wait_replaceable
-from tests.support.operated import Site, lose_a_write, roll_back_volume, snapshot_volume
+from tests.support.operated import OperatedNodes, lose_a_write, roll_back_volume, snapshot_volume
 from tests.support.released import Release
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
 
-def test_a_node_restored_after_an_outage_does_not_set_the_others_back(site: Site) -> None:
+def test_a_node_restored_after_an_outage_does_not_set_the_others_back(site: OperatedNodes) -> None:
     backup = site.save("n1", "backup")
     site.put("n1", "k", "new")
     site.down()
@@ -37,7 +37,7 @@ def test_a_node_restored_after_an_outage_does_not_set_the_others_back(site: Site
     assert not site.call("n2", "maintenance/alarm").get("alarms"), "the restored directory never took a write"
 
 
-def test_with_rejoin_a_node_restored_beside_its_cluster_joins_it(site: Site) -> None:
+def test_with_rejoin_a_node_restored_beside_its_cluster_joins_it(site: OperatedNodes) -> None:
     backup = site.save("n1", "backup")
     site.put("n1", "k", "new")
     site.down("n3")
@@ -48,7 +48,7 @@ def test_with_rejoin_a_node_restored_beside_its_cluster_joins_it(site: Site) -> 
     assert (site.get("n3", "k"), site.term("n1") < 1000) == (b"new", True)
 
 
-def test_nodes_restored_from_different_backups_form_no_cluster(site: Site) -> None:
+def test_nodes_restored_from_different_backups_form_no_cluster(site: OperatedNodes) -> None:
     older = site.save("n1", "older")
     site.put("n1", "k", "new")
     newer = site.save("n1", "newer")
@@ -67,7 +67,7 @@ def test_nodes_restored_from_different_backups_form_no_cluster(site: Site) -> No
     assert site.get("n1", "k") == b"new"
 
 
-def test_two_restored_nodes_beside_a_running_one_wait_for_a_choice(site: Site) -> None:
+def test_two_restored_nodes_beside_a_running_one_wait_for_a_choice(site: OperatedNodes) -> None:
     backup = site.save("n1", "backup")
     site.put("n3", "k", "new")
     site.down("n1", "n2")
@@ -81,7 +81,7 @@ def test_two_restored_nodes_beside_a_running_one_wait_for_a_choice(site: Site) -
     assert site.get("n1", "k") == b"new"
 
 
-def test_a_forgotten_node_keeps_its_data_and_does_not_stop_the_restored_cluster(site: Site) -> None:
+def test_a_forgotten_node_keeps_its_data_and_does_not_stop_the_restored_cluster(site: OperatedNodes) -> None:
     backup = site.save("n1", "backup")
     site.put("n3", "k", "after the backup")
     site.down()
@@ -98,7 +98,7 @@ def test_a_forgotten_node_keeps_its_data_and_does_not_stop_the_restored_cluster(
     assert "after the backup" in site.lost_writes("n1")
 
 
-def test_a_surviving_majority_wins_against_a_second_bootstrap(site: Site) -> None:
+def test_a_surviving_majority_wins_against_a_second_bootstrap(site: OperatedNodes) -> None:
     """n3 and n4 survive as two of the voters n2, n3 and n4. The founders n1 and n2 have lost their disks."""
     site.up("n4", flags=("--join", site.client["n1"]))
     site.wait_healthy(*site.names, "n4")
@@ -124,7 +124,7 @@ def test_a_surviving_majority_wins_against_a_second_bootstrap(site: Site) -> Non
     assert "bootstrap" in site.lost_writes("n3")
 
 
-def test_a_node_that_was_away_elects_a_member_that_it_has_not_heard_of(site: Site) -> None:
+def test_a_node_that_was_away_elects_a_member_that_it_has_not_heard_of(site: OperatedNodes) -> None:
     site.down("n3")
     site.up("n4", flags=("--join", site.client["n2"]))
     until(lambda: any(each.get("name") == "n4" and "isLearner" not in each for each in site.members("n2")))
@@ -136,7 +136,7 @@ def test_a_node_that_was_away_elects_a_member_that_it_has_not_heard_of(site: Sit
     assert not site.events("n4", "not_a_member")
 
 
-def test_two_rescued_directories_get_advice_that_needs_no_leader(site: Site) -> None:
+def test_two_rescued_directories_get_advice_that_needs_no_leader(site: OperatedNodes) -> None:
     site.get("n2", "k")
     site.down()
     for name in ("n1", "n2"):
@@ -148,7 +148,7 @@ def test_two_rescued_directories_get_advice_that_needs_no_leader(site: Site) -> 
     assert site.get("n3", "k") == b"old"
 
 
-def test_a_running_node_tells_a_rolled_back_one(site: Site) -> None:
+def test_a_running_node_tells_a_rolled_back_one(site: OperatedNodes) -> None:
     snapshot_volume(site, "n2")
     site.wait_healthy(*site.names)
     for leader in ("n2", "n1"):  # whoever leads, n1 sees n2 in a later term
@@ -167,7 +167,7 @@ def test_a_running_node_tells_a_rolled_back_one(site: Site) -> None:
 
 
 @pytest.mark.parametrize(("elections", "writes"), [(1, 0), (1, 150), (6, 0)])
-def test_a_rollback_that_nobody_could_notice_raises_the_alarm(site: Site, elections: int, writes: int) -> None:
+def test_a_rollback_that_nobody_could_notice_raises_the_alarm(site: OperatedNodes, elections: int, writes: int) -> None:
     """After one election the term of the lost write is used again; after more, n1 returns with the highest term."""
     revision = lose_a_write(site, elections)
     with raftkv.Client(site.client["n3"], timeout=30) as client:
@@ -186,7 +186,7 @@ def test_a_rollback_that_nobody_could_notice_raises_the_alarm(site: Site, electi
     assert "LOST_WRITES" in site.run("n3", "alarm", "disarm")
 
 
-def test_so_does_a_removed_node_that_has_the_lost_write(site: Site) -> None:
+def test_so_does_a_removed_node_that_has_the_lost_write(site: OperatedNodes) -> None:
     lose_a_write(site, elections=1)
     site.run("n3", "member", "remove", "n1")
     site.up("n1")
@@ -201,7 +201,7 @@ def test_so_does_a_removed_node_that_has_the_lost_write(site: Site) -> None:
     assert "acknowledged" in site.run("n3", "lost-writes", str(preserved), "--from-revision=1")
 
 
-def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: Site) -> None:
+def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: OperatedNodes) -> None:
     cluster_id = int(site.call("n1", "maintenance/status")["header"]["cluster_id"])
     ids = {each["name"]: f"{int(each['ID']):x}" for each in site.members("n1")}
     members = {ids[name]: (name, site.peer[name]) for name in ids}
@@ -217,7 +217,7 @@ def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: Site
         assert not site.events(name, "pre_campaign")
 
 
-def test_a_node_joins_under_a_leader_that_knows_no_histories(site: Site, release_0_2: Release) -> None:
+def test_a_node_joins_under_a_leader_that_knows_no_histories(site: OperatedNodes, release_0_2: Release) -> None:
     site.down("n2")
     site.command = release_0_2.command
     site.up("n2")
@@ -230,7 +230,7 @@ def test_a_node_joins_under_a_leader_that_knows_no_histories(site: Site, release
 
 
 def test_a_restored_node_leaves_nodes_that_know_no_histories_alone(tmp_path: Path, release_0_2: Release) -> None:
-    with Site(tmp_path) as site:
+    with OperatedNodes(tmp_path) as site:
         site.command = release_0_2.command
         site.up(*site.names)
         site.wait_healthy(*site.names)

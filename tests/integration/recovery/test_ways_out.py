@@ -13,13 +13,13 @@ from raftkv.state.commands import JUMP_SIZE
 from tests.support.backups import BUMP
 from tests.support.commands import RAFTKV
 from tests.support.nodes import wait_replaceable
-from tests.support.operated import Site, forget_key, lose_a_write
+from tests.support.operated import OperatedNodes, forget_key, lose_a_write
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(240)]
 
 
-def test_a_directory_moves_to_another_disk(site: Site) -> None:
+def test_a_directory_moves_to_another_disk(site: OperatedNodes) -> None:
     site.down("n2")
     shutil.copytree(shutil.move(site.directory / "n2", site.directory / "old disk"), site.directory / "n2")
     site.up("n2")
@@ -31,7 +31,7 @@ def test_a_directory_moves_to_another_disk(site: Site) -> None:
     assert site.put("n2", "k", "needs the vote of n2") < JUMP_SIZE
 
 
-def test_copies_that_would_repeat_numbers_are_recovered_from(site: Site) -> None:
+def test_copies_that_would_repeat_numbers_are_recovered_from(site: OperatedNodes) -> None:
     """Each round uses the same copies, so it must go beyond the numbers of all rounds before."""
     site.down()
     copies = [shutil.copytree(site.directory / name, site.directory / f"copy-{name}") for name in site.names]
@@ -49,7 +49,7 @@ def test_copies_that_would_repeat_numbers_are_recovered_from(site: Site) -> None
         last = revision
 
 
-def test_a_cluster_is_recovered_from_preserved_data(site: Site) -> None:
+def test_a_cluster_is_recovered_from_preserved_data(site: OperatedNodes) -> None:
     lose_a_write(site, elections=1)
     site.up("n1")
     until(lambda: site.call("n3", "maintenance/alarm").get("alarms"))
@@ -62,7 +62,7 @@ def test_a_cluster_is_recovered_from_preserved_data(site: Site) -> None:
     assert (site.get("n2", "k"), site.get("n2", "later")) == (b"acknowledged", None)
 
 
-def test_three_replicas_that_disagree_are_recovered_from_the_correct_one(site: Site) -> None:
+def test_three_replicas_that_disagree_are_recovered_from_the_correct_one(site: OperatedNodes) -> None:
     site.put("n1", "other", "old")
     lost = {"n2": "k", "n3": "other"}
     for name, key in lost.items():
@@ -108,7 +108,7 @@ def test_a_restore_takes_a_mount_point_and_refuses_a_full_disk(tmp_path: Path) -
         done = subprocess.run([*tool, *settings], capture_output=True, text=True, timeout=60, check=False)
         return done.returncode, done.stdout, done.stderr
 
-    with Site(tmp_path) as site:
+    with OperatedNodes(tmp_path) as site:
         site.up(*site.names)
         site.put("n1", "k", "v" * 1_000_000)
         backup = site.save("n1", "backup")

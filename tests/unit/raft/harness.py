@@ -116,7 +116,7 @@ class Write:
 
 
 @dataclass
-class Node:
+class SteppedRaft:
     """One node: consensus, disk, state machine (the list of all entries applied)."""
 
     id: NodeId
@@ -271,12 +271,12 @@ class Cluster:
         """
         self.random = random.Random(seed)
         self.config = config
-        self.nodes: dict[NodeId, Node] = {}
+        self.nodes: dict[NodeId, SteppedRaft] = {}
         self.wire: deque[Envelope] = deque()
         self.cuts: set[tuple[NodeId, NodeId]] = set()  # (sender, receiver)
         self.states: dict[tuple[int, int], list[Entry]] = {}  # the content of snapshots
         self.drop: Callable[[Envelope], bool] = lambda envelope: False
-        self.watch: Callable[[Node, Ready], None] = lambda node, ready: None
+        self.watch: Callable[[SteppedRaft, Ready], None] = lambda node, ready: None
         self.delivered: Callable[[Envelope, bool], None] = lambda envelope, ok: None
         learners = tuple(learners)
         voters = tuple(node for node in range(1, size + 1) if node not in learners)
@@ -286,12 +286,12 @@ class Cluster:
         for node in range(1, size + 1):
             self.add(node, self.conf, (configs or {}).get(node))
 
-    def add(self, node_id: NodeId, conf: ConfState, config: RaftConfig | None = None) -> Node:
+    def add(self, node_id: NodeId, conf: ConfState, config: RaftConfig | None = None) -> SteppedRaft:
         """Start a node with an empty disk."""
         disk = FakeDisk(conf)
         store = self.new_store()
         raft = Raft(node_id, config or self.config, disk, 0, random.Random(self.random.getrandbits(32)), store)
-        node = self.nodes[node_id] = Node(node_id, disk, raft, self, store=store)
+        node = self.nodes[node_id] = SteppedRaft(node_id, disk, raft, self, store=store)
         return node
 
     def new_store(self) -> Store:
@@ -301,10 +301,10 @@ class Cluster:
         self._stores += 1
         return Store(self._stores)
 
-    def __getitem__(self, node_id: NodeId) -> Node:
+    def __getitem__(self, node_id: NodeId) -> SteppedRaft:
         return self.nodes[node_id]
 
-    def __iter__(self) -> Iterator[Node]:
+    def __iter__(self) -> Iterator[SteppedRaft]:
         return iter(self.nodes.values())
 
     # The network.
@@ -313,7 +313,7 @@ class Cluster:
         """Put a message on the wire."""
         self.wire.append(Envelope(sender, to, message, self.nodes[sender].store))
 
-    def send_snapshot(self, node: Node, peer: NodeId, index: int) -> None:
+    def send_snapshot(self, node: SteppedRaft, peer: NodeId, index: int) -> None:
         """Send a snapshot of the sender's state. It arrives as one message."""
         applied = node.state[-1]
         assert applied.index >= index
@@ -382,7 +382,7 @@ class Cluster:
                     node.raft.tick()
             self.settle()
 
-    def elect(self, node: NodeId) -> Node:
+    def elect(self, node: NodeId) -> SteppedRaft:
         """Make `node` the leader; a current leader transfers its leadership."""
         for _ in range(100):
             if self[node].role is Role.LEADER and self.leader() is self[node]:
@@ -397,12 +397,12 @@ class Cluster:
                 self.tick()
         raise AssertionError(f"{node} is not elected")
 
-    def leader(self) -> Node | None:
+    def leader(self) -> SteppedRaft | None:
         """The leader of the latest term that has one."""
         leaders = [node for node in self.nodes.values() if node.up and node.role is Role.LEADER]
         return max(leaders, key=lambda node: node.raft.term, default=None)
 
-    def wait_leader(self, ticks: int = 200, among: Iterable[NodeId] | None = None) -> Node:
+    def wait_leader(self, ticks: int = 200, among: Iterable[NodeId] | None = None) -> SteppedRaft:
         """Let time pass until there is a leader whose term has committed something."""
         for _ in range(ticks):
             leader = self.leader()

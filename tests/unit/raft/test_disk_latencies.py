@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.raft.messages import PreVote, Vote
 from raftkv.raft.types import Role
-from tests.unit.raft.harness import FAST, Cluster, Node
+from tests.unit.raft.harness import FAST, Cluster, SteppedRaft
 
 SLOW_TICKS = 3 * FAST.disk_stall_ticks
 
@@ -17,7 +17,7 @@ SLOW_TICKS = 3 * FAST.disk_stall_ticks
 def run(cluster: Cluster, ticks: int, slow: Iterable[int], write_ticks: int = SLOW_TICKS) -> None:
     """Let time pass while each write on the disks of `slow` takes this long."""
     began: dict[int, int] = {}
-    nodes: list[Node] = [cluster[node] for node in slow]
+    nodes: list[SteppedRaft] = [cluster[node] for node in slow]
     for node in nodes:
         node.slow_disk = True
     for now in range(ticks):

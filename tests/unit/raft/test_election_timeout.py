@@ -16,7 +16,7 @@ from raftkv.raft.election_timeout import (
 )
 from raftkv.raft.messages import Heartbeat, PreVote, Vote
 from raftkv.raft.types import Role
-from tests.unit.raft.harness import FAST, Cluster, Node, recorded
+from tests.unit.raft.harness import FAST, Cluster, SteppedRaft, recorded
 from tests.unit.raft.weather import SECOND, Weather
 
 SLOW = replace(FAST, heartbeat_ticks=5, election_ticks=60, split_vote_ticks=8)
@@ -25,7 +25,7 @@ FIRST_PERIOD = FIRST_PERIOD_HEARTBEATS * SLOW.heartbeat_ticks
 SHORTEST = HEARTBEATS_MISSED_MIN * SLOW.heartbeat_ticks
 
 
-def silence_until_doubt(cluster: Cluster, follower: Node) -> int:
+def silence_until_doubt(cluster: Cluster, follower: SteppedRaft) -> int:
     """After how much silence `follower` suspects its leader."""
     for ticks in range(1, 3 * SLOW.election_ticks):
         follower.raft.tick()
@@ -34,7 +34,7 @@ def silence_until_doubt(cluster: Cluster, follower: Node) -> int:
     raise AssertionError("it bears everything")
 
 
-def led(ticks: int, seed: int = 0) -> tuple[Cluster, Node]:
+def led(ticks: int, seed: int = 0) -> tuple[Cluster, SteppedRaft]:
     """A cluster that node 1 has led for this long, and a follower that has just heard it."""
     cluster = Cluster(3, config=SLOW, seed=seed)
     cluster.elect(1)
@@ -42,7 +42,7 @@ def led(ticks: int, seed: int = 0) -> tuple[Cluster, Node]:
     return cluster, cluster[2]
 
 
-def hear_after(follower: Node, ticks: int) -> None:
+def hear_after(follower: SteppedRaft, ticks: int) -> None:
     for _ in range(ticks):
         follower.raft.tick()
     follower.raft.step(1, Heartbeat(follower.raft.term, 0, 0))

@@ -10,7 +10,7 @@ from raftkv.raft.conf_changes import conf_after
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange, NotLeader
 from raftkv.raft.messages import Append, AppendReply, TimeoutNow
 from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Role
-from tests.unit.raft.harness import FAST, Cluster, Node
+from tests.unit.raft.harness import FAST, Cluster, SteppedRaft
 
 ADD, LEARN, REMOVE = ConfChangeKind.ADD_VOTER, ConfChangeKind.ADD_LEARNER, ConfChangeKind.REMOVE
 
@@ -24,7 +24,7 @@ def change(cluster: Cluster, *changes: tuple[ConfChangeKind, int]) -> ConfState:
     return leader.raft.conf
 
 
-def join(cluster: Cluster, node: int) -> Node:
+def join(cluster: Cluster, node: int) -> SteppedRaft:
     """Start a node that is no member yet. It learns everything from the leader."""
     return cluster.add(node, cluster.conf)
 

@@ -23,7 +23,7 @@ from raftkv.raft.errors import InvalidTransferee, NoLeader, ProposalRefused
 from raftkv.raft.messages import AppendReply, HeartbeatReply, InstallSnapshot, Message, PreVote, PreVoteReply, VoteReply
 from raftkv.raft.ready import Ready
 from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Role
-from tests.unit.raft.harness import FAST, Cluster, Envelope, Node
+from tests.unit.raft.harness import FAST, Cluster, Envelope, SteppedRaft
 
 EXAMPLES = int(os.environ.get("RAFTKV_TEST_EXAMPLES", "30"))
 CONFIG = replace(
@@ -79,7 +79,7 @@ class Consensus(RuleBasedStateMachine):
             self.cluster[leader].raft.campaign()
             self.calm()
 
-    def look_at(self, node: Node, ready: Ready) -> None:
+    def look_at(self, node: SteppedRaft, ready: Ready) -> None:
         """A node is about to act on a Ready."""
         for entry in ready.committed:
             known = self.applied_at.setdefault(entry.index, entry)
@@ -238,7 +238,7 @@ class Consensus(RuleBasedStateMachine):
             self.conf_of[node.id] = raft.conf
             assert raft.log.applied <= raft.log.applying <= raft.commit <= raft.log.last
 
-    def check_leader(self, node: Node) -> None:
+    def check_leader(self, node: SteppedRaft) -> None:
         raft = node.raft
         first = raft.term not in self.leader_of
         known = self.leader_of.setdefault(raft.term, node.id)
@@ -253,7 +253,7 @@ class Consensus(RuleBasedStateMachine):
             self.check_quorum(node, raft.commit)
             self.committed_to = raft.commit
 
-    def check_quorum(self, node: Node, index: int) -> None:
+    def check_quorum(self, node: SteppedRaft, index: int) -> None:
         """R7: a quorum has it on disk."""
         term = node.raft.log.term(index)
         have = {}

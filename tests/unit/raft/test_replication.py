@@ -10,25 +10,25 @@ from raftkv.raft.errors import NotLeader, Overloaded
 from raftkv.raft.log import ENTRY_OVERHEAD_BYTES
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, Message
 from raftkv.raft.types import Entry, EntryKind, HardState, Role
-from tests.unit.raft.harness import FAST, Cluster, Envelope, Node
+from tests.unit.raft.harness import FAST, Cluster, Envelope, SteppedRaft
 
 
 def entry(index: int, term: int, data: bytes = b"") -> Entry:
     return Entry(index, term, EntryKind.NORMAL, data)
 
 
-def with_log(node: Node, terms: list[int], term: int = 0) -> None:
+def with_log(node: SteppedRaft, terms: list[int], term: int = 0) -> None:
     """Give `node` a log with entries of these terms, as if recovered from disk."""
     node.disk.log = [entry(index, t, b"%d.%d" % (t, index)) for index, t in enumerate(terms, 1)]
     node.disk.hard_state = HardState(term or terms[-1], 0, 0)
     node.restart()
 
 
-def terms_of(node: Node) -> list[int]:
+def terms_of(node: SteppedRaft) -> list[int]:
     return [found.term for found in node.log()]
 
 
-def sent(node: Node, to: int) -> list[Message]:
+def sent(node: SteppedRaft, to: int) -> list[Message]:
     """The messages from a node to another one now."""
     ready = node.raft.ready()
     return [message for peer, message in ready.messages + ready.messages_when_durable if peer == to]

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 from raftkv.raft.messages import Append, AppendReply, InstallSnapshot
 from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta
-from tests.unit.raft.harness import FAST, Cluster, Envelope, Node
+from tests.unit.raft.harness import FAST, Cluster, Envelope, SteppedRaft
 
 FORGETFUL = replace(FAST, cache_bytes_max=0)
 """No entries are kept in memory, so compacted ones are gone."""
 
 
-def behind(cluster: Cluster, node: int = 3) -> Node:
+def behind(cluster: Cluster, node: int = 3) -> SteppedRaft:
     """Compact entries on the leader that a node has missed; returns the leader."""
     leader = cluster.elect(1)
     cluster[node].crash()
@@ -59,7 +59,7 @@ def test_a_snapshot_carries_the_conf_state() -> None:
     assert cluster[3].raft.conf == ConfState((1, 2, 3))
 
 
-def install(cluster: Cluster, node: Node, index: int, term: int) -> SnapshotMeta:
+def install(cluster: Cluster, node: SteppedRaft, index: int, term: int) -> SnapshotMeta:
     meta = SnapshotMeta(index, term, cluster.conf)
     cluster.states[index, term] = [Entry(at, 1, EntryKind.NORMAL, b"s%d" % at) for at in range(1, index + 1)]
     node.raft.step(1, InstallSnapshot(node.raft.term, meta))

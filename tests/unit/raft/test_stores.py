@@ -11,12 +11,12 @@ from raftkv.raft.core import Raft
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Append, PreVoteReply, VoteReply
 from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Role, Store
-from tests.unit.raft.harness import FAST, Cluster, FakeDisk, Node, recorded
+from tests.unit.raft.harness import FAST, Cluster, FakeDisk, SteppedRaft, recorded
 
 JOIN = ConfChangeKind.JOIN
 
 
-def stores(node: Node) -> dict[int, int]:
+def stores(node: SteppedRaft) -> dict[int, int]:
     """The store records that a node has."""
     return {record.node: record.store for record in node.raft.conf.stores}
 
@@ -35,7 +35,7 @@ def falls_short(cluster: Cluster, node: int, *, of: int) -> bool:
     return cluster[of].raft.promise_of(node).is_broken_by(raft.store, raft.term, raft.log.durable)
 
 
-def forget_last_commit(node: Node) -> None:
+def forget_last_commit(node: SteppedRaft) -> None:
     """Restart a node as if it had crashed before it saved that its last conf change is committed."""
     index = max(entry.index for entry in node.disk.log if entry.kind is EntryKind.CONF_CHANGE)
     node.disk.hard_state = replace(node.disk.hard_state, commit=index - 1)

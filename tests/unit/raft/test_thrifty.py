@@ -10,12 +10,12 @@ from raftkv.raft import transfer
 from raftkv.raft.messages import Append, Heartbeat
 from raftkv.raft.progress import ProgressState
 from raftkv.raft.types import ConfChange, ConfChangeKind, NodeId
-from tests.unit.raft.harness import FAST, Cluster, Envelope, Node
+from tests.unit.raft.harness import FAST, Cluster, Envelope, SteppedRaft
 
 THRIFTY = replace(FAST, heartbeat_ticks=5, election_ticks=20, thrifty_bytes_max=1000)
 
 
-def thrifty(size: int = 5) -> tuple[Cluster, Node]:
+def thrifty(size: int = 5) -> tuple[Cluster, SteppedRaft]:
     """A cluster led by node 1, which has preferred followers."""
     cluster = Cluster(size, config=THRIFTY)
     leader = cluster.elect(1)
@@ -38,7 +38,7 @@ def appends(cluster: Cluster, kind: type[Append | Heartbeat] = Append) -> list[N
     return receivers
 
 
-def others(leader: Node) -> set[NodeId]:
+def others(leader: SteppedRaft) -> set[NodeId]:
     return set(leader.raft.progress) - set(leader.raft.thrifty._preferred)
 
 

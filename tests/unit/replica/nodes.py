@@ -16,7 +16,7 @@ from raftkv.state.commands import decode_batch
 CONFIG = RaftConfig(heartbeat_ticks=1, election_ticks=10, disk_stall_ticks=1000)
 
 
-class Node:
+class SteppedReplica:
     """One replica; its state machine answers each command with `(index, payload)`."""
 
     def __init__(self, node_id: int, voters: Iterable[int], **options: int) -> None:
@@ -107,10 +107,10 @@ class Table:
 
     def __init__(self, count: int, **options: int) -> None:
         voters = range(1, count + 1)
-        self.nodes = {node_id: Node(node_id, voters, **options) for node_id in voters}
+        self.nodes = {node_id: SteppedReplica(node_id, voters, **options) for node_id in voters}
         self.cut: set[int] = set()  # nodes that neither get nor send messages
 
-    def __getitem__(self, node_id: int) -> Node:
+    def __getitem__(self, node_id: int) -> SteppedReplica:
         return self.nodes[node_id]
 
     def deliver(self, *kinds: type) -> bool:
@@ -141,7 +141,7 @@ class Table:
                     node.replica.tick()
             self.settle()
 
-    def elect(self, node_id: int) -> Node:
+    def elect(self, node_id: int) -> SteppedReplica:
         """Make a node the leader. The others must not hear another leader."""
         self.nodes[node_id].raft.campaign()
         self.settle()

@@ -11,7 +11,7 @@ from raftkv.replica.effects import Forward, PeerMessage
 from raftkv.replica.replica import ENTRIES_IN_FLIGHT_MAX, FORGET_TICKS, Replica
 from raftkv.state.commands import Command, decode_batch
 from tests.unit.replica import nodes
-from tests.unit.replica.nodes import Node, Table
+from tests.unit.replica.nodes import SteppedReplica, Table
 
 
 def pending_count(replica):
@@ -31,7 +31,7 @@ def three() -> Table:
 
 
 def test_a_vote_leaves_only_when_it_is_durable() -> None:
-    node = Node(1, (1, 2, 3))
+    node = SteppedReplica(1, (1, 2, 3))
     node.replica.receive(2, Vote(5, 0, 0))
     (effects,) = node.turn()
     assert effects.persist is not None
@@ -99,7 +99,7 @@ def test_the_leader_counts_itself_only_when_its_own_write_is_done(three: Table) 
 
 
 def test_a_single_node_applies_only_what_is_durable() -> None:
-    node = Node(1, (1,))
+    node = SteppedReplica(1, (1,))
     node.replica.tick()
     node.work()
     node.replica.tick()

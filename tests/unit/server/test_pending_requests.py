@@ -12,11 +12,11 @@ from raftkv.server.errors import OutcomeHidden, RequestTimeout
 from raftkv.server.observe.measures import Measures
 from raftkv.server.pending_requests import PendingRequests
 from raftkv.state.commands import CommandKind
-from tests.unit.replica.nodes import Node
+from tests.unit.replica.nodes import SteppedReplica
 
 
 async def test_whoever_gives_up_or_runs_out_of_time_is_forgotten() -> None:
-    replica = Node(1, (1, 2, 3)).replica
+    replica = SteppedReplica(1, (1, 2, 3)).replica
     callers = PendingRequests(replica, lambda: 0, request_timeout_s=60.0, measures=Measures(), clock=time.monotonic)
     for _ in range(100):
         callers.abandon(callers.read(None))
@@ -53,7 +53,7 @@ class Told:
 
 
 async def test_a_waiter_of_another_kind_is_told_once_and_in_the_turn() -> None:
-    replica = Node(1, (1, 2, 3)).replica
+    replica = SteppedReplica(1, (1, 2, 3)).replica
     callers = PendingRequests(replica, lambda: 0, request_timeout_s=60.0, measures=Measures(), clock=time.monotonic)
     answered, hidden, late, gone = (Told() for _ in range(4))
     for waiter, deadline in ((answered, None), (hidden, None), (late, -1.0), (gone, None)):

@@ -25,7 +25,7 @@ from raftkv.rpc.call import CallStatus
 from raftkv.server.peers import codec, greeting
 from raftkv.storage.log import keys
 from tests.unit.replica import admission_checks
-from tests.unit.replica.nodes import Node, Table
+from tests.unit.replica.nodes import SteppedReplica, Table
 from tests.unit.server.peers.greetings import FULL
 
 INSTRUMENTED = ("raftkv.server.peers.codec", "raftkv.server.peers.greeting", "raftkv.raft", "raftkv.replica.replica",
@@ -126,7 +126,7 @@ def _decode(data: bytes) -> list[Any]:
 
 
 def check(parts: list[bytes]) -> None:
-    node, admission_check = Node(1, (1, 2, 3)), None
+    node, admission_check = SteppedReplica(1, (1, 2, 3)), None
     for part in parts:
         tag = part[:1]
         if tag == b"g" and len(part) > 1:
