@@ -1,9 +1,11 @@
-"""Nodes to test the SDK against: gRPC servers with behaviour that a test scripts.
+"""Fake servers that have only etcd's API and gRPC's health service, and whose responses a test can script.
 
-In virtual time, a node is raftkv's own server on the virtual network. On a real loop, it is grpc.aio's on a socket.
+The SDK, gRPC and HTTP/2 are real. In virtual time, a fake node listens on the virtual network with raftkv's own gRPC
+server. On a real event loop, it listens on a socket with grpc.aio. The store and the consensus are faked: the nodes of
+a `FakeCluster` share one dictionary, and the test says who leads.
 
-`FakeCluster` is a store, a term and a leader; `FakeNode` one server of it. A node's `script` decides before the store
-does: it may answer, fail, or wait. `Proxy` stands between a client and a node and can freeze or reset the connection.
+As with etcd, the headers of responses do not name the leader, and there is no session stream. So the client makes only
+unary calls, and sends its writes to the leader.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, ClassVar
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -26,6 +28,11 @@ from tests.support.virtual.loop import Loop
 
 Services = dict[str, dict[str, grpc.RpcMethodHandler]]
 Script = Callable[[str, Any, Any], Awaitable[Any]]
+"""Gets a method's name, the request and the call's context before the store does. It may wait, abort or respond."""
+
+# These are the encoded responses of the health service.
+SERVING = b"\x08\x01"
+NOT_SERVING = b"\x08\x02"
 
 
 class Refused(Exception):
@@ -38,9 +45,7 @@ class Refused(Exception):
 
 
 class FakeNode:
-    """One server. `calls` lists the RPCs it got, by name; `executed` the writes it carried out."""
-
-    running: ClassVar[set[FakeNode]] = set()
+    """One member of a fake etcd. `calls` lists the names of the RPCs that it has received."""
 
     def __init__(self, cluster: FakeCluster, member_id: int) -> None:
         self.cluster = cluster
@@ -52,7 +57,6 @@ class FakeNode:
         self.health_changed = asyncio.Event()
         self.has_health = True
         self.watching = 0  # health streams that are open
-        self.shows_leader = True
         self.knows_leader = True
         self.message_bytes_max = 4 << 20
         self._server: grpc.aio.Server | MethodServer | None = None
@@ -63,7 +67,6 @@ class FakeNode:
 
     async def start(self) -> None:
         self.port = self.port or own_port()
-        self.running.add(self)
         if isinstance(loop := asyncio.get_running_loop(), Loop):
             self._server = MethodServer({}, Limits(message_bytes_max=self.message_bytes_max, calls_max=1000))
             for service, methods in self._services().items():
@@ -77,9 +80,7 @@ class FakeNode:
         await self._server.start()
 
     async def stop(self) -> None:
-        """Abruptly: calls in flight break."""
-        if len(self.running) > 1:
-            self.running.discard(self)
+        """Stop at once, which breaks the calls in flight."""
         if self._server is not None:
             await self._server.stop(0)
             self._server = None
@@ -133,12 +134,11 @@ class FakeNode:
         )
 
     def fill(self, header: Any) -> None:
+        """Fill in the header of a response."""
         header.cluster_id = self.cluster.cluster_id
         header.member_id = self.member_id
         header.raft_term = self.cluster.term
         header.revision = header.revision or self.cluster.revision
-        if self.shows_leader:
-            header.leader = self.cluster.leader * self.knows_leader
 
     def _status(self, request: Any) -> maintenance_pb2.StatusResponse:
         return maintenance_pb2.StatusResponse(
@@ -155,19 +155,19 @@ class FakeNode:
         try:
             while True:
                 changed = self.health_changed
-                yield b"\x08\x01" if self.serving else b"\x08\x02"
+                yield SERVING if self.serving else NOT_SERVING
                 await changed.wait()
         finally:
             self.watching -= 1
 
     async def _check_health(self, request: bytes, context: Any) -> bytes:
         self.calls.append("Check")
-        return b"\x08\x01"
+        return SERVING
 
     def set_serving(self, serving: bool) -> None:
         self.serving = serving
-        changed, self.health_changed = self.health_changed, asyncio.Event()
-        changed.set()
+        self.health_changed.set()
+        self.health_changed = asyncio.Event()
 
     def count(self, name: str) -> int:
         return self.calls.count(name)
@@ -225,7 +225,7 @@ class FakeCluster:
         return sorted(key for key in self.data if key >= request.key and (end == b"\0" or key < end))
 
     def txn(self, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
-        """Compares mod_revision and version only: what the SDK's own conditions use."""
+        """Run a transaction. It compares only mod revisions and versions, which the SDK's own conditions use."""
         held = True
         for compare in request.compare:
             kv = self.data.get(compare.key)
@@ -255,12 +255,13 @@ class FakeCluster:
 
 
 class Proxy(proxy.Proxy):
-    """Stands in front of a node. Each connection has a link of its own."""
+    """A real TCP proxy in front of a node, which can freeze or reset each connection."""
 
     def __init__(self, node: FakeNode) -> None:
         super().__init__(node.endpoint, own_port())
         self.endpoint = self.address
-        self.links: dict[asyncio.Task[None], proxy.ProxiedLink] = {}  # by the task that serves it, the newest last
+        # Each connection has a link, whose key is the task that serves the connection. The newest link is the last.
+        self.links: dict[asyncio.Task[None], proxy.ProxiedLink] = {}
 
     async def link_of(self, port: int) -> proxy.ProxiedLink:
         link = self.links[asyncio.current_task()] = proxy.ProxiedLink()
@@ -299,31 +300,25 @@ async def mute_socket() -> AsyncIterator[str]:
     server.close()
 
 
-class Tools:
-    """Functions for tests."""
+def failing(code: grpc.StatusCode, text: str, *trailers: tuple[str, str], times: int = 10**9, only: str = "") -> Script:
+    """Return a script that fails the first `times` calls of the method `only`, or else of all reads and writes."""
+    left = times
 
-    @staticmethod
-    def failing(
-        code: grpc.StatusCode, text: str, *trailers: tuple[str, str], times: int = 10**9, only: str = ""
-    ) -> Script:
-        """A script that fails the first `times` calls (of the method `only`)."""
-        left = times
+    async def script(name: str, request: Any, context: Any) -> None:
+        nonlocal left
+        if (not only and name in ("Range", "Put", "Txn", "DeleteRange")) or name == only:
+            left -= 1
+            if left >= 0:
+                await context.abort(code, text, trailers)
 
-        async def script(name: str, request: Any, context: Any) -> None:
-            nonlocal left
-            if (not only and name in ("Range", "Put", "Txn", "DeleteRange")) or name == only:
-                left -= 1
-                if left >= 0:
-                    await context.abort(code, text, trailers)
+    return script
 
-        return script
 
-    @staticmethod
-    def holding(release: asyncio.Event, *names: str) -> Script:
-        """A script that keeps calls until `release` is set."""
+def holding(release: asyncio.Event, *names: str) -> Script:
+    """Return a script that holds up the calls of the named methods, without executing them, until `release` is set."""
 
-        async def script(name: str, request: Any, context: Any) -> None:
-            if name in names:
-                await release.wait()
+    async def script(name: str, request: Any, context: Any) -> None:
+        if name in names:
+            await release.wait()
 
-        return script
+    return script

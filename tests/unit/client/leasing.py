@@ -1,20 +1,21 @@
-"""A node in memory with what locks and elections need: leases, watches and conditions on create revisions.
+"""A fake etcd with what locks and elections need: leases, watches of deletions, and conditions on create revisions.
 
-No lease runs out by itself: `LeasingNode.expire` ends one as the cluster does, and `Clock` moves the holder's time.
+The SDK and the transport are real, and the server is faked, as in fake_cluster.py. No lease runs out by itself here.
+`FakeEtcd.revoke` ends a lease at the server, and `LeaseClock` moves the time of its holder.
+
+`FakeEtcd` has the same methods for tests as `RelayedNode`, which is a real node, so that one test can run on both.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import grpc
 import pytest
 
-from raftkv._pb import common_pb2, kv_pb2, lease_pb2, lock_pb2, watch_pb2
+from raftkv._pb import common_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftkv.client import AsyncClient
 from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Refused, Services
 
@@ -22,8 +23,8 @@ MakeClient = Callable[..., AsyncClient]
 NO_LEASE = Refused(grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found")
 
 
-class Clock:
-    """The clock by which leases are held. It stands still except for `advance`."""
+class LeaseClock:
+    """Replaces the SDK's clock for the deadlines of leases. It stands still, except in `advance`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.moment = 1000.0
@@ -38,15 +39,15 @@ class LeasingCluster(FakeCluster):
 
     def __init__(self) -> None:
         super().__init__()
-        self.leases: dict[int, int] = {}  # id: ttl in milliseconds
-        self.granted: dict[int, int] = {}  # the same for every lease so far
+        self.leases: dict[int, int] = {}  # TTL in seconds, by ID
+        self.granted: dict[int, int] = {}  # including those that ended
         self.deleted: list[common_pb2.Event] = []
         self.compacted = 0
         self.changed = asyncio.Event()
 
     def tell(self) -> None:
-        changed, self.changed = self.changed, asyncio.Event()
-        changed.set()
+        self.changed.set()
+        self.changed = asyncio.Event()
 
     def put(self, request: kv_pb2.PutRequest) -> kv_pb2.PutResponse:
         if request.lease and request.lease not in self.leases:
@@ -75,7 +76,7 @@ class LeasingCluster(FakeCluster):
         return response
 
     def txn(self, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
-        """As locks need it: compares create revisions and versions for equality."""
+        """Run a transaction. It compares only create revisions and versions for equality, as locks do."""
         holds = True
         for compare in request.compare:
             found = [self.data[key] for key in self._keys(compare)] or [kv_pb2.KeyValue()]
@@ -88,8 +89,8 @@ class LeasingCluster(FakeCluster):
         return response
 
     def grant(self, request: lease_pb2.LeaseGrantRequest) -> lease_pb2.LeaseGrantResponse:
-        self.leases[request.ID] = self.granted[request.ID] = request.ttl_ms
-        return lease_pb2.LeaseGrantResponse(ID=request.ID, TTL=request.TTL, ttl_ms=request.ttl_ms)
+        self.leases[request.ID] = self.granted[request.ID] = request.TTL
+        return lease_pb2.LeaseGrantResponse(ID=request.ID, TTL=request.TTL)
 
     def revoke(self, request: lease_pb2.LeaseRevokeRequest) -> lease_pb2.LeaseRevokeResponse:
         if request.ID not in self.leases:
@@ -98,29 +99,46 @@ class LeasingCluster(FakeCluster):
         return lease_pb2.LeaseRevokeResponse()
 
     def time_to_live(self, request: lease_pb2.LeaseTimeToLiveRequest) -> lease_pb2.LeaseTimeToLiveResponse:
-        ttl_ms = self.leases.get(request.ID, -1000)
-        return lease_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=ttl_ms // 1000, grantedTTL=max(0, ttl_ms) // 1000)
+        ttl_s = self.leases.get(request.ID, -1)
+        return lease_pb2.LeaseTimeToLiveResponse(ID=request.ID, TTL=ttl_s, grantedTTL=max(0, ttl_s))
 
     def expire(self, lease: int) -> None:
         del self.leases[lease]
         for key in [key for key, kv in self.data.items() if kv.lease == lease]:
             self.delete(kv_pb2.DeleteRangeRequest(key=key))
 
-    def keys(self, prefix: bytes) -> list[bytes]:
-        return sorted(key for key in self.data if key.startswith(prefix))
 
+class FakeEtcd(FakeNode):
+    """A member of a fake etcd that has leases and watches."""
 
-class LeasingNode(FakeNode):
-    """A node of a `LeasingCluster`."""
+    # A waiter for a lock on etcd watches the key of its predecessor.
+    waiting_call = "Watch"
 
     def __init__(self, cluster: LeasingCluster, member_id: int = 1) -> None:
         super().__init__(cluster, member_id)
         self.cluster: LeasingCluster = cluster
-        self.renewing = asyncio.Event()  # whether renewals are answered
+        # A renewal waits until this event is set.
+        self.renewing = asyncio.Event()
         self.renewing.set()
         self.watches = 0  # streams that are open
-        self.has_leader = True  # else streams are refused
-        self.serves_locks = True  # as nodes of raftkv do; those of etcd serve them in another way
+        # A member without a leader refuses streams.
+        self.has_leader = True
+
+    @property
+    def leases(self) -> dict[int, int]:
+        """The TTL in seconds of each lease, by its ID."""
+        return self.cluster.leases
+
+    def keys(self, prefix: bytes) -> list[bytes]:
+        return sorted(key for key in self.cluster.data if key.startswith(prefix))
+
+    async def delete(self, key: bytes) -> None:
+        """Delete a key, as another client would."""
+        self.cluster.delete(kv_pb2.DeleteRangeRequest(key=key))
+
+    async def revoke(self, lease: int) -> None:
+        """Revoke a lease, as another client would."""
+        self.cluster.expire(lease)
 
     def _services(self) -> Services:
         keep_alive = grpc.stream_stream_rpc_method_handler(
@@ -133,11 +151,6 @@ class LeasingNode(FakeNode):
             request_deserializer=watch_pb2.WatchRequest.FromString,
             response_serializer=watch_pb2.WatchResponse.SerializeToString,
         )
-        lock = grpc.unary_unary_rpc_method_handler(
-            self._lock,
-            request_deserializer=lock_pb2.LockRequest.FromString,
-            response_serializer=lock_pb2.LockResponse.SerializeToString,
-        )
         lease = {
             "LeaseGrant": self._unary("LeaseGrant", lease_pb2.LeaseGrantRequest, self.cluster.grant),
             "LeaseRevoke": self._unary("LeaseRevoke", lease_pb2.LeaseRevokeRequest, self.cluster.revoke),
@@ -146,22 +159,7 @@ class LeasingNode(FakeNode):
             ),
             "LeaseKeepAlive": keep_alive,
         }
-        own = {"etcdserverpb.Lease": lease, "etcdserverpb.Watch": {"Watch": watch}, "raftkv.v1.Lock": {"Lock": lock}}
-        return super()._services() | own
-
-    async def _lock(self, request: lock_pb2.LockRequest, context: Any) -> lock_pb2.LockResponse:
-        self.calls.append("Lock")
-        if not self.serves_locks:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "unknown service")
-        prefix = request.name + b"/"
-        while True:
-            changed = self.cluster.changed
-            first = min(self.cluster.keys(prefix), key=lambda key: self.cluster.data[key].create_revision)
-            if first == prefix + b"%x" % request.lease:
-                response = lock_pb2.LockResponse(key=first)
-                self.fill(response.header)
-                return response
-            await changed.wait()
+        return super()._services() | {"etcdserverpb.Lease": lease, "etcdserverpb.Watch": {"Watch": watch}}
 
     async def _keep_alive(
         self, requests: AsyncIterator[lease_pb2.LeaseKeepAliveRequest], context: Any
@@ -171,8 +169,7 @@ class LeasingNode(FakeNode):
         async for request in requests:
             self.calls.append("KeepAlive")
             await self.renewing.wait()
-            ttl_ms = self.cluster.leases.get(request.ID, 0)
-            response = lease_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=ttl_ms // 1000, ttl_ms=ttl_ms)
+            response = lease_pb2.LeaseKeepAliveResponse(ID=request.ID, TTL=self.leases.get(request.ID, 0))
             self.fill(response.header)
             yield response
 
@@ -206,34 +203,9 @@ class LeasingNode(FakeNode):
         return response
 
 
-async def started() -> LeasingNode:
-    """A cluster of one."""
-    node = LeasingNode(LeasingCluster())
-    node.cluster.nodes = [node]
-    await node.start()
-    return node
-
-
-@contextmanager
-def node_in_thread() -> Iterator[LeasingNode]:
-    """A node in a thread of its own."""
-    ready = threading.Event()
-    found: list[tuple[LeasingNode, Callable[[], object]]] = []
-
-    async def serve() -> None:
-        node, stop, loop = await started(), asyncio.Event(), asyncio.get_running_loop()
-        found.append((node, lambda: loop.call_soon_threadsafe(stop.set)))
-        ready.set()
-        await stop.wait()
-        await node.stop()
-
-    thread = threading.Thread(target=lambda: asyncio.run(serve()))
-    thread.start()
-    assert ready.wait(10)
-    node, stop = found[0]
-    try:
-        yield node
-    finally:  # or a failed test would keep the process from ending
-        stop()
-        thread.join(10)
-    assert not thread.is_alive()
+async def start_fake_etcd() -> FakeEtcd:
+    """Start a fake etcd of one member."""
+    etcd = FakeEtcd(LeasingCluster())
+    etcd.cluster.nodes = [etcd]
+    await etcd.start()
+    return etcd

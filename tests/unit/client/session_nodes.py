@@ -1,4 +1,8 @@
-"""Scripted nodes with the session stream, which share one replicated table of sessions."""
+"""Fake raftkv nodes with a session stream, on which a test can script the fate of each request.
+
+The SDK and the transport are real. The store, the consensus and the table of sessions are faked, and shared by the
+nodes. A session can execute only puts and reads.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +28,23 @@ class Table:
         self.kept_most = 0
 
     def open(self) -> bytes:
-        session, self.next = self.next, self.next + 1
+        session = self.next
+        self.next += 1
         self.answers[session] = {}
         return state_pb2.SessionOpened(session=session, ttl_ms=60_000).SerializeToString()
 
 
 class SessionNode(FakeNode):
-    """A node with the session stream. `rule` decides about each request: an error, "mute", "break", or None."""
+    """A fake raftkv node. It names the leader in its headers, and has the session stream.
+
+    `rule` gets each request of the stream, and returns its fate:
+
+        None            The node executes the request, and responds.
+        an error        The node responds with the error, and does not execute the request.
+        "mute"          The node executes the request, and does not respond.
+        "break"         The node executes the request, and then breaks the stream.
+        "break-before"  The node breaks the stream, and does not execute the request.
+    """
 
     def __init__(self, cluster: FakeCluster, member_id: int, table: Table) -> None:
         super().__init__(cluster, member_id)
@@ -40,6 +54,10 @@ class SessionNode(FakeNode):
         self.requests: list[session_pb2.SessionRequest] = []
         self.cancelled: list[int] = []
         self.streams = 0  # those that are open
+
+    def fill(self, header: Any) -> None:
+        super().fill(header)
+        header.leader = self.cluster.leader * self.knows_leader
 
     def _services(self) -> Services:
         stream = grpc.stream_stream_rpc_method_handler(
@@ -129,6 +147,7 @@ def nodes_of(cluster: FakeCluster) -> list[SessionNode]:
 
 
 def puts_only(verdict: session_pb2.SessionError | str, times: int) -> Rule:
+    """Return a rule that gives the first `times` puts this fate, and lets all other requests pass."""
     left = times
 
     def rule(request: session_pb2.SessionRequest) -> session_pb2.SessionError | str | None:

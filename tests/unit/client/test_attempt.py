@@ -18,7 +18,7 @@ from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import quiet
-from tests.unit.client.leasing import Clock, LeasingCluster, LeasingNode, MakeClient
+from tests.unit.client.leasing import FakeEtcd, LeaseClock, LeasingCluster, MakeClient
 
 
 class Stream:
@@ -112,14 +112,14 @@ async def test_streams_leave_a_node_that_has_no_leader(
 ) -> None:
     """A follower of etcd that is cut off from the others refuses streams, and its health service does not say why."""
     cluster = LeasingCluster()
-    leader, follower = LeasingNode(cluster, 1), LeasingNode(cluster, 2)
+    leader, follower = FakeEtcd(cluster, 1), FakeEtcd(cluster, 2)
     cluster.nodes = [leader, follower]
     for node in (leader, follower):
         node.has_health = False
         await node.start()
     follower.has_leader = False
     client = make_client(leader, follower)
-    clock = Clock(monkeypatch)
+    clock = LeaseClock(monkeypatch)
     await client.put("k", "v")
     await quiet()
     lease = await client.lease(9)

@@ -91,8 +91,8 @@ async def test_pauses_grow_as_the_settings_say(virtual, refused, method):
     assert (await pauses_of(virtual, refused, method, GROWING))[:5] == pytest.approx(PAUSES)
 
 
-async def test_the_pauses_of_a_rejected_put_grow(cluster, table, make_client):
-    node, events = nodes_of(cluster)[0], []
+async def test_the_pauses_of_a_rejected_put_grow(fake_cluster, table, make_client):
+    node, events = nodes_of(fake_cluster)[0], []
     node.rule = puts_only(refusal("TOO_MANY_REQUESTS", 8), times=5)
     client = make_client(node, retry=GROWING, event_hooks={"attempt_failed": events.append})
     await client.put("k", "v")

@@ -29,24 +29,13 @@ from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.blocking.lost_event import LostEvent
 from raftkv.recipes.blocking import LeaderTask
 from tests.support.waiting import until
-from tests.unit.client.leasing import Clock, LeasingNode, node_in_thread
+from tests.unit.client.leasing import FakeEtcd, LeaseClock
 
 
 @pytest.fixture
-def node() -> Iterator[LeasingNode]:
-    with node_in_thread() as node:
-        yield node
-
-
-@pytest.fixture
-def client(node: LeasingNode) -> Iterator[Client]:
-    with Client(node.endpoint) as client:
+def client(threaded_etcd: FakeEtcd) -> Iterator[Client]:
+    with Client(threaded_etcd.endpoint) as client:
         yield client
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    return Clock(monkeypatch)
 
 
 @contextmanager
@@ -77,7 +66,7 @@ def leadership_of(client: Client) -> BlockingLock:
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [lock_of, leadership_of])
 def test_a_thread_sees_the_loss_while_the_loop_thread_is_held_up(
-    make: Callable[[Client], BlockingLock], client: Client, clock: Clock
+    make: Callable[[Client], BlockingLock], client: Client, clock: LeaseClock
 ) -> None:
     lock = make(client)
     told = threading.Event()
@@ -98,7 +87,7 @@ def test_a_thread_sees_the_loss_while_the_loop_thread_is_held_up(
 
 
 @pytest.mark.slow
-def test_a_thread_sees_the_end_of_a_lease_while_the_loop_thread_is_held_up(client: Client, clock: Clock) -> None:
+def test_a_thread_sees_the_end_of_a_lease_while_the_loop_thread_is_held_up(client: Client, clock: LeaseClock) -> None:
     lease = client.lease(9)
     assert not lease.lost.is_set()
     lease.grant()
@@ -125,14 +114,14 @@ def test_a_lease_that_was_given_up_is_lost(give_up: Callable[[BlockingLease], No
     assert lease.lost.wait(10)
 
 
-def test_a_release_does_not_set_the_lost_event(client: Client, node: LeasingNode) -> None:
+def test_a_release_does_not_set_the_lost_event(client: Client, threaded_etcd: FakeEtcd) -> None:
     with client.lock("x", lock_delay=5) as lock:
         lost = lock.lost
         with pytest.raises(LockTimeout):
             client.lock("x").acquire(timeout=0)
     assert not lost.is_set()
     assert lock.state is LockState.IDLE
-    assert node.cluster.keys(b"x/") == []
+    assert threaded_etcd.keys(b"x/") == []
 
 
 def test_a_waiting_thread_reads_the_clock_again_at_the_deadline() -> None:
@@ -145,7 +134,7 @@ def test_a_waiting_thread_reads_the_clock_again_at_the_deadline() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["sys.exit(0)", "os.kill(os.getpid(), signal.SIGINT); time.sleep(30)"])
-def test_the_end_of_a_process_gives_back_what_it_holds(end: str, node: LeasingNode) -> None:
+def test_the_end_of_a_process_gives_back_what_it_holds(end: str, threaded_etcd: FakeEtcd) -> None:
     program = f"""
 import os, signal, sys, threading, time
 import raftkv
@@ -155,13 +144,15 @@ threading.Thread(target=client.lock("x", ttl=60).acquire, daemon=True).start()
 while len(client.range("x/", prefix=True)) < 2: pass
 {end}
 """
-    subprocess.run([sys.executable, "-c", program, node.endpoint], timeout=100, stderr=subprocess.DEVNULL, check=False)
-    assert len(node.cluster.granted) == 2
-    assert not node.cluster.leases
+    subprocess.run(
+        [sys.executable, "-c", program, threaded_etcd.endpoint], timeout=100, stderr=subprocess.DEVNULL, check=False
+    )
+    assert len(threaded_etcd.cluster.granted) == 2
+    assert not threaded_etcd.leases
 
 
 @pytest.mark.slow
-def test_a_leader_task_is_stopped_while_it_waits_or_works(client: Client, node: LeasingNode) -> None:
+def test_a_leader_task_is_stopped_while_it_waits_or_works(client: Client, threaded_etcd: FakeEtcd) -> None:
     working, finish = threading.Event(), threading.Event()
 
     def work(leadership: BlockingLeadership) -> str:
@@ -174,21 +165,21 @@ def test_a_leader_task_is_stopped_while_it_waits_or_works(client: Client, node: 
         leading = threads.submit(tasks[0].run)
         assert working.wait(30)
         waiting = threads.submit(tasks[1].run)
-        until(lambda: node.count("Lock") > 0)
+        until(lambda: threaded_etcd.count("Watch") > 0)
         for task in tasks:
             task.stop()
             assert task.stopped
         assert waiting.result(30) is None
         assert tasks[2].run() is None, "it was stopped before it began"
-        until(lambda: len(node.cluster.keys(b"boss/")) <= 1)  # the candidate leaves the queue in the background
+        until(lambda: len(threaded_etcd.keys(b"boss/")) <= 1)  # the candidate leaves the queue in the background
         finish.set()
         assert leading.result(30) == "done"
-    assert not node.cluster.leases
+    assert not threaded_etcd.leases
 
 
 @pytest.mark.parametrize("give_up", [BlockingLeadership.resign, BlockingLeadership.release])
 def test_a_candidate_can_give_up_while_it_joins_the_queue(
-    give_up: Callable[[BlockingLeadership], None], client: Client, node: LeasingNode
+    give_up: Callable[[BlockingLeadership], None], client: Client, threaded_etcd: FakeEtcd
 ) -> None:
     """Its lease was requested, but not granted yet."""
     joined = asyncio.Event()
@@ -197,23 +188,23 @@ def test_a_candidate_can_give_up_while_it_joins_the_queue(
         if name == "LeaseGrant":
             await joined.wait()
 
-    node.script = hold
+    threaded_etcd.script = hold
     candidate = client.election("boss").campaign("me")
     with ThreadPoolExecutor() as threads:
         standing = threads.submit(candidate.acquire)
-        until(lambda: node.count("LeaseGrant") > 0)
-        node.script = None
+        until(lambda: threaded_etcd.count("LeaseGrant") > 0)
+        threaded_etcd.script = None
         threads.submit(give_up, candidate)
         with pytest.raises(NotLeading, match="it was revoked"):
             standing.result(30)
     assert candidate.state is LockState.IDLE
 
 
-def test_an_exit_stack_releases_a_lock_that_was_acquired_before(client: Client, node: LeasingNode) -> None:
+def test_an_exit_stack_releases_a_lock_that_was_acquired_before(client: Client, threaded_etcd: FakeEtcd) -> None:
     with ExitStack() as stack:
         stack.push(client.lock("x").acquire())
-        assert len(node.cluster.leases) == 1
-    assert not node.cluster.leases
+        assert len(threaded_etcd.leases) == 1
+    assert not threaded_etcd.leases
 
 
 @pytest.mark.filterwarnings("error")
@@ -229,11 +220,11 @@ def test_a_thread_that_would_wait_for_itself_is_warned(client: Client) -> None:
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_pooled_thread_may_wait_for_the_lock_of_its_last_request(client: Client, node: LeasingNode) -> None:
+def test_a_pooled_thread_may_wait_for_the_lock_of_its_last_request(client: Client, threaded_etcd: FakeEtcd) -> None:
     first, second = client.lock("x"), client.lock("x")
     with ThreadPoolExecutor(1) as pool:
         pool.submit(contextvars.copy_context().run, first.__enter__).result()
         waiting = pool.submit(contextvars.copy_context().run, second.acquire)
-        until(lambda: waiting.done() or node.count("Lock") > 0)
+        until(lambda: waiting.done() or threaded_etcd.count("Watch") > 0)
         first.__exit__(None, None, None)
         waiting.result().release()

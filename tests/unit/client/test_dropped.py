@@ -16,8 +16,7 @@ from raftkv import Client, Unavailable
 from raftkv.client.blocking import dropped
 from raftkv.recipes import blocking as recipes
 from tests.support.waiting import until
-from tests.unit.client.fake_cluster import Tools
-from tests.unit.client.leasing import node_in_thread
+from tests.unit.client.fake_cluster import failing
 
 OBTAINED = {
     "view": lambda client: client.with_options(namespace="a/"),
@@ -42,14 +41,14 @@ OBTAINED = {
 
 
 @pytest.fixture
-def node(monkeypatch):
+def threaded_etcd(threaded_etcd, monkeypatch):
+    """The fake etcd, with clients that check every 5 ms whether they have been dropped."""
     monkeypatch.setattr(dropped, "CHECK_INTERVAL_S", 0.005)
-    with node_in_thread() as node:
-        yield node
+    return threaded_etcd
 
 
-def connected(node, **settings):
-    client = Client(node.endpoint, **settings)
+def connected(threaded_etcd, **settings):
+    client = Client(threaded_etcd.endpoint, **settings)
     client.put("k", "v")
     return client, client.async_client._context.pool
 
@@ -64,16 +63,16 @@ def await_close(pool):
     until(lambda: pool.closed or (gc.collect() and False))
 
 
-def test_a_dropped_client_disconnects_and_is_freed(node):
-    pool = weakref.ref(connected(node)[1])
-    until(lambda: gc.collect() >= 0 and pool() is None and not node.watching)
+def test_a_dropped_client_disconnects_and_is_freed(threaded_etcd):
+    pool = weakref.ref(connected(threaded_etcd)[1])
+    until(lambda: gc.collect() >= 0 and pool() is None and not threaded_etcd.watching)
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:raftkv.*it was dropped")
 @pytest.mark.parametrize("kind", OBTAINED)
-def test_what_was_obtained_keeps_the_client_open(node, kind):
-    client, pool = connected(node)
+def test_what_was_obtained_keeps_the_client_open(threaded_etcd, kind):
+    client, pool = connected(threaded_etcd)
     obtained = OBTAINED[kind](client)
     del client
     assert stays_open(pool)
@@ -82,18 +81,18 @@ def test_what_was_obtained_keeps_the_client_open(node, kind):
 
 
 @pytest.mark.slow
-def test_a_lock_without_any_reference_is_renewed_until_it_is_lost(node, clock):
-    pool = Client(node.endpoint).lock("x", ttl=9).acquire()._wrapped._context.pool
+def test_a_lock_without_any_reference_is_renewed_until_it_is_lost(threaded_etcd, clock):
+    pool = Client(threaded_etcd.endpoint).lock("x", ttl=9).acquire()._wrapped._context.pool
     assert stays_open(pool)
     clock.advance(4)
-    until(lambda: node.count("KeepAlive"))
-    assert node.cluster.keys(b"x/")
+    until(lambda: threaded_etcd.count("KeepAlive"))
+    assert threaded_etcd.keys(b"x/")
     clock.advance(20)
     await_close(pool)
 
 
-def test_a_listener_keeps_the_client_open(node):
-    client, pool = connected(node)
+def test_a_listener_keeps_the_client_open(threaded_etcd):
+    client, pool = connected(threaded_etcd)
     stop = client.state.on_change(lambda _: None)
     del client
     assert stays_open(pool)
@@ -102,22 +101,22 @@ def test_a_listener_keeps_the_client_open(node):
 
 
 @pytest.mark.slow
-def test_a_failed_release_is_finished_first(node):
-    client, pool = connected(node, retry=None)
+def test_a_failed_release_is_finished_first(threaded_etcd):
+    client, pool = connected(threaded_etcd, retry=None)
     lock = client.lock("x", ttl=3600).acquire()
-    node.script = Tools.failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
+    threaded_etcd.script = failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
     with pytest.raises(Unavailable):
         lock.release()
     del client, lock
     assert stays_open(pool)
-    node.script = None
+    threaded_etcd.script = None
     await_close(pool)
-    assert not node.cluster.leases
+    assert not threaded_etcd.leases
 
 
-def test_a_closed_client_is_freed_even_if_its_hook_refers_to_it(node):
+def test_a_closed_client_is_freed_even_if_its_hook_refers_to_it(threaded_etcd):
     seen = []
-    client, _ = connected(node, event_hooks={"leader": seen.append})
+    client, _ = connected(threaded_etcd, event_hooks={"leader": seen.append})
     seen.append(client)
     client.close()
     client = weakref.ref(client)
@@ -125,15 +124,17 @@ def test_a_closed_client_is_freed_even_if_its_hook_refers_to_it(node):
     until(lambda: gc.collect() >= 0 and client() is None)
 
 
-def test_the_exit_releases_the_lock_of_a_dropped_client(node):
-    program = f"import gc, raftkv; raftkv.Client({node.endpoint!r}).lock('x', ttl=3600).acquire(); gc.collect()"
+def test_the_exit_releases_the_lock_of_a_dropped_client(threaded_etcd):
+    program = (
+        f"import gc, raftkv; raftkv.Client({threaded_etcd.endpoint!r}).lock('x', ttl=3600).acquire(); gc.collect()"
+    )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert (len(node.cluster.granted), node.cluster.leases, result.stderr) == (1, {}, "")
+    assert (len(threaded_etcd.cluster.granted), threaded_etcd.leases, result.stderr) == (1, {}, "")
 
 
 @pytest.mark.slow
-def test_buffered_writes_are_stored_first(node):
-    client, pool = connected(node)
+def test_buffered_writes_are_stored_first(threaded_etcd):
+    client, pool = connected(threaded_etcd)
     source, is_up = {}, threading.Event()
 
     def store(key, value):

@@ -1,4 +1,9 @@
-"""Elections: what a leader sees when it has lost its leadership."""
+"""Elections: what a leader sees when it has lost its leadership.
+
+Each test runs twice in virtual time: on a real raftkv node, and on a fake etcd. `server.delete` deletes a key as
+another client would. The fixture `clock` stops the clock by which the client judges its leases, so advancing it by the
+TTL (10 s by default) ends a leadership at once.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +13,11 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from raftkv._pb import kv_pb2
 from raftkv.client import AsyncClient, Leadership, LockState, NotLeading
-from tests.unit.client.leasing import Clock, LeasingNode
+from tests.unit.client.leasing import FakeEtcd, LeaseClock
+from tests.unit.client.relayed_node import RelayedNode
+
+Server = RelayedNode | FakeEtcd
 
 
 async def look(leadership: Leadership) -> None:
@@ -27,9 +34,10 @@ async def proclaim(leadership: Leadership) -> None:
 
 @pytest.mark.parametrize("ask", [look, guard, proclaim])
 async def test_calls_raise_not_leading_before_and_after_a_leadership(
-    ask: Callable[[Leadership], Awaitable[None]], client: AsyncClient, clock: Clock
+    ask: Callable[[Leadership], Awaitable[None]], client: AsyncClient, clock: LeaseClock
 ) -> None:
     leadership = client.election("x").campaign("me")
+    # The first round asks before any leadership, and the second one after a lost leadership.
     for _ in range(2):
         with pytest.raises(NotLeading):
             await ask(leadership)
@@ -39,7 +47,7 @@ async def test_calls_raise_not_leading_before_and_after_a_leadership(
         await ask(leadership)
 
 
-async def test_the_block_of_a_lost_leadership_raises_not_leading(client: AsyncClient, clock: Clock) -> None:
+async def test_the_block_of_a_lost_leadership_raises_not_leading(client: AsyncClient, clock: LeaseClock) -> None:
     async def lead() -> None:
         async with client.election("x", ttl=9).campaign("me"):
             clock.advance(9)
@@ -49,13 +57,13 @@ async def test_the_block_of_a_lost_leadership_raises_not_leading(client: AsyncCl
         await lead()
 
 
-async def test_a_body_that_notices_the_loss_itself_is_not_cancelled_too(client: AsyncClient, node: LeasingNode) -> None:
-    """A cancellation of its own task would hit the code after the block."""
+async def test_a_body_that_notices_the_loss_itself_is_not_cancelled_too(client: AsyncClient, server: Server) -> None:
+    """The body leaves the block with NotLeading. A cancellation of its task would hit the code after the block."""
     leadership = client.election("x").campaign("me")
 
     async def lead() -> None:
         async with leadership:
-            node.cluster.delete(kv_pb2.DeleteRangeRequest(key=leadership.key))
+            await server.delete(leadership.key)
             await leadership.proclaim("still me")
 
     with pytest.raises(NotLeading):
@@ -67,10 +75,10 @@ async def test_a_body_that_notices_the_loss_itself_is_not_cancelled_too(client: 
     assert leadership.state is LockState.LOST
 
 
-async def test_a_body_that_ignores_the_loss_is_cancelled(client: AsyncClient, node: LeasingNode) -> None:
+async def test_a_body_that_ignores_the_loss_is_cancelled(client: AsyncClient, server: Server) -> None:
     async def lead() -> None:
         async with client.election("x").campaign("me") as leadership:
-            node.cluster.delete(kv_pb2.DeleteRangeRequest(key=leadership.key))
+            await server.delete(leadership.key)
             with contextlib.suppress(NotLeading):
                 await leadership.proclaim("still me")
             await asyncio.Event().wait()
@@ -80,7 +88,7 @@ async def test_a_body_that_ignores_the_loss_is_cancelled(client: AsyncClient, no
             await lead()
 
 
-async def test_resigning_a_lost_leadership_is_no_error(client: AsyncClient, node: LeasingNode, clock: Clock) -> None:
+async def test_resigning_a_lost_leadership_is_no_error(client: AsyncClient, server: Server, clock: LeaseClock) -> None:
     leadership = await client.election("x").campaign("me").acquire()
     clock.advance(60)
     await leadership.resign()
@@ -89,7 +97,7 @@ async def test_resigning_a_lost_leadership_is_no_error(client: AsyncClient, node
     await leadership.resign()
     await leadership.resign()
     assert leadership.state is LockState.IDLE
-    assert node.cluster.keys(b"x/") == []
+    assert server.keys(b"x/") == []
 
 
 async def test_a_campaign_with_a_timeout_of_zero_is_only_tried(client: AsyncClient) -> None:

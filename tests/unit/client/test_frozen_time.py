@@ -15,8 +15,8 @@ import pytest
 from raftkv.client import AsyncClient, Client, LockLost, OutcomeUnknown
 from raftkv.client.blocking.lost_event import LostEvent
 from raftkv.host_process import real_time
-from tests.unit.client.fake_cluster import Tools
-from tests.unit.client.leasing import Clock, LeasingNode, node_in_thread
+from tests.unit.client.fake_cluster import holding
+from tests.unit.client.leasing import FakeEtcd, LeaseClock
 
 FROZEN_AT = 1_709_164_800.0
 
@@ -28,34 +28,28 @@ def frozen() -> Iterator[None]:
         yield
 
 
-@pytest.fixture
-def node() -> Iterator[LeasingNode]:
-    with node_in_thread() as node:
-        yield node
-
-
-def await_renewal(node: LeasingNode, clock: Clock) -> None:
-    before, give_up_at = node.count("KeepAlive"), real_time.monotonic() + 20
+def await_renewal(threaded_etcd: FakeEtcd, clock: LeaseClock) -> None:
+    before, give_up_at = threaded_etcd.count("KeepAlive"), real_time.monotonic() + 20
     clock.advance(3.1)
-    while node.count("KeepAlive") == before:
+    while threaded_etcd.count("KeepAlive") == before:
         assert real_time.monotonic() < give_up_at, "the lease is not renewed"
         time.sleep(0.01)
 
 
 @pytest.mark.slow
-def test_a_blocking_client_renews_during_and_after_a_freeze(node: LeasingNode, clock: Clock) -> None:
+def test_a_blocking_client_renews_during_and_after_a_freeze(threaded_etcd: FakeEtcd, clock: LeaseClock) -> None:
     with contextlib.ExitStack() as stack:
         with frozen():
-            lock = stack.enter_context(Client(node.endpoint)).lock("x", ttl=9).acquire()
-            await_renewal(node, clock)
-        await_renewal(node, clock)
+            lock = stack.enter_context(Client(threaded_etcd.endpoint)).lock("x", ttl=9).acquire()
+            await_renewal(threaded_etcd, clock)
+        await_renewal(threaded_etcd, clock)
         assert lock.held
 
 
 @pytest.mark.slow
-def test_a_blocking_call_times_out_during_a_freeze(node: LeasingNode) -> None:
-    node.script = Tools.holding(asyncio.Event(), "Put")
-    with Client(node.endpoint) as client:
+def test_a_blocking_call_times_out_during_a_freeze(threaded_etcd: FakeEtcd) -> None:
+    threaded_etcd.script = holding(asyncio.Event(), "Put")
+    with Client(threaded_etcd.endpoint) as client:
         client.connect()
         with frozen(), pytest.raises(OutcomeUnknown):
             client.put("k", "v", timeout=0.5)
@@ -69,19 +63,19 @@ def test_a_wait_for_a_loss_times_out_during_a_freeze() -> None:
 @pytest.mark.slow
 @pytest.mark.real_time
 async def test_a_frozen_event_loop_renews_and_reports_a_loss(
-    node: LeasingNode, clock: Clock, caplog: pytest.LogCaptureFixture
+    threaded_etcd: FakeEtcd, clock: LeaseClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def hold(client: AsyncClient) -> None:
         freeze.enter_context(frozen())
         async with client.lock("x", ttl=9):
-            await asyncio.to_thread(await_renewal, node, clock)
+            await asyncio.to_thread(await_renewal, threaded_etcd, clock)
             freeze.close()
-            await asyncio.to_thread(await_renewal, node, clock)
+            await asyncio.to_thread(await_renewal, threaded_etcd, clock)
             freeze.enter_context(frozen())
             clock.advance(20)
             await asyncio.Event().wait()
 
-    async with AsyncClient(node.endpoint) as client:
+    async with AsyncClient(threaded_etcd.endpoint) as client:
         await client.connect()
         with contextlib.ExitStack() as freeze, pytest.raises(LockLost, match="no renewal was confirmed"):
             await hold(client)

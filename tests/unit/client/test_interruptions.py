@@ -19,7 +19,7 @@ from raftkv.client import Client, Event, KeyValue, LockState, WatchBatch
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.recipes.blocking import Registry
 from tests.support.waiting import until
-from tests.unit.client.leasing import LeasingNode, node_in_thread
+from tests.unit.client.leasing import FakeEtcd
 
 MOMENTS = 25
 
@@ -40,19 +40,13 @@ def handler() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def patient_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the process stalls for 2 s, the client leaves a lease to run out. At `LeasingNode` it would stay for ever."""
+    """If the process stalls for 2 s, the client leaves a lease to run out. At `FakeEtcd` it would stay for ever."""
     monkeypatch.setattr("raftkv.client.coordination.revocation_duty.REVOKE_TIMEOUT_S", 60.0)
 
 
 @pytest.fixture
-def node() -> Iterator[LeasingNode]:
-    with node_in_thread() as node:
-        yield node
-
-
-@pytest.fixture
-def client(node: LeasingNode) -> Iterator[Client]:
-    with Client(node.endpoint) as client:
+def client(threaded_etcd: FakeEtcd) -> Iterator[Client]:
+    with Client(threaded_etcd.endpoint) as client:
         yield client
 
 
@@ -97,7 +91,7 @@ def register(client: Client) -> None:
 def test_an_interruption_at_any_moment_leaves_nothing_behind(
     work: Callable[[Client], None],
     client: Client,
-    node: LeasingNode,
+    threaded_etcd: FakeEtcd,
 ) -> None:
     work(client)  # connects, which takes longer than all the rest
     duration_s = min(timeit.repeat(lambda: work(client), number=1, repeat=3))
@@ -111,7 +105,7 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(
             interrupted += 1
     assert interrupted
     gc.collect()
-    until(lambda: not node.cluster.leases)
+    until(lambda: not threaded_etcd.leases)
     work(client)
 
 
@@ -122,15 +116,15 @@ def test_a_lock_whose_release_is_still_queued_is_not_taken_for_an_outer_block(cl
         hold(client)  # a warning would be an error
 
 
-def test_an_interrupted_waiter_leaves_the_queue(client: Client, node: LeasingNode) -> None:
+def test_an_interrupted_waiter_leaves_the_queue(client: Client, threaded_etcd: FakeEtcd) -> None:
     with client.lock("x") as lock:
         waiter = client.lock("x", timeout=600)
-        interrupting = threading.Thread(target=interrupt_when, args=(lambda: node.count("Lock") > 0,))
+        interrupting = threading.Thread(target=interrupt_when, args=(lambda: threaded_etcd.count("Watch") > 0,))
         interrupting.start()
         with pytest.raises(TimeLimitError):
             waiter.acquire()
         interrupting.join()
-        until(lambda: node.cluster.keys(b"x/") == [lock.key])
+        until(lambda: threaded_etcd.keys(b"x/") == [lock.key])
         assert waiter.state is LockState.IDLE
 
 
@@ -155,15 +149,15 @@ def test_a_result_that_the_thread_did_not_get_is_undone() -> None:
     ],
     ids=["lock", "lease", "registration"],
 )
-def test_a_block_that_was_left_without_its_exit_is_released(create, client: Client, node: LeasingNode) -> None:
+def test_a_block_that_was_left_without_its_exit_is_released(create, client: Client, threaded_etcd: FakeEtcd) -> None:
     block = create(client)
     block.__enter__()
-    assert node.cluster.leases
+    assert threaded_etcd.leases
     client.loop_thread.run(asyncio.sleep(0))  # the loop thread may still refer to the block when `__enter__` returns
     with pytest.warns(RuntimeWarning, match="dropped"):  # noqa: PT031
         del block
         gc.collect()
-    until(lambda: not node.cluster.leases)
+    until(lambda: not threaded_etcd.leases)
 
 
 def watch_with_backlog(client: Client, revisions: range, batch_size: int):

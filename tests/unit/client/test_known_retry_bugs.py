@@ -23,15 +23,15 @@ from tests.unit.client.session_nodes import Rule, nodes_of, puts_only, refusal, 
 MakeClient = Callable[..., AsyncClient]
 
 
-def rule_everywhere(cluster: FakeCluster, rule: Rule | None) -> None:
-    for node in nodes_of(cluster):
+def rule_everywhere(fake_cluster: FakeCluster, rule: Rule | None) -> None:
+    for node in nodes_of(fake_cluster):
         node.rule = rule
 
 
-async def repeated_writes_are_done_once(cluster: FakeCluster, make_client: MakeClient) -> None:
+async def repeated_writes_are_done_once(fake_cluster: FakeCluster, make_client: MakeClient) -> None:
     """X1 and X2: streams break after the write was done and before it was answered."""
-    table = await with_sessions(cluster)
-    for node in nodes_of(cluster):
+    table = await with_sessions(fake_cluster)
+    for node in nodes_of(fake_cluster):
         node.rule = puts_only("break", 2)
     client = make_client()
     results = await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(60)))
@@ -42,10 +42,10 @@ async def repeated_writes_are_done_once(cluster: FakeCluster, make_client: MakeC
 
 
 async def an_ended_session_is_not_followed_by_the_same_write_under_another(
-    cluster: FakeCluster, make_client: MakeClient
+    fake_cluster: FakeCluster, make_client: MakeClient
 ) -> None:
     """X3: the write is done, its answer is lost, and its session ends before it is sent again."""
-    table = await with_sessions(cluster)
+    table = await with_sessions(fake_cluster)
     client = make_client()
     await client.put("a", "1")
     ended = False
@@ -58,7 +58,7 @@ async def an_ended_session_is_not_followed_by_the_same_write_under_another(
             return "break"
         return None
 
-    rule_everywhere(cluster, lose_the_answer)
+    rule_everywhere(fake_cluster, lose_the_answer)
     with pytest.raises(OutcomeUnknown):
         await client.put("b", "1")
     assert table.executed == [b"a", b"b"]
@@ -66,9 +66,9 @@ async def an_ended_session_is_not_followed_by_the_same_write_under_another(
     assert table.executed == [b"a", b"b", b"c"]
 
 
-async def what_was_perhaps_done_is_not_called_undone(cluster: FakeCluster, make_client: MakeClient) -> None:
+async def what_was_perhaps_done_is_not_called_undone(fake_cluster: FakeCluster, make_client: MakeClient) -> None:
     """K3: nodes that refuse the second attempt do not know whether the first one was carried out."""
-    table = await with_sessions(cluster)
+    table = await with_sessions(fake_cluster)
     client = make_client()
     await client.put("ready", "1")
 
@@ -87,23 +87,23 @@ async def what_was_perhaps_done_is_not_called_undone(cluster: FakeCluster, make_
 
         return rule
 
-    rule_everywhere(cluster, then_refuse(refusal("NO_LEADER", 14)))
+    rule_everywhere(fake_cluster, then_refuse(refusal("NO_LEADER", 14)))
     with pytest.raises(OutcomeUnknown):
         await client.put("k", "v", timeout=3.0)
-    rule_everywhere(cluster, then_refuse(refusal("NO_SPACE", 8)))
+    rule_everywhere(fake_cluster, then_refuse(refusal("NO_SPACE", 8)))
     await client.put("l", "v")
     assert table.executed == [b"ready", b"k", b"l"]
 
 
-async def what_was_not_done_is_called_undone(cluster: FakeCluster, make_client: MakeClient) -> None:
+async def what_was_not_done_is_called_undone(fake_cluster: FakeCluster, make_client: MakeClient) -> None:
     """K3 in the other direction: a caller who may safely repeat the write learns so."""
-    table = await with_sessions(cluster)
-    rule_everywhere(cluster, puts_only(refusal("NO_SPACE", 8), 1))
+    table = await with_sessions(fake_cluster)
+    rule_everywhere(fake_cluster, puts_only(refusal("NO_SPACE", 8), 1))
     client = make_client()
     with pytest.raises(Unavailable):
         await client.put("k", "v")
     # The long pause keeps the call out of flight when its time runs out. In flight, its outcome would be unknown.
-    rule_everywhere(cluster, puts_only(refusal("NO_LEADER", 14, retry_after_ms=10_000), 1000))
+    rule_everywhere(fake_cluster, puts_only(refusal("NO_LEADER", 14, retry_after_ms=10_000), 1000))
     with pytest.raises(DeadlineExceeded):
         await client.put("k", "v", timeout=3.0)
     assert table.executed == []
@@ -157,5 +157,5 @@ MUTANTS = [
     (forgets_that_an_attempt_may_have_been_done, what_was_perhaps_done_is_not_called_undone),
 ]
 test_sound, test_mutant_is_found = mutation_tests(
-    CHECKS, MUTANTS, fixtures=["cluster", "make_client"], failures=(AssertionError, pytest.fail.Exception, RaftkvError)
+    CHECKS, MUTANTS, fixtures=["fake_cluster", "make_client"], failures=(AssertionError, pytest.fail.Exception, RaftkvError)
 )

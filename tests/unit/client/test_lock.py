@@ -1,16 +1,25 @@
-"""Locks: how they are lost, waited for and released."""
+"""Locks of the asyncio client: how they are lost, waited for and released.
+
+A test with the fixture `client` or `server` runs twice in virtual time: on a real raftkv node, and on a fake etcd. The
+client's time limit is 3 s. The server counts the requests by name, and a test can give it a script that holds up
+(`holding`) or refuses (`failing`) some of them. While the event `server.renewing` is clear, renewals get no response.
+`server.delete` and `server.revoke` act as another client would.
+
+The fixture `clock` stops the clock by which the client judges its leases, until the test advances it. After a third of
+a lock's TTL, the client renews the lease, and begins to watch the lock's key. After half of the TTL without a confirmed
+renewal, the lock is at risk.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
 import pytest
 
-from raftkv._pb import kv_pb2
 from raftkv.client import (
     AsyncClient,
     Closed,
@@ -24,46 +33,78 @@ from raftkv.client import (
     OutcomeUnknown,
 )
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import Tools, quiet
-from tests.unit.client.leasing import Clock, LeasingNode, MakeClient
+from tests.unit.client.fake_cluster import failing, holding, quiet
+from tests.unit.client.leasing import FakeEtcd, LeaseClock, MakeClient
+from tests.unit.client.relayed_node import RelayedNode
 
-SHORT_S = 0.3  # a ttl after a third of which keys are watched; with a clock that stands still, no lease runs out
-
-
-def delete(node: LeasingNode, key: bytes) -> None:
-    node.cluster.delete(kv_pb2.DeleteRangeRequest(key=key))
+Server = RelayedNode | FakeEtcd
+UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
 
-async def happens(lock: Lock) -> None:
-    async with asyncio.timeout(10):
+async def wait_for_loss(lock: Lock) -> None:
+    """Wait until the client notices a loss. The limit is shorter than the TTLs here, so an expiry does not count."""
+    async with asyncio.timeout(5):
         await lock.lost.wait()
+
+
+def lease_of(lock: Lock) -> int:
+    """Return the ID of a lock's lease, which its key ends with."""
+    return int(lock.key.rpartition(b"/")[2], 16)
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+
+
+async def test_a_free_lock_on_raftkv_takes_one_request_in_the_session(
+    make_client: MakeClient, real_node: RelayedNode
+) -> None:
+    client = make_client(real_node)
+    await client.put("k", "v")
+    await quiet()
+    assert real_node.count("Open") == 1, "the client has opened a session"
+    real_node.calls.clear()
+    async with client.lock("x") as lock:
+        assert real_node.calls == ["LeaseGrant"]
+        assert real_node.keys(b"x/") == [lock.key]
+
+
+async def test_a_free_lock_on_etcd_takes_a_grant_and_a_transaction(
+    make_client: MakeClient, fake_etcd: FakeEtcd
+) -> None:
+    client = make_client(fake_etcd)
+    await client.put("k", "v")
+    await quiet()
+    fake_etcd.calls.clear()
+    async with client.lock("x") as lock:
+        assert fake_etcd.calls == ["LeaseGrant", "Txn"]
+        assert fake_etcd.keys(b"x/") == [lock.key]
 
 
 # --- states -----------------------------------------------------------------------------------------------------------
 
 
 async def test_a_lock_is_at_risk_after_half_its_ttl_and_held_again_after_a_renewal(
-    client: AsyncClient, node: LeasingNode, clock: Clock
+    client: AsyncClient, server: Server, clock: LeaseClock
 ) -> None:
-    node.renewing.clear()
+    server.renewing.clear()
     lock = await client.lock("x", ttl=9).acquire()
     clock.advance(4.4)
     assert lock.state is LockState.HELD
-    await eventually(lambda: node.count("KeepAlive") == 1)
+    await eventually(lambda: server.count("KeepAlive") == 1)
     clock.advance(0.2)
     assert lock.state is LockState.AT_RISK
     lock.check()
-    node.renewing.set()
+    server.renewing.set()
     await eventually(lambda: lock.state is LockState.HELD)
     assert lock.remaining() > 4
     assert not lock.lost.is_set()
 
 
-async def test_a_lock_is_lost_at_its_deadline_and_stays_lost(
-    client: AsyncClient, node: LeasingNode, clock: Clock
-) -> None:
+async def test_a_lock_is_lost_at_its_deadline_and_stays_lost(client: AsyncClient, clock: LeaseClock) -> None:
+    # The client subtracts 1% of the TTL for the drift of clocks, and a margin of 5%.
+    deadline_s = 9 * (1 - 0.01 - 0.05)
     lock = await client.lock("x", ttl=9).acquire()
-    clock.advance(9 * 0.99 - 0.46)
+    clock.advance(deadline_s - 0.01)
     assert lock.state is LockState.AT_RISK
     clock.advance(0.02)
     assert lock.state is LockState.LOST
@@ -71,19 +112,17 @@ async def test_a_lock_is_lost_at_its_deadline_and_stays_lost(
     for refused in (lock.check, lock.guard):
         with pytest.raises(LockLost):
             refused()
-    await happens(lock)
+    await wait_for_loss(lock)
     clock.advance(-5)
     assert lock.state is LockState.LOST
 
 
-async def test_a_lost_lock_stays_lost_until_it_is_acquired_again(
-    client: AsyncClient, node: LeasingNode, clock: Clock
-) -> None:
-    lock = client.lock("x", ttl=SHORT_S)
+async def test_a_lost_lock_stays_lost_until_it_is_acquired_again(client: AsyncClient, server: Server) -> None:
+    lock = client.lock("x", ttl=9)
 
     async def hold() -> None:
         async with lock:
-            delete(node, lock.key)
+            await server.delete(lock.key)
             await asyncio.sleep(10)
 
     with pytest.raises(LockLost):
@@ -100,7 +139,7 @@ async def test_a_lost_lock_stays_lost_until_it_is_acquired_again(
     assert lock.state is LockState.IDLE
 
 
-async def test_a_loss_that_release_has_raised_is_not_raised_again(client: AsyncClient, clock: Clock) -> None:
+async def test_a_loss_that_release_has_raised_is_not_raised_again(client: AsyncClient, clock: LeaseClock) -> None:
     async with client.lock("x", ttl=9) as lock:
         clock.advance(9)
         with pytest.raises(LockLost):
@@ -108,7 +147,10 @@ async def test_a_loss_that_release_has_raised_is_not_raised_again(client: AsyncC
     assert lock.state is LockState.LOST
 
 
-async def test_a_block_raises_the_loss_even_if_its_body_releases_at_the_end(client: AsyncClient, clock: Clock) -> None:
+async def test_a_block_raises_the_loss_even_if_its_body_releases_at_the_end(
+    client: AsyncClient, clock: LeaseClock
+) -> None:
+    """The loss cancels the body. The block must turn that cancellation into LockLost, and withdraw it from the task."""
     lock = client.lock("x", ttl=9)
 
     async def hold() -> None:
@@ -138,95 +180,93 @@ async def test_a_release_is_not_reported_as_a_loss(client: AsyncClient) -> None:
     assert told == []
 
 
-async def test_a_callback_that_raises_does_not_hide_a_loss_from_the_others(
-    client: AsyncClient, node: LeasingNode, clock: Clock
-) -> None:
-    told: list[int] = []
+async def test_a_callback_that_raises_does_not_hide_a_loss_from_the_others(client: AsyncClient, server: Server) -> None:
+    told: list[str] = []
 
     async def hold() -> None:
-        async with client.lock("x", ttl=SHORT_S) as lock:
-            lock.when_lost(lambda: told.append(1 // len(told)))
-            lock.when_lost(lambda: told.append(2))
-            delete(node, lock.key)
-            await asyncio.sleep(10)  # the body is cancelled, too
+        async with client.lock("x", ttl=9) as lock:
+            lock.when_lost(lambda: 1 / 0)
+            lock.when_lost(lambda: told.append("second callback"))
+            await server.delete(lock.key)
+            await asyncio.sleep(10)
 
     with pytest.raises(LockLost):
         await hold()
-    assert told == [2]
-    await client.put("k", "the client is none the worse")
+    assert told == ["second callback"]
+    await client.put("k", "the client still works")
 
 
 # --- loss -------------------------------------------------------------------------------------------------------------
 
 
-async def test_a_deleted_key_is_noticed_while_no_node_answers_reads(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
-) -> None:
-    lock = await client.lock("x", ttl=SHORT_S).acquire()
-    await eventually(lambda: node.watches == 1)
-    node.script = tools.failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
-    delete(node, lock.key)
-    await happens(lock)
+async def test_a_deleted_key_is_noticed_while_no_node_answers_reads(client: AsyncClient, server: Server) -> None:
+    """The watch's event is enough, and needs no read to confirm it."""
+    lock = await client.lock("x", ttl=9).acquire()
+    await eventually(lambda: server.watches == 1)
+    server.script = failing(UNAVAILABLE, "etcdserver: no leader")
+    await server.delete(lock.key)
+    await wait_for_loss(lock)
 
 
-async def test_the_key_is_watched_again_after_no_node_answered(
-    client: AsyncClient, node: LeasingNode, clock: Clock
-) -> None:
-    asked = asyncio.Event()
-
-    async def silent(name: str, request: Any, context: Any) -> None:
-        if name == "Txn":
-            asked.set()
-            await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
-
-    lock = await client.lock("x", ttl=SHORT_S).acquire()
-    node.cluster.compacted = node.cluster.revision + 2  # so the watch fails, and the key has to be read
-    node.script = silent
-    async with asyncio.timeout(10):
-        await asked.wait()
+async def test_the_key_is_watched_again_after_no_node_answered(make_client: MakeClient, fake_etcd: FakeEtcd) -> None:
+    """The watch of the lock's key fails, and so does the read that replaces it. The client must go on trying."""
+    client = make_client(fake_etcd, timeout=3)
+    lock = await client.lock("x", ttl=9).acquire()
+    fake_etcd.calls.clear()
+    # The fake cancels every watch that begins before this revision, so the client reads the key in a transaction.
+    fake_etcd.cluster.compacted = fake_etcd.cluster.revision + 2
+    fake_etcd.script = failing(UNAVAILABLE, "etcdserver: no leader", only="Txn")
+    await eventually(lambda: fake_etcd.count("Txn"), timeout_s=10)
     before = client.stats().failures
     await eventually(lambda: client.stats().failures > before)
-    node.cluster.compacted = 0
-    node.script = None
-    await eventually(lambda: node.watches == 1)
+
+    fake_etcd.cluster.compacted = 0
+    fake_etcd.script = None
+    await eventually(lambda: fake_etcd.watches == 1)
     assert not lock.lost.is_set()
-    delete(node, lock.key)
-    await happens(lock)
+    await fake_etcd.delete(lock.key)
+    await wait_for_loss(lock)
 
 
 async def test_after_a_compaction_the_key_is_read_once_and_watched_from_there(
-    client: AsyncClient, node: LeasingNode, clock: Clock
+    make_client: MakeClient, fake_etcd: FakeEtcd
 ) -> None:
-    lock = await client.lock("x", ttl=SHORT_S).acquire()
+    client = make_client(fake_etcd)
+    lock = await client.lock("x", ttl=9).acquire()
     await client.put("k", "1")
-    node.cluster.compacted = node.cluster.revision + 1
-    await eventually(lambda: node.watches == 1 and node.count("Watch") == 2)
-    assert node.count("Txn") == 2
-    delete(node, lock.key)
-    await happens(lock)
+    fake_etcd.cluster.compacted = fake_etcd.cluster.revision + 1
+    # The first watch is cancelled, because it begins at a compacted revision. The second one stays open.
+    await eventually(lambda: fake_etcd.watches == 1 and fake_etcd.count("Watch") == 2)
+    # One transaction has put the key, and one has read it.
+    assert fake_etcd.count("Txn") == 2
+    await fake_etcd.delete(lock.key)
+    await wait_for_loss(lock)
 
 
-async def test_the_lease_of_a_lost_lock_is_not_kept_alive(client: AsyncClient, node: LeasingNode, clock: Clock) -> None:
-    lock = await client.lock("x", ttl=SHORT_S).acquire()
-    delete(node, lock.key)
-    await happens(lock)
-    await eventually(lambda: node.cluster.leases == {})
+async def test_the_lease_of_a_lost_lock_is_not_kept_alive(client: AsyncClient, server: Server) -> None:
+    lock = await client.lock("x", ttl=9).acquire()
+    await server.delete(lock.key)
+    await wait_for_loss(lock)
+    await eventually(lambda: server.leases == {}, timeout_s=1)
     await lock.acquire()
-    assert len(node.cluster.leases) == 1
+    assert len(server.leases) == 1
 
 
 async def test_acquiring_a_lost_lock_again_revokes_its_old_lease(
-    client: AsyncClient, node: LeasingNode, clock: Clock
+    client: AsyncClient, server: Server, clock: LeaseClock
 ) -> None:
+    """The old lease has expired only for the client. Without its revocation, the lock would wait for its own key."""
     lock = await client.lock("x", ttl=9).acquire()
     clock.advance(9)
-    async with asyncio.timeout(10):
-        await lock.acquire()  # the old lease has not run out at the cluster yet
+    async with asyncio.timeout(5):
+        await lock.acquire()
     lock.check()
-    await eventually(lambda: len(node.cluster.leases) == 1)
+    await eventually(lambda: len(server.leases) == 1, timeout_s=1)
 
 
-async def test_a_cancellation_from_elsewhere_takes_precedence_over_the_loss(client: AsyncClient, clock: Clock) -> None:
+async def test_a_cancellation_from_elsewhere_takes_precedence_over_the_loss(
+    client: AsyncClient, clock: LeaseClock
+) -> None:
     inside = asyncio.Event()
 
     async def work() -> None:
@@ -236,55 +276,65 @@ async def test_a_cancellation_from_elsewhere_takes_precedence_over_the_loss(clie
 
     task = asyncio.create_task(work())
     await inside.wait()
+    # The lock expires, and the task is cancelled before the client has noticed that.
     clock.advance(60)
-    task.cancel()  # before the loss is noticed
+    task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
 
 
-async def test_a_lost_lock_says_why(client: AsyncClient, node: LeasingNode, clock: Clock) -> None:
-    async def lose(how: Callable[[Lock], object], why: str, ttl: float) -> None:
-        lock = await client.lock("x", ttl=ttl).acquire()
-        how(lock)
-        await happens(lock)
+async def test_a_lost_lock_says_why(client: AsyncClient, server: Server, clock: LeaseClock) -> None:
+    async def assert_lost(lock: Lock, why: str) -> None:
+        await wait_for_loss(lock)
         with pytest.raises(LockLost, match=why):
             lock.check()
 
-    def revoke(lock: Lock) -> None:
-        node.cluster.expire(node.cluster.data[lock.key].lease)
+    lock = await client.lock("x", ttl=9).acquire()
+    await server.delete(lock.key)
+    await assert_lost(lock, "its key was deleted")
 
-    await lose(lambda lock: delete(node, lock.key), "its key was deleted", SHORT_S)
-    await lose(revoke, "its lease was revoked", SHORT_S)
-    await lose(lambda lock: (revoke(lock), clock.advance(4)), "its lease was revoked", 9)
-    await lose(lambda lock: clock.advance(9), "no renewal was confirmed within 9 s", 9)
+    # The clock stands still, so no renewal is due, and the watch of the key notices the revocation.
+    lock = await client.lock("x", ttl=9).acquire()
+    await server.revoke(lease_of(lock))
+    await assert_lost(lock, "its lease was revoked")
+
+    # Here a renewal is due, and notices the revocation first.
+    lock = await client.lock("x", ttl=9).acquire()
+    await server.revoke(lease_of(lock))
+    clock.advance(4)
+    await assert_lost(lock, "its lease was revoked")
+
+    lock = await client.lock("x", ttl=9).acquire()
+    clock.advance(9)
+    await assert_lost(lock, "no renewal was confirmed within 9 s")
 
 
 async def test_a_lock_that_ran_out_names_the_node_that_did_not_answer(
-    client: AsyncClient, node: LeasingNode, clock: Clock
+    client: AsyncClient, server: Server, clock: LeaseClock
 ) -> None:
-    node.renewing.clear()
+    server.renewing.clear()
     lock = await client.lock("x", ttl=9).acquire()
     clock.advance(4)
-    await eventually(lambda: node.count("KeepAlive") == 1)
+    await eventually(lambda: server.count("KeepAlive") == 1)
+    # The renewal times out, and then the lock's deadline passes.
     clock.advance(2)
     await quiet(2)
     clock.advance(4)
-    with pytest.raises(LockLost, match=f"no renewal was confirmed within 9 s: {node.endpoint} did not answer"):
+    with pytest.raises(LockLost, match=f"no renewal was confirmed within 9 s: {server.endpoint} did not answer"):
         lock.check()
 
 
 # --- waiting ----------------------------------------------------------------------------------------------------------
+# A waiter waits inside the call `server.waiting_call`, which is the `Lock` RPC on raftkv and a watch on etcd.
 
 
-@pytest.mark.parametrize("serves_locks", [True, False])
 async def test_a_waiter_whose_lease_runs_out_raises_even_if_no_node_can_be_reached(
-    serves_locks: bool, client: AsyncClient, node: LeasingNode, clock: Clock
+    client: AsyncClient, server: Server, clock: LeaseClock
 ) -> None:
-    node.serves_locks = serves_locks
     await client.lock("x", ttl=60).acquire()
     waiter = asyncio.create_task(client.lock("x", ttl=9).acquire())
-    await eventually(lambda: node.count("Lock" if serves_locks else "Watch") == 1)
-    await node.stop()
+    await eventually(lambda: server.count(server.waiting_call) == 1)
+    await server.stop()
     await eventually(lambda: client.state.current is not ConnectionState.CONNECTED)
     clock.advance(10)
     with pytest.raises(LockLost):
@@ -292,14 +342,11 @@ async def test_a_waiter_whose_lease_runs_out_raises_even_if_no_node_can_be_reach
             await waiter
 
 
-@pytest.mark.parametrize("serves_locks", [True, False])
-async def test_a_waiter_gets_the_lock_when_the_holder_releases_it(
-    serves_locks: bool, client: AsyncClient, node: LeasingNode
-) -> None:
-    node.serves_locks = serves_locks
+async def test_a_waiter_gets_the_lock_when_the_holder_releases_it(client: AsyncClient, server: Server) -> None:
     holder = await client.lock("x").acquire()
     waiter = asyncio.create_task(client.lock("x").acquire())
-    await eventually(lambda: node.count("Lock" if serves_locks else "Watch") == 1)
+    await eventually(lambda: server.count(server.waiting_call) == 1)
+    assert not waiter.done()
     await holder.release()
     async with asyncio.timeout(10):
         lock = await waiter
@@ -307,270 +354,291 @@ async def test_a_waiter_gets_the_lock_when_the_holder_releases_it(
     lock.check()
 
 
-async def test_a_try_takes_a_free_lock_and_never_joins_the_queue(client: AsyncClient, node: LeasingNode) -> None:
+async def test_a_try_takes_a_free_lock_and_never_joins_the_queue(client: AsyncClient, server: Server) -> None:
+    """A try is an acquisition with a timeout of 0. At each request, the server notes which keys are in the queue."""
     async with client.lock("x", timeout=0) as lock:
         seen: list[bytes] = []
 
-        async def look(name: str, request: Any, context: Any) -> None:
-            seen.extend(node.cluster.keys(b"x/"))
+        async def note_queue(name: str, request: Any, context: Any) -> None:
+            seen.extend(server.keys(b"x/"))
 
-        node.script = look
+        server.script = note_queue
         for attempt in (client.lock("x", timeout=0).acquire(), client.lock("x").acquire(timeout=0)):
             with pytest.raises(LockTimeout, match="x is not free"):
                 await attempt
-        await eventually(lambda: len(node.cluster.leases) == 1)
+        await eventually(lambda: len(server.leases) == 1, timeout_s=1)
         assert set(seen) == {lock.key}
-    assert node.cluster.keys(b"x/") == []
-    assert node.cluster.leases == {}
+    assert server.keys(b"x/") == []
+    assert server.leases == {}
 
 
-async def test_a_try_whose_answer_was_lost_still_holds_the_lock(client: AsyncClient, node: LeasingNode) -> None:
-    lost = False
+async def test_a_try_whose_answer_was_lost_still_holds_the_lock(make_client: MakeClient, fake_etcd: FakeEtcd) -> None:
+    """The repeated transaction finds a key in the queue, and the client must recognize that key as its own."""
 
-    async def lose(name: str, request: Any, context: Any) -> None:
-        nonlocal lost
-        if name == "Txn" and not lost:
-            lost = True
-            await eventually(lambda: node.cluster.leases != {})
-            node.cluster.txn(request)
-            await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out")
+    async def execute_and_time_out(name: str, request: Any, context: Any) -> None:
+        if name == "Txn":
+            fake_etcd.script = None
+            fake_etcd.cluster.txn(request)
+            await context.abort(UNAVAILABLE, "etcdserver: request timed out")
 
-    node.script = lose
-    lock = await client.lock("x").acquire(timeout=0)
-    assert node.cluster.data[lock.key].create_revision == lock.fence
+    fake_etcd.script = execute_and_time_out
+    lock = await make_client(fake_etcd).lock("x").acquire(timeout=0)
+    assert fake_etcd.count("Txn") == 2
+    assert fake_etcd.cluster.data[lock.key].create_revision == lock.fence
     await lock.release()
 
 
-@pytest.mark.parametrize("timeout", [0, 0.2, None])
+@pytest.mark.parametrize(("timeout", "limit_s"), [(0, 1), (0.2, 0.2), (None, 1)])
 async def test_a_cluster_that_does_not_answer_is_not_taken_for_another_holder(
-    timeout: float | None, make_client: MakeClient, node: LeasingNode, tools: type[Tools]
+    timeout: float | None, limit_s: float, make_client: MakeClient, server: Server
 ) -> None:
     """All requests of one acquisition share one time limit: that of the client, or the shorter one of the lock."""
-    client = make_client(node, timeout=1)
-    node.script = tools.holding(asyncio.Event(), "Txn", "LeaseGrant")
+    client = make_client(server, timeout=1)
+    server.script = holding(asyncio.Event(), "Txn", "LeaseGrant")
     async with asyncio.timeout(10):
-        with pytest.raises(DeadlineExceeded, match=f"did not answer within {timeout or 1:g} s") as caught:
+        with pytest.raises(DeadlineExceeded, match=f"did not answer within {limit_s} s") as caught:
             await client.lock("x", timeout=timeout).acquire()
     assert not isinstance(caught.value, LockTimeout)
-    assert caught.value.endpoint == node.endpoint
+    assert caught.value.endpoint == server.endpoint
 
 
 async def test_a_waiter_says_that_the_lock_is_taken_only_if_the_cluster_still_answers(
-    client: AsyncClient, node: LeasingNode, tools: type[Tools]
+    client: AsyncClient, server: Server
 ) -> None:
+    """At its timeout, a waiter reads the queue in a transaction. The second waiter gets no response to that."""
     async with client.lock("x"):
         with pytest.raises(LockTimeout, match=r"x was not free within 1\.1 s"):
             await client.lock("x", timeout=1.1).acquire()
     async with client.lock("y"):
         waiter = asyncio.create_task(client.lock("y", timeout=1.5).acquire())
-        await eventually(lambda: node.count("Lock") == 2)
-        node.script = tools.holding(asyncio.Event(), "Txn")
+        await eventually(lambda: server.count(server.waiting_call) == 2)
+        server.script = holding(asyncio.Event(), "Txn")
         with pytest.raises(DeadlineExceeded, match="the cluster is not responding") as caught:
             await waiter
         assert not isinstance(caught.value, LockTimeout)
-        node.script = None
+        server.script = None
 
 
 @pytest.mark.parametrize("bad", [-1, False, float("nan"), "0"])
-async def test_invalid_timeouts_are_refused(bad: Any, client: AsyncClient, node: LeasingNode) -> None:
+async def test_invalid_timeouts_are_refused(bad: Any, make_client: MakeClient, fake_etcd: FakeEtcd) -> None:
     with pytest.raises(ConfigError, match="timeout"):
-        await client.lock("x").acquire(timeout=bad)
-    assert node.cluster.granted == {}
+        await make_client(fake_etcd).lock("x").acquire(timeout=bad)
+    assert fake_etcd.count("LeaseGrant") == 0
 
 
 # --- giving it back ---------------------------------------------------------------------------------------------------
+# These leases last an hour, so only a revocation can remove them during a test.
 
 
 async def leave_block(client: AsyncClient) -> None:
-    async with client.lock("x"):
+    async with client.lock("x", ttl=3600):
         pass
 
 
 async def release(client: AsyncClient) -> None:
-    await (await client.lock("x").acquire()).release()
+    lock = await client.lock("x", ttl=3600).acquire()
+    await lock.release()
 
 
 async def resign(client: AsyncClient) -> None:
-    await (await client.election("x").campaign().acquire()).resign()
+    leadership = await client.election("x", ttl=3600).campaign().acquire()
+    await leadership.resign()
 
 
 async def leave_lease(client: AsyncClient) -> None:
-    async with client.lease(10):
+    async with client.lease(3600):
         pass
 
 
 @pytest.mark.parametrize("leaving", [leave_block, release, resign, leave_lease])
 async def test_a_release_that_is_cancelled_is_completed_in_the_background(
-    leaving: Any, client: AsyncClient, node: LeasingNode, tools: type[Tools]
+    leaving: Any, client: AsyncClient, server: Server
 ) -> None:
-    node.script = tools.holding(asyncio.Event(), "LeaseRevoke")
+    server.script = holding(asyncio.Event(), "LeaseRevoke")
     task = asyncio.create_task(leaving(client))
-    await eventually(lambda: node.count("LeaseRevoke") == 1)
+    await eventually(lambda: server.count("LeaseRevoke") == 1)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert len(node.cluster.leases) == 1, "the cancelled call has not revoked the lease"
-    node.script = None
-    await eventually(lambda: node.cluster.leases == {})
+    assert len(server.leases) == 1, "the cancelled call has not revoked the lease"
+    server.script = None
+    await eventually(lambda: server.leases == {})
 
 
 @pytest.mark.parametrize("error", [ZeroDivisionError, KeyboardInterrupt, SystemExit])
 async def test_a_block_left_with_an_error_has_released_it(
-    error: type[BaseException], client: AsyncClient, node: LeasingNode
+    error: type[BaseException], client: AsyncClient, server: Server
 ) -> None:
-    """The event loop may end next, with its background tasks."""
+    """The release must not be left to a background task, because the event loop may end next."""
     with pytest.raises(error):
-        async with client.lock("x"):
+        async with client.lock("x", ttl=3600):
             raise error
-    assert node.cluster.leases == {}
+    assert server.leases == {}
 
 
 async def test_a_generator_that_is_closed_in_its_block_does_not_wait_for_the_release(
-    client: AsyncClient, node: LeasingNode, tools: type[Tools]
+    client: AsyncClient, server: Server
 ) -> None:
     async def hold() -> AsyncIterator[Lock]:
-        async with client.lock("x") as lock:
+        async with client.lock("x", ttl=3600) as lock:
             yield lock
 
-    holding = hold()
-    await anext(holding)
-    node.script = tools.holding(asyncio.Event(), "LeaseRevoke")
+    generator = hold()
+    await anext(generator)
+    server.script = holding(asyncio.Event(), "LeaseRevoke")
     async with asyncio.timeout(2):
-        await holding.aclose()  # type: ignore[attr-defined]
-    node.script = None
-    await eventually(lambda: node.cluster.leases == {})
+        await generator.aclose()  # type: ignore[attr-defined]
+    server.script = None
+    await eventually(lambda: server.leases == {})
 
 
-async def test_a_release_that_timed_out_is_retried_in_the_background(
-    client: AsyncClient, node: LeasingNode, tools: type[Tools]
-) -> None:
-    lock = await client.lock("x").acquire()
-    node.script = tools.holding(asyncio.Event(), "LeaseRevoke")
+async def test_a_release_that_timed_out_is_retried_in_the_background(client: AsyncClient, server: Server) -> None:
+    lock = await client.lock("x", ttl=3600).acquire()
+    server.script = holding(asyncio.Event(), "LeaseRevoke")
     with pytest.raises(OutcomeUnknown):
         await lock.release(timeout=1)
-    node.script = None
-    await eventually(lambda: node.cluster.leases == {})
+    server.script = None
+    await eventually(lambda: server.leases == {})
 
 
 async def test_no_task_is_left_after_a_release(client: AsyncClient) -> None:
-    def minding() -> int:
+    """A task watches the key of a lock that has been held for a third of its TTL. A briefly held lock has no task."""
+
+    def lock_tasks() -> int:
         return sum("raftkv-client lock" in task.get_name() for task in asyncio.all_tasks())
 
-    for ttl in (3600, 3, 3600, 3):
-        async with client.lock("x", ttl=ttl):
-            if ttl == 3:  # the key is watched only after a third of the ttl
-                await eventually(lambda: minding() == 1)
-            else:
-                assert minding() == 0
-        await eventually(lambda: minding() == 0)
+    for _ in range(2):
+        async with client.lock("x", ttl=3600):
+            assert lock_tasks() == 0
+        await eventually(lambda: lock_tasks() == 0)
+        async with client.lock("x", ttl=3):
+            await eventually(lambda: lock_tasks() == 1)
+        await eventually(lambda: lock_tasks() == 0)
 
 
 # --- handing it over --------------------------------------------------------------------------------------------------
 
 
-async def test_another_client_carries_on_with_a_lock(make_client: MakeClient, node: LeasingNode, clock: Clock) -> None:
-    giver, receiver = make_client(node, namespace="app/"), make_client(node)
+async def test_another_client_carries_on_with_a_lock(
+    make_client: MakeClient, server: Server, clock: LeaseClock
+) -> None:
+    """The token carries the namespace, a name with separators, and the TTL without the lock delay."""
+    giver = make_client(server, namespace="app/")
+    receiver = make_client(server)
     lock = await giver.lock("a b/:x", ttl=9, lock_delay=20).acquire()
-    fence, key, lost = lock.fence, lock.key, lock.lost
+    fence = lock.fence
+    key = lock.key
+    lost = lock.lost
     token = lock.hand_over()
     assert lock.state is LockState.IDLE
     await giver.close()
     assert not lost.is_set()
+
     async with receiver.adopt_lock(token) as adopted:
-        assert (adopted.fence, adopted.key) == (fence, key)
+        assert adopted.fence == fence
+        assert adopted.key == key
         assert adopted.guard().key == key
         assert 8 < adopted.remaining() < 9
+        # The receiver renews the lease.
         clock.advance(4)
         await eventually(lambda: adopted.remaining() > 8)
         with pytest.raises(LockTimeout):
             await receiver.lock("app/a b/:x", timeout=0).acquire()
-    await eventually(lambda: node.cluster.leases == {})
+    await eventually(lambda: server.leases == {}, timeout_s=1)
     with pytest.raises(LockLost, match="its lease expired or was revoked"):
         await receiver.adopt_lock(token).acquire()
 
 
 async def test_an_adoption_can_be_repeated_after_the_cluster_did_not_answer(
-    make_client: MakeClient, node: LeasingNode
+    make_client: MakeClient, server: Server
 ) -> None:
-    token = (await make_client(node).lock("x").acquire()).hand_over()
-    client = make_client(node, timeout=0.3)
-    node.renewing.clear()
+    """An adoption begins with a renewal. If that times out, the lease must not be revoked."""
+    lock = await make_client(server).lock("x").acquire()
+    token = lock.hand_over()
+    server.renewing.clear()
     with pytest.raises(DeadlineExceeded):
-        await client.adopt_lock(token).acquire()
-    node.renewing.set()
-    adopted = make_client(node).adopt_lock(token)
+        await make_client(server, timeout=0.3).adopt_lock(token).acquire()
+    server.renewing.set()
+    adopted = make_client(server).adopt_lock(token)
     await adopted.acquire()
     await adopted.release()
-    assert node.cluster.leases == {}
+    assert server.leases == {}
 
 
 @pytest.mark.parametrize("bad", ["", "x", "1:0:x", "a:0:x/1f", None, 5])
-async def test_invalid_tokens_are_refused(bad: Any, client: AsyncClient) -> None:
+async def test_invalid_tokens_are_refused(bad: Any, make_client: MakeClient) -> None:
     with pytest.raises(ConfigError, match="token"):
-        client.adopt_lock(bad)
+        make_client().adopt_lock(bad)
 
 
 # --- closing the client -----------------------------------------------------------------------------------------------
 
 
-async def test_closing_a_client_gives_back_what_it_holds_and_waits_for(
-    make_client: MakeClient, node: LeasingNode, tools: type[Tools]
-) -> None:
-    client, other = make_client(node), make_client(node)
-    held, lost = await client.lock("x", ttl=60).acquire(), []
+async def test_closing_a_client_gives_back_what_it_holds_and_waits_for(make_client: MakeClient, server: Server) -> None:
+    """The client holds a lock and a lease, waits twice for another client's lock, and has one grant in flight."""
+    client = make_client(server)
+    other = make_client(server)
+    lost: list[LockState] = []
+    held = await client.lock("x", ttl=60).acquire()
     held.when_lost(lambda: lost.append(held.state))
     await client.lease(60)
-    others = await other.lock("y").acquire()
+    lock_of_other = await other.lock("y").acquire()
     waiters = [asyncio.create_task(client.lock("y", ttl=60).acquire()) for _ in range(2)]
-    await eventually(lambda: node.count("Lock") == 2)
+    await eventually(lambda: server.count(server.waiting_call) == 2)
+    may_grant = asyncio.Event()
+    server.script = holding(may_grant, "LeaseGrant")
+    server.calls.clear()
     joining = asyncio.create_task(client.lock("z", ttl=60).acquire())
-    node.script = tools.holding(asked := asyncio.Event(), "LeaseGrant")
-    await eventually(lambda: node.count("LeaseGrant") == 6)
-    asyncio.get_running_loop().call_soon(asked.set)
+    await eventually(lambda: server.count("LeaseGrant") == 1)
+
+    # The last grant is executed just after the close has begun.
+    asyncio.get_running_loop().call_soon(may_grant.set)
     await client.close()
-    assert list(node.cluster.leases) == [int(others.key.removeprefix(b"y/"), 16)]
+    assert list(server.leases) == [lease_of(lock_of_other)]
     assert lost == [LockState.LOST]
     for waiter in (*waiters, joining):
         with pytest.raises(LockLost, match="the client was closed"):
             await waiter
 
 
-async def test_a_lock_cannot_be_acquired_while_the_client_is_being_closed(
-    client: AsyncClient, node: LeasingNode, tools: type[Tools]
-) -> None:
+async def test_a_lock_cannot_be_acquired_while_the_client_is_being_closed(client: AsyncClient, server: Server) -> None:
     await client.lock("x").acquire()
-    node.script = tools.holding(release := asyncio.Event(), "LeaseRevoke")
+    may_revoke = asyncio.Event()
+    server.script = holding(may_revoke, "LeaseRevoke")
     closing = asyncio.create_task(client.close())
-    await eventually(lambda: node.count("LeaseRevoke") == 1)
+    await eventually(lambda: server.count("LeaseRevoke") == 1)
     with pytest.raises(Closed):
         await client.lock("y").acquire()
-    release.set()
+    may_revoke.set()
     await closing
-    assert not node.cluster.leases
+    assert not server.leases
 
 
 # --- lock delay -------------------------------------------------------------------------------------------------------
+# A lock delay keeps the others out for that long after the holder has lost the lock.
 
 
 async def test_a_lock_delay_extends_the_lease_but_not_a_release(
-    client: AsyncClient, node: LeasingNode, clock: Clock
+    client: AsyncClient, server: Server, clock: LeaseClock
 ) -> None:
     lock = client.lock("x", ttl=9, lock_delay=20)
     async with lock:
-        assert list(node.cluster.leases.values()) == [29_000]
+        assert list(server.leases.values()) == [9 + 20]
         assert lock.remaining() < 9
         clock.advance(4)
         await eventually(lambda: lock.remaining() > 8)
-        clock.advance(4)  # a renewal, too, extends it by the ttl without the delay
+        # After the renewal too, the holder counts only the TTL of 9 s, so the lock is at risk 4.5 s later.
+        clock.advance(4)
         assert lock.state is LockState.HELD
         clock.advance(0.6)
         assert lock.state is LockState.AT_RISK
-    assert node.cluster.leases == {}
+    assert server.leases == {}
 
 
 async def test_a_holder_that_lost_the_lock_does_not_shorten_the_delay(
-    client: AsyncClient, node: LeasingNode, clock: Clock
+    client: AsyncClient, server: Server, clock: LeaseClock
 ) -> None:
+    """Neither the end of the block, nor a release, nor closing the client revokes the lease."""
     lock = client.lock("x", ttl=9, lock_delay=20)
 
     async def hold() -> None:
@@ -583,17 +651,21 @@ async def test_a_holder_that_lost_the_lock_does_not_shorten_the_delay(
             await leaving()
     with pytest.raises(LockTimeout):
         await client.lock("x").acquire(timeout=0)
-    await client.close()  # which waits for revocations
-    assert node.cluster.keys(b"x/") == [lock.key]
+    # Closing waits for all revocations.
+    await client.close()
+    assert server.keys(b"x/") == [lock.key]
 
 
 @pytest.mark.parametrize("bad", [-1, 60.1, float("nan"), float("inf"), True, "5"])
-async def test_invalid_lock_delays_are_refused(bad: Any, client: AsyncClient) -> None:
+async def test_invalid_lock_delays_are_refused(bad: Any, make_client: MakeClient) -> None:
     with pytest.raises(ConfigError, match=r"lock_delay: .* is not a number of seconds from 0 to 60"):
-        client.lock("x", lock_delay=bad)
+        make_client().lock("x", lock_delay=bad)
 
 
-async def test_an_expiry_is_not_reported_as_the_revocation_that_follows_it(client: AsyncClient, clock: Clock) -> None:
+async def test_an_expiry_is_not_reported_as_the_revocation_that_follows_it(
+    client: AsyncClient, clock: LeaseClock
+) -> None:
+    """The body blocks the event loop for the whole TTL, so only the end of the block can notice the loss."""
     with pytest.raises(LockLost, match="no renewal was confirmed within 9 s"):
         async with client.lock("x", ttl=9):
-            clock.advance(9)  # as if the body had blocked the event loop
+            clock.advance(9)

@@ -44,10 +44,10 @@ def logins(monkeypatch):
     return made
 
 
-def script(cluster, *verdicts):
+def script(fake_cluster, *verdicts):
     """Have the nodes treat the next puts in these ways, one after the other."""
     left = iter(verdicts)
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = lambda request: next(left, None) if request.method == session_pb2.SESSION_METHOD_PUT else None
 
 
@@ -73,18 +73,18 @@ async def test_nodes_without_the_auth_service_need_no_token(make_client):
     assert (await make_client(**USER).put("k", "v")).revision
 
 
-async def test_refused_writes_share_one_login_and_keep_their_order(cluster, make_client, logins):
-    table = await with_sessions(cluster)
+async def test_refused_writes_share_one_login_and_keep_their_order(fake_cluster, make_client, logins):
+    table = await with_sessions(fake_cluster)
     keys = [b"%d" % number for number in range(30)]
-    script(cluster, *[BAD_TOKEN] * len(keys))
-    client = make_client(cluster.nodes[0], **USER)
+    script(fake_cluster, *[BAD_TOKEN] * len(keys))
+    client = make_client(fake_cluster.nodes[0], **USER)
     await asyncio.gather(*(client.put(key, "") for key in keys))
     assert (table.executed, logins.count) == (keys, 2)
 
 
-async def test_a_write_whose_answer_was_lost_is_done_once_across_a_login(cluster, make_client, logins):
-    table = await with_sessions(cluster)
-    script(cluster, "break", BAD_TOKEN)
+async def test_a_write_whose_answer_was_lost_is_done_once_across_a_login(fake_cluster, make_client, logins):
+    table = await with_sessions(fake_cluster)
+    script(fake_cluster, "break", BAD_TOKEN)
     await make_client(**USER).put("k", "")
     assert (table.executed, logins.count) == ([b"k"], 2)
 
@@ -97,17 +97,17 @@ async def test_a_write_whose_answer_was_lost_is_done_once_across_a_login(cluster
         (("break", refusal("PERMISSION_DENIED", 7)), OutcomeUnknown),
     ],
 )
-async def test_a_refusal_does_not_hide_an_earlier_attempt(cluster, make_client, logins, verdicts, error):
-    await with_sessions(cluster)
-    script(cluster, *verdicts)
+async def test_a_refusal_does_not_hide_an_earlier_attempt(fake_cluster, make_client, logins, verdicts, error):
+    await with_sessions(fake_cluster)
+    script(fake_cluster, *verdicts)
     logins.refused_after = 1
     with pytest.raises(error):
         await make_client(**USER).put("k", "")
 
 
-async def test_a_node_that_refuses_every_token_is_not_flooded_with_logins(cluster, make_client, logins):
-    await with_sessions(cluster)
-    for node in nodes_of(cluster):
+async def test_a_node_that_refuses_every_token_is_not_flooded_with_logins(fake_cluster, make_client, logins):
+    await with_sessions(fake_cluster)
+    for node in nodes_of(fake_cluster):
         node.rule = puts_only(BAD_TOKEN, 10_000)
     with pytest.raises((DeadlineExceeded, OutcomeUnknown)):
         await make_client(**USER).put("k", "", timeout=0.5)
@@ -166,24 +166,24 @@ async def test_a_login_passes_a_minority_that_freezes(virtual, monkeypatch):
         assert client.stats().retries == 2
 
 
-async def test_an_overloaded_node_is_left_alone_as_long_as_it_says(cluster, make_client):
-    await with_sessions(cluster)
+async def test_an_overloaded_node_is_left_alone_as_long_as_it_says(fake_cluster, make_client):
+    await with_sessions(fake_cluster)
     client = make_client(timeout=20)
-    script(cluster, refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=300))
+    script(fake_cluster, refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=300))
     began = time.monotonic()
     await client.put("k", "")
     assert time.monotonic() - began >= 0.3
-    script(cluster, refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=3_600_000))
+    script(fake_cluster, refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=3_600_000))
     with pytest.raises(DeadlineExceeded) as caught:
         await client.put("k", "", timeout=1.5)
     assert (caught.value.code, caught.value.retry_after_s) == ("TOO_MANY_REQUESTS", 3600)
 
 
 @pytest.mark.real_time
-async def test_status_passes_on_the_warning_of_an_exposed_node(cluster, make_client, monkeypatch, capsys):
+async def test_status_passes_on_the_warning_of_an_exposed_node(fake_cluster, make_client, monkeypatch, capsys):
     monkeypatch.setattr(FakeNode, "_status", lambda *_: maintenance_pb2.StatusResponse(exposure="open to all"))
-    await with_sessions(cluster)  # new nodes, with that answer
-    (found,) = await make_client(cluster.nodes[0], timeout=20).cluster.status()
+    await with_sessions(fake_cluster)  # new nodes, with that answer
+    (found,) = await make_client(fake_cluster.nodes[0], timeout=20).cluster.status()
     assert found.status.exposure == "open to all"
     assert await asyncio.to_thread(run, ["status", "--endpoints", found.endpoint, "--timeout", "20"]) == 0
     assert capsys.readouterr().err == f"Warning: {found.endpoint}: open to all\n"

@@ -12,7 +12,6 @@ from raftkv import Client, Closed
 from raftkv.client.blocking import loop_thread
 from raftkv.client.blocking.loop_thread import LoopThread
 from tests.support.waiting import until
-from tests.unit.client.leasing import node_in_thread
 
 
 @pytest.fixture(autouse=True)
@@ -31,12 +30,12 @@ async def answer():
     return 42
 
 
-def test_a_tracer_may_wrap_each_task(own_thread):
+def test_a_tracer_may_wrap_each_task(own_thread, threaded_etcd):
     async def traced(coroutine):
         return await coroutine
 
     own_thread.loop.set_task_factory(lambda loop, work, **options: asyncio.Task(traced(work), loop=loop, **options))
-    with node_in_thread() as node, Client(node.endpoint) as client:
+    with Client(threaded_etcd.endpoint) as client:
         client.put("k", "1")
         client.put("k", "2", ttl=60)
         assert client.get("k").text == "2"

@@ -41,22 +41,24 @@ async def write_through(node: SessionNode, client: AsyncClient) -> None:
         await client.put("before", "1")
 
 
-async def test_concurrent_calls_leave_together(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
+async def test_concurrent_calls_leave_together(
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
+) -> None:
     client = make_client()
     results = await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(500)))
     assert len({result.revision for result in results}) == 500
     assert sorted(table.executed) == sorted(b"k%d" % number for number in range(500))
     assert table.kept_most <= WINDOW
-    batches = [size for node in nodes_of(cluster) for size in node.batches]
+    batches = [size for node in nodes_of(fake_cluster) for size in node.batches]
     assert len(batches) < 100
-    assert sum(node.count("Put") for node in cluster.nodes) == 0
+    assert sum(node.count("Put") for node in fake_cluster.nodes) == 0
 
 
 @pytest.mark.parametrize("how", ["break", "break-before"])
 async def test_unanswered_calls_of_a_broken_stream_are_sent_again_and_done_once(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, how: str
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, how: str
 ) -> None:
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = puts_only(how, 2)
     client = make_client()
     results = await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(100)))
@@ -68,20 +70,20 @@ async def test_unanswered_calls_of_a_broken_stream_are_sent_again_and_done_once(
 
 @pytest.mark.parametrize("how", ["break", "break-before"])
 async def test_a_large_put_is_repeated_through_a_broken_stream_and_done_once(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, how: str
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, how: str
 ) -> None:
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = puts_only(how, 1)
     client = make_client()
     await asyncio.gather(*(client.put(f"k{number}", bytes(1_000_000 if number % 3 else 1)) for number in range(9)))
     assert sorted(table.executed) == [b"k%d" % number for number in range(9)]
     assert client.stats().outcomes_unknown == 0
     assert client.stats().retries > 0
-    assert sum(node.count("Put") for node in cluster.nodes) == 0
+    assert sum(node.count("Put") for node in fake_cluster.nodes) == 0
 
 
-async def test_a_large_request_goes_alone(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
-    node = nodes_of(cluster)[0]
+async def test_a_large_request_goes_alone(fake_cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
+    node = nodes_of(fake_cluster)[0]
     client = make_client(node)
     await client.put("a", "1")
     sizes = (1, 1, BATCH_BYTES_MAX + 1, 1, BATCH_BYTES_MAX // 2, BATCH_BYTES_MAX // 2, 1, 1)
@@ -90,14 +92,14 @@ async def test_a_large_request_goes_alone(cluster: FakeCluster, table: Table, ma
 
 
 async def test_a_request_that_grpc_refuses_is_refused_alone(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     """It ends the stream, and would do so again, so the other calls in flight are sent again without it."""
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         await node.stop()
         node.message_bytes_max = 1_000_000
         await node.start()
-    client = make_client(nodes_of(cluster)[0])  # after a move to another node, a refusal would prove nothing
+    client = make_client(nodes_of(fake_cluster)[0])  # after a move to another node, a refusal would prove nothing
     await client.put("a", "1")
     sizes = {"small": 1, "large": 900_000, "too large": 1_000_001, "larger": 3_000_000, "medium": 400_000}
     results = await asyncio.gather(
@@ -110,9 +112,9 @@ async def test_a_request_that_grpc_refuses_is_refused_alone(
 
 
 async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         await node.stop()
         node.message_bytes_max = 1_000_000
         await node.start()
@@ -129,13 +131,13 @@ async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
 
 @pytest.mark.slow
 async def test_a_call_that_is_given_up_between_two_attempts_makes_room_for_the_next(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All sessions are full, and no call is in flight whose answer would wake the sender."""
     monkeypatch.setattr(sessions, "WINDOW", 1)
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 1)
     once = puts_only(refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=60_000), 1)
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = once
     client = make_client()
     first = asyncio.create_task(client.put("first", "1", timeout=4))
@@ -148,7 +150,7 @@ async def test_a_call_that_is_given_up_between_two_attempts_makes_room_for_the_n
 
 
 async def test_a_cancelled_call_that_was_not_sent_is_never_sent(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
@@ -159,16 +161,16 @@ async def test_a_cancelled_call_that_was_not_sent_is_never_sent(
     await client.put("b", "1")
     assert table.executed == [b"a", b"b"]
     once = puts_only("mute", 1)
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = once
     sent = asyncio.create_task(client.put("told", "1"))
     await eventually(lambda: b"told" in table.executed)
     sent.cancel()
-    await eventually(lambda: any(node.cancelled for node in nodes_of(cluster)))
+    await eventually(lambda: any(node.cancelled for node in nodes_of(fake_cluster)))
 
 
 async def test_the_session_is_ended_with_the_client(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
@@ -181,12 +183,12 @@ async def test_the_session_is_ended_with_the_client(
 
 @pytest.mark.slow
 async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
-    cluster: FakeCluster,
+    fake_cluster: FakeCluster,
     table: Table,
     make_client: MakeClient,
     make_proxy: Callable[[FakeNode], Awaitable[Proxy]],
 ) -> None:
-    leader, *followers = nodes_of(cluster)
+    leader, *followers = nodes_of(fake_cluster)
     proxy = await make_proxy(leader)
     client = make_client(proxy, *followers)
     await write_through(leader, client)
@@ -212,25 +214,25 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
 
 
 async def test_the_stream_moves_from_a_leader_that_is_cut_off_to_its_successor(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     """The old leader is alive and accepts writes, but cannot commit any of them."""
     client = make_client()
-    old, heir, third = nodes_of(cluster)
+    old, heir, third = nodes_of(fake_cluster)
     await write_through(old, client)
     old.rule = lambda request: "mute"
     waiting = asyncio.create_task(client.put("meanwhile", "1"))
     await eventually(lambda: asked_for(old, b"meanwhile"))
-    cluster.elect(2)
+    fake_cluster.elect(2)
     await waiting
     assert (asked_for(heir, b"meanwhile"), asked_for(third, b"meanwhile")) == (1, 0)
 
 
 async def test_the_stream_leaves_a_leader_that_is_cut_off_again_after_a_slow_election(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
-    old, *others = nodes_of(cluster)
+    old, *others = nodes_of(fake_cluster)
     await write_through(old, client)
     old.rule = lambda request: "mute"
     old.set_serving(False)
@@ -248,24 +250,24 @@ async def test_the_stream_leaves_a_leader_that_is_cut_off_again_after_a_slow_ele
 
 @pytest.mark.slow
 async def test_a_node_that_is_only_slow_keeps_the_stream(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
-    leader = nodes_of(cluster)[0]
+    leader = nodes_of(fake_cluster)[0]
     await write_through(leader, client)
     leader.rule = lambda request: "mute"
     probes = leader.count("Check")
     waiting = asyncio.create_task(client.put("slow", "1"))
     await asyncio.sleep(1)
     await eventually(lambda: leader.count("Check") > probes)
-    assert [asked_for(node, b"slow") for node in nodes_of(cluster)] == [1, 0, 0]
+    assert [asked_for(node, b"slow") for node in nodes_of(fake_cluster)] == [1, 0, 0]
     assert leader.streams == 1
     waiting.cancel()
     await asyncio.gather(waiting, return_exceptions=True)
 
 
 async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Then the read raises CancelledError, although `stream.cancelled()` is False."""
     client = make_client()
@@ -282,7 +284,7 @@ async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
 
 @pytest.mark.parametrize("turns", range(8))
 async def test_a_client_that_is_closed_while_its_stream_breaks_does_not_hang(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, turns: int
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, turns: int
 ) -> None:
     """The pipeline is cancelled while its task group fails, and the group then does not raise CancelledError."""
     client = make_client()
@@ -296,7 +298,7 @@ async def test_a_client_that_is_closed_while_its_stream_breaks_does_not_hang(
 
 
 async def test_the_stream_follows_the_leader_even_under_load(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     """A write saves a hop there; see docs/build/client.md."""
     client = make_client()
@@ -309,7 +311,7 @@ async def test_the_stream_follows_the_leader_even_under_load(
             puts += 1
 
     def asked() -> list[int]:
-        return [len(node.requests) for node in nodes_of(cluster)]
+        return [len(node.requests) for node in nodes_of(fake_cluster)]
 
     async def one_serves() -> int:
         """The member that everything goes to, once it is one for a while."""
@@ -326,7 +328,7 @@ async def test_the_stream_follows_the_leader_even_under_load(
             group.create_task(write(number))
         for _ in range(3):
             member = await one_serves() % 3 + 1
-            cluster.elect(member)
+            fake_cluster.elect(member)
             while await one_serves() != member:
                 pass
         done.set()
@@ -334,22 +336,22 @@ async def test_the_stream_follows_the_leader_even_under_load(
     assert client.stats().outcomes_unknown == 0
 
 
-async def test_servers_without_the_stream_get_unary_calls(cluster: FakeCluster, make_client: MakeClient) -> None:
+async def test_servers_without_the_stream_get_unary_calls(fake_cluster: FakeCluster, make_client: MakeClient) -> None:
     client = make_client()
     await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(20)))
-    assert sum(node.count("Put") for node in cluster.nodes) == 20
+    assert sum(node.count("Put") for node in fake_cluster.nodes) == 20
     assert client.stats().calls == 20
 
 
 async def test_calls_that_wait_for_room_become_unary_calls_if_there_is_no_stream(
-    cluster: FakeCluster, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+    fake_cluster: FakeCluster, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They came before this was known, and get their room after the pipeline has ended."""
     monkeypatch.setattr(pipeline, "CALLS_MAX", 1)
     client = make_client()
     async with asyncio.timeout(10):
         await asyncio.gather(*(client.put(f"k{number}", "v", timeout=None) for number in range(5)))
-    assert sum(node.count("Put") for node in cluster.nodes) == 5
+    assert sum(node.count("Put") for node in fake_cluster.nodes) == 5
 
 
 @given(st.lists(st.integers(0, WINDOW * 2), max_size=300))

@@ -29,9 +29,9 @@ MakeClient = Callable[..., AsyncClient]
 
 @pytest.mark.parametrize(("code", "number"), [("NO_LEADER", 14), ("LEADER_CHANGED", 14), ("TIMEOUT", 14)])
 async def test_passing_errors_are_retried_even_if_the_write_may_have_been_done(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, code: str, number: int
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, code: str, number: int
 ) -> None:
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = puts_only(refusal(code, number, "unknown"), 3)
     client = make_client()
     await client.put("k", "v")
@@ -39,7 +39,7 @@ async def test_passing_errors_are_retried_even_if_the_write_may_have_been_done(
 
 
 async def test_a_write_that_was_done_gets_its_answer_although_space_ran_out_meanwhile(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     first = puts_only("break", 1)
     full = refusal("NO_SPACE", 8)
@@ -48,7 +48,7 @@ async def test_a_write_that_was_done_gets_its_answer_although_space_ran_out_mean
         is_put = request.method == session_pb2.SESSION_METHOD_PUT
         return first(request) or (full if is_put and not request.perhaps_done else None)
 
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = rule
     client = make_client()
     await client.put("a", "1")
@@ -58,11 +58,11 @@ async def test_a_write_that_was_done_gets_its_answer_although_space_ran_out_mean
 
 
 async def test_a_write_refused_for_lack_of_space_was_not_done(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     first = puts_only("break-before", 1)
     refused = puts_only(refusal("NO_SPACE", 8), 1)
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = lambda request: first(request) or refused(request)
     client = make_client()
     with pytest.raises(Unavailable, match="NO_SPACE"):
@@ -70,9 +70,11 @@ async def test_a_write_refused_for_lack_of_space_was_not_done(
     assert table.executed == []
 
 
-async def test_a_refusal_of_the_state_is_an_answer(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
+async def test_a_refusal_of_the_state_is_an_answer(
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
+) -> None:
     once = puts_only(refusal("LOCK_LOST", 9), 1)  # on any node
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = once
     client = make_client()
     with pytest.raises(ConditionFailed):
@@ -82,12 +84,12 @@ async def test_a_refusal_of_the_state_is_an_answer(cluster: FakeCluster, table: 
 
 
 async def test_a_write_that_was_done_is_not_called_invalid_because_its_answer_was_too_large_to_keep(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     """The stream breaks before the answer. The repeated write learns only that it was done."""
     first = puts_only("break", 1)
     again = puts_only(refusal("RESULT_NOT_KEPT", 9, "unknown"), 1)
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = lambda request: first(request) or again(request)
     client = make_client()
     with pytest.raises(OutcomeUnknown, match="was executed once, but its response was lost") as caught:
@@ -97,7 +99,7 @@ async def test_a_write_that_was_done_is_not_called_invalid_because_its_answer_wa
 
 
 async def test_an_expired_session_is_replaced_if_nothing_was_done(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
@@ -107,7 +109,7 @@ async def test_an_expired_session_is_replaced_if_nothing_was_done(
 
 
 async def test_an_expired_session_makes_the_outcome_of_earlier_attempts_unknown(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     """Invariant X3: it is never run again under a new session."""
     client = make_client()
@@ -116,12 +118,12 @@ async def test_an_expired_session_makes_the_outcome_of_earlier_attempts_unknown(
     def expire_and_break(request: session_pb2.SessionRequest) -> str | None:
         if request.method == session_pb2.SESSION_METHOD_PUT:
             table.answers.clear()
-            for node in nodes_of(cluster):
+            for node in nodes_of(fake_cluster):
                 node.rule = None
             return "break-before"
         return None
 
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = expire_and_break
     with pytest.raises(OutcomeUnknown):
         await client.put("b", "1")
@@ -130,7 +132,7 @@ async def test_an_expired_session_makes_the_outcome_of_earlier_attempts_unknown(
 
 
 async def test_an_expired_session_is_replaced_if_all_attempts_were_refused(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
@@ -145,7 +147,7 @@ async def test_an_expired_session_is_replaced_if_all_attempts_were_refused(
             table.answers.clear()
         return refusal("NO_LEADER", 14)
 
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = refuse_then_expire
     await client.put("b", "1")
     assert table.executed == [b"a", b"b"]
@@ -153,15 +155,15 @@ async def test_an_expired_session_is_replaced_if_all_attempts_were_refused(
 
 
 async def test_a_deadline_is_an_unknown_outcome_only_after_sending(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = lambda request: "mute"
     with pytest.raises(OutcomeUnknown):
         await client.put("b", "1", timeout=2)
-    for node in cluster.nodes:
+    for node in fake_cluster.nodes:
         await node.stop()
     await quiet()
     with pytest.raises(DeadlineExceeded):
@@ -170,14 +172,14 @@ async def test_a_deadline_is_an_unknown_outcome_only_after_sending(
 
 @pytest.mark.parametrize("silent_about", ["OPEN", "PUT"])
 async def test_only_calls_that_were_never_sent_become_unary_calls(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, silent_about: str
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, silent_about: str
 ) -> None:
     """A mixed cluster, whose only node with the stream dies at one request or the other."""
-    first, *others = nodes_of(cluster)
+    first, *others = nodes_of(fake_cluster)
     for number, node in enumerate(others, 1):
         await node.stop()
-        cluster.nodes[number] = FakeNode(cluster, node.member_id)
-        await cluster.nodes[number].start()
+        fake_cluster.nodes[number] = FakeNode(fake_cluster, node.member_id)
+        await fake_cluster.nodes[number].start()
     silent = session_pb2.SessionMethod.Value(f"SESSION_METHOD_{silent_about}")
     first.rule = lambda request: "mute" if request.method == silent else None
     client = make_client()
@@ -190,12 +192,12 @@ async def test_only_calls_that_were_never_sent_become_unary_calls(
     else:
         with pytest.raises(OutcomeUnknown):
             await writing
-    assert sum(node.count("Put") for node in cluster.nodes) == (silent_about == "OPEN")
-    assert cluster.data[b"k"].version == 1
+    assert sum(node.count("Put") for node in fake_cluster.nodes) == (silent_about == "OPEN")
+    assert fake_cluster.data[b"k"].version == 1
 
 
 async def test_the_outcome_is_unknown_if_no_node_is_left_to_ask(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
@@ -206,7 +208,7 @@ async def test_the_outcome_is_unknown_if_no_node_is_left_to_ask(
         client._context.pool.view.set_nodes(client._context.pool.endpoints)
         return "break"
 
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = lose_everybody
     with pytest.raises(OutcomeUnknown):
         await client.put("b", "1")
@@ -215,9 +217,9 @@ async def test_the_outcome_is_unknown_if_no_node_is_left_to_ask(
 
 @pytest.mark.parametrize("executed", ["no", "unknown"])
 async def test_a_client_that_is_closed_ends_calls_between_two_attempts_and_says_what_is_known(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, executed: str
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, executed: str
 ) -> None:
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = puts_only(refusal("TIMEOUT", 14, executed, retry_after_ms=60_000), 1)
     client = make_client()
     writing = asyncio.create_task(client.put("k", "v", timeout=None))
@@ -232,9 +234,9 @@ async def test_a_client_that_is_closed_ends_calls_between_two_attempts_and_says_
 
 
 async def test_attempts_are_bounded_where_the_caller_says_so(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = puts_only(refusal("NO_LEADER", 14), 10)
     client = make_client(retry=Retry(attempts_max=2), timeout=Timeout(total=20))
     with pytest.raises(ConnectionError) as caught:
@@ -244,12 +246,12 @@ async def test_attempts_are_bounded_where_the_caller_says_so(
 
 @pytest.mark.parametrize("attempts_max", [1, 2])
 async def test_a_broken_stream_ends_the_last_attempt(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, attempts_max: int
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, attempts_max: int
 ) -> None:
     client = make_client(retry=Retry(attempts_max=attempts_max))
     await client.put("a", "1")
     once = puts_only("break-before", attempts_max)
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = once
     with pytest.raises(OutcomeUnknown) as caught:
         await client.put("b", "1")
@@ -260,11 +262,11 @@ async def test_a_broken_stream_ends_the_last_attempt(
 
 
 async def test_a_client_that_is_closed_ends_the_last_attempt_with_closed(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client(retry=Retry(attempts_max=1))
     await client.put("a", "1")
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = puts_only("mute", 1)
     writing = asyncio.create_task(client.put("b", "1"))
     await eventually(lambda: table.executed == [b"a", b"b"])
@@ -277,7 +279,7 @@ async def test_a_client_that_is_closed_ends_the_last_attempt_with_closed(
 
 @pytest.mark.parametrize(("was_sent", "error"), [(False, PermissionDenied), (True, OutcomeUnknown)])
 async def test_a_denied_stream_says_nothing_about_a_write_on_an_earlier_one(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, was_sent: bool, error: type[Exception]
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, was_sent: bool, error: type[Exception]
 ) -> None:
     async def deny(requests, context):
         await context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
@@ -287,7 +289,7 @@ async def test_a_denied_stream_says_nothing_about_a_write_on_an_earlier_one(
     await settled(client)  # or the first stream may move to the leader
     if was_sent:
         await client.put("first", "v")
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule, node._answers = puts_only("break", 1), deny
     with pytest.raises(error, match="permission denied"):
         await client.put("k", "v")

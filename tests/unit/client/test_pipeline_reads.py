@@ -18,16 +18,16 @@ MakeClient = Callable[..., AsyncClient]
 RANGE = session_pb2.SESSION_METHOD_RANGE
 
 
-def reads_of(cluster: FakeCluster) -> list[session_pb2.SessionRequest]:
-    return [request for node in nodes_of(cluster) for request in node.requests if request.method == RANGE]
+def reads_of(fake_cluster: FakeCluster) -> list[session_pb2.SessionRequest]:
+    return [request for node in nodes_of(fake_cluster) for request in node.requests if request.method == RANGE]
 
 
 async def test_concurrent_reads_leave_in_one_message_and_open_no_session(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     assert await client.get("k") is None
-    nodes = nodes_of(cluster)
+    nodes = nodes_of(fake_cluster)
     before = [len(node.batches) for node in nodes]
     assert await asyncio.gather(*(client.get(f"k{n}") for n in range(100))) == [None] * 100
     new = [count for node, known in zip(nodes, before, strict=True) for count in node.batches[known:]]
@@ -38,43 +38,43 @@ async def test_concurrent_reads_leave_in_one_message_and_open_no_session(
 
 
 async def test_serializable_reads_share_a_stream_to_a_follower(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("k", "v")
     await quiet()
     found = await asyncio.gather(*(client.get("k", serializable=True) for _ in range(50)))
     assert {item.text for item in found if item} == {"v"}
-    leader, *followers = nodes_of(cluster)
+    leader, *followers = nodes_of(fake_cluster)
     assert sum(request.method == RANGE for node in followers for request in node.requests) == 50
     assert not any(request.method == RANGE for request in leader.requests)
 
 
 async def test_reads_of_ranges_and_long_keys_are_calls_of_their_own(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a/1", "x")
     assert [item.text async for item in client.scan("a/")] == ["x"]
     assert await client.get("k" * 1_025) is None
-    assert not reads_of(cluster)
+    assert not reads_of(fake_cluster)
 
 
 async def test_a_read_does_not_wait_for_writes_without_a_session(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = lambda request: "mute" if request.method == session_pb2.SESSION_METHOD_OPEN else None
     client = make_client()
     writing = asyncio.create_task(client.put("k", "v"))
-    await eventually(lambda: any(node.requests for node in nodes_of(cluster)))
+    await eventually(lambda: any(node.requests for node in nodes_of(fake_cluster)))
     assert await client.get("k") is None
     assert not writing.done()
     writing.cancel()
 
 
 async def test_a_read_is_sent_again_when_its_stream_breaks(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("k", "v")
@@ -83,33 +83,33 @@ async def test_a_read_is_sent_again_when_its_stream_breaks(
     def rule(request: session_pb2.SessionRequest) -> str | None:
         return "break" if request.method == RANGE and breaks and breaks.pop() else None
 
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = rule
     assert (await client.get("k")).text == "v"
     assert not breaks
 
 
 async def test_a_read_that_failed_or_ended_is_never_of_unknown_outcome(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("k", "v")
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = lambda request: refusal("FUTURE_REVISION", 11) if request.method == RANGE else None
     with pytest.raises(FutureRevision):
         await client.get("k", revision=1)
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = lambda request: refusal("NOT_LEADER", 14, "unknown") if request.method == RANGE else None
     with pytest.raises(Unavailable) as refused:
         await client.get("k", timeout=2)
     assert refused.value.attempts > 1
-    for node in nodes_of(cluster):
+    for node in nodes_of(fake_cluster):
         node.rule = lambda request: "mute" if request.method == RANGE else None
     with pytest.raises(DeadlineExceeded):
         await client.get("k", timeout=Timeout(total=0.3))
-    count = len(reads_of(cluster))
+    count = len(reads_of(fake_cluster))
     reading = asyncio.create_task(client.get("k"))
-    await eventually(lambda: len(reads_of(cluster)) > count)
+    await eventually(lambda: len(reads_of(fake_cluster)) > count)
     await client.close()
     with pytest.raises(Closed) as closed:
         await reading

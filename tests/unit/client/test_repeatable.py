@@ -14,7 +14,6 @@ from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.errors import Closed, ConditionFailed, NoLeader, OutcomeUnknown, Unavailable
 from raftkv.client.methods import LEASE_REVOKE
 from raftkv.client.options import Timeout
-from tests.unit.client.leasing import started
 
 
 def context_with(*outcomes):
@@ -60,7 +59,7 @@ async def test_a_granted_lease_whose_ttl_cannot_be_read_is_not_reported_as_unava
         await grant_with(OutcomeUnknown("no response"), lease_exists, NoLeader("no quorum"))
 
 
-async def test_a_lock_that_loses_the_quorum_still_raises_unavailable(make_client, monkeypatch):
+async def test_a_lock_that_loses_the_quorum_still_raises_unavailable(make_client, fake_etcd, monkeypatch):
     called_methods = []
 
     async def lose_quorum(_, method, *args):
@@ -68,9 +67,5 @@ async def test_a_lock_that_loses_the_quorum_still_raises_unavailable(make_client
         raise OutcomeUnknown("no response") if called_methods.count(method) == 1 else NoLeader("no quorum")
 
     monkeypatch.setattr(ClientContext, "call", lose_quorum)
-    node = await started()
-    try:
-        with pytest.raises(Unavailable):
-            await make_client(node).lock("x", timeout=3).acquire()
-    finally:
-        await node.stop()
+    with pytest.raises(Unavailable):
+        await make_client(fake_etcd).lock("x", timeout=3).acquire()

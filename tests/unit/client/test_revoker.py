@@ -9,15 +9,13 @@ import grpc
 import pytest
 
 from raftkv import LeaseNotFound, OutcomeUnknown, RaftkvError, Unavailable
-from raftkv._pb import lease_pb2
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination import revoker
 from raftkv.client.methods import LEASE_GRANT
 from raftkv.integrations import etcd3
 from raftkv.recipes import DoubleBarrier, Queue, ReadWriteLock, Registry, Semaphore
 from tests.support.waiting import until
-from tests.unit.client.fake_cluster import Tools
-from tests.unit.client.leasing import node_in_thread
+from tests.unit.client.fake_cluster import failing, holding
 
 TTL_S = 3600
 HOLDS = {
@@ -105,44 +103,44 @@ async def test_the_checks_for_a_late_grant_end_with_the_ttl(virtual):
         assert 60 <= sent[-1] - sent[0] < 62
 
 
-async def test_a_second_grant_of_the_same_object_is_not_revoked(client, node):
-    node.script = Tools.holding(asyncio.Event(), "LeaseGrant", "LeaseRevoke")
+async def test_a_second_grant_of_the_same_object_is_not_revoked(client, server):
+    server.script = holding(asyncio.Event(), "LeaseGrant", "LeaseRevoke")
     lease = client.lease(TTL_S)
     with pytest.raises(OutcomeUnknown):
         await lease.grant()
-    node.script = None
+    server.script = None
     await lease.grant()
     await asyncio.sleep(20)
-    assert list(node.cluster.leases) == [lease.id]
+    assert list(server.leases) == [lease.id]
 
 
-async def test_an_id_that_a_caller_has_chosen_can_be_used_again(client, node):
+async def test_an_id_that_a_caller_has_chosen_can_be_used_again(client, server):
     await client.grant_lease(TTL_S, id=42)
     lease = await client.keep_alive(42)
-    node.script = Tools.failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
+    server.script = failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
     with pytest.raises(Unavailable):
         await lease.revoke()
     await asyncio.sleep(15)
-    node.cluster.expire(42)
-    node.cluster.grant(lease_pb2.LeaseGrantRequest(ID=42, ttl_ms=9000))
-    node.script = None
+    await server.revoke(42)
+    server.script = None
+    await client.grant_lease(TTL_S, id=42)
     await asyncio.sleep(15)
-    assert 42 in node.cluster.leases
+    assert 42 in server.leases
 
 
-async def test_the_retries_are_bounded_and_end_with_a_last_attempt_at_close(client, node, monkeypatch):
+async def test_the_retries_are_bounded_and_end_with_a_last_attempt_at_close(client, server, monkeypatch):
     monkeypatch.setattr(revoker, "PENDING_MAX", 50)
     leases = [await client.lease(TTL_S + number) for number in range(60)]
-    node.script = Tools.failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
+    server.script = failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
     for lease in leases:
         lease.abandon()
     await asyncio.sleep(15)
     before = client.stats().calls
     await asyncio.sleep(30)
     assert client.stats().calls - before < 30
-    node.script = None
+    server.script = None
     await client.close()
-    assert set(node.cluster.leases) == {lease.id for lease in leases[:10]}
+    assert set(server.leases) == {lease.id for lease in leases[:10]}
 
 
 async def test_the_item_of_an_interrupted_get_is_put_back_after_an_outage(virtual):
@@ -160,15 +158,15 @@ async def test_the_item_of_an_interrupted_get_is_put_back_after_an_outage(virtua
         assert await queue.get(timeout=0) == item
 
 
-def test_a_failed_acquire_of_the_etcd3_adapter_is_cleaned_up():
+def test_a_failed_acquire_of_the_etcd3_adapter_is_cleaned_up(threaded_etcd):
     async def refuse(name, request, context):
         if name in ("Txn", "LeaseRevoke"):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
 
-    with node_in_thread() as node, etcd3.client(node.endpoint) as client:
-        node.script = refuse
+    with etcd3.client(threaded_etcd.endpoint) as client:
+        threaded_etcd.script = refuse
         with pytest.raises(grpc.RpcError):
             client.lock("x", ttl=TTL_S).acquire()
-        assert node.cluster.leases
-        node.script = None
-        until(lambda: not node.cluster.leases)
+        assert threaded_etcd.leases
+        threaded_etcd.script = None
+        until(lambda: not threaded_etcd.leases)

@@ -13,7 +13,7 @@ from raftkv.client import AsyncClient, Unavailable
 from raftkv.client.calls.pipeline import Pipeline
 from raftkv.client.calls.session_stream import SessionStream
 from raftkv.client.connections.addresses import is_proxied
-from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy, Tools
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy
 from tests.unit.client.session_nodes import Table, nodes_of
 
 MakeClient = Callable[..., AsyncClient]
@@ -37,7 +37,7 @@ class Recorder(grpc.aio.StreamStreamClientInterceptor):  # type: ignore[misc]
 
 
 async def test_the_stream_shares_the_connection_of_its_endpoint(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
@@ -45,7 +45,7 @@ async def test_the_stream_shares_the_connection_of_its_endpoint(
 
 
 @pytest.mark.real_time
-async def test_interceptors_see_the_stream(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
+async def test_interceptors_see_the_stream(fake_cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
     recorder = Recorder()
     client = make_client(interceptors=[recorder])
     await client.put("a", "1")
@@ -54,7 +54,7 @@ async def test_interceptors_see_the_stream(cluster: FakeCluster, table: Table, m
 
 
 @pytest.mark.real_time
-async def test_options_apply_to_the_stream(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
+async def test_options_apply_to_the_stream(fake_cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
     client = make_client(transport="grpcio")
     await client.put("a", "1")
     assert not stream_of(client).endpoint.uses_builtin_rpc
@@ -62,7 +62,7 @@ async def test_options_apply_to_the_stream(cluster: FakeCluster, table: Table, m
 
 @pytest.mark.real_time
 async def test_a_proxy_variable_does_not_hide_a_cluster_on_this_machine(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("http_proxy", "127.0.0.1:1")
     for client in (make_client(), make_client(transport="grpcio")):
@@ -101,12 +101,14 @@ def test_whether_an_endpoint_is_reached_through_a_proxy(environment: dict[str, s
 
 
 async def test_a_node_that_stops_between_two_writes_is_replaced(
-    cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
-    for number in range(len(cluster.nodes)):
+    for number in range(len(fake_cluster.nodes)):
         await client.put(f"k{number}", "v")
-        (node,) = (each for each in nodes_of(cluster) if each.requests and b"k%d" % number in each.requests[-1].payload)
+        (node,) = (
+            each for each in nodes_of(fake_cluster) if each.requests and b"k%d" % number in each.requests[-1].payload
+        )
         await node.stop()
         await node.start()
     await client.put("last", "v")
@@ -114,35 +116,33 @@ async def test_a_node_that_stops_between_two_writes_is_replaced(
 
 
 async def test_a_silent_connection_is_replaced(
-    cluster: FakeCluster,
+    fake_cluster: FakeCluster,
     table: Table,
     make_client: MakeClient,
     make_proxy: Callable[[FakeNode], Awaitable[Proxy]],
-    tools: type[Tools],
 ) -> None:
-    proxy = await make_proxy(nodes_of(cluster)[0])
+    proxy = await make_proxy(nodes_of(fake_cluster)[0])
     client = make_client(proxy)
     await client.put("a", "1")
-    assert nodes_of(cluster)[0].count("Stream") == 1
+    assert nodes_of(fake_cluster)[0].count("Stream") == 1
     proxy.freeze_latest()
     async with asyncio.timeout(10):
         await client.put("b", "1")
-    assert nodes_of(cluster)[0].count("Stream") == 2
+    assert nodes_of(fake_cluster)[0].count("Stream") == 2
     assert (await client.get("b")) is not None
     assert table.executed == [b"a", b"b"]
 
 
 @pytest.mark.parametrize("delay_s", [0.07, 0.2])
 async def test_a_node_at_the_end_of_a_slow_line_is_given_time(
-    cluster: FakeCluster,
+    fake_cluster: FakeCluster,
     table: Table,
     make_client: MakeClient,
     make_proxy: Callable[[FakeNode], Awaitable[Proxy]],
-    tools: type[Tools],
     delay_s: float,
 ) -> None:
     """Its answers take longer than a node on a quick line may be silent."""
-    proxy = await make_proxy(nodes_of(cluster)[0])
+    proxy = await make_proxy(nodes_of(fake_cluster)[0])
     client = make_client(proxy)
     await client.put("a", "1")
     proxy.set(delay_s=delay_s)

@@ -19,9 +19,9 @@ WHOLE = BODY + hashlib.sha256(BODY).digest()
 
 
 @pytest.mark.parametrize("cuts", [(), (4990,), (5000,), (5016,), (1, 2, 3)])
-async def test_a_whole_snapshot_is_saved_however_it_is_cut(cluster, make_client, tmp_path, cuts):
+async def test_a_whole_snapshot_is_saved_however_it_is_cut(fake_cluster, make_client, tmp_path, cuts):
     edges = [0, *cuts, len(WHOLE)]
-    cluster.snapshot = [WHOLE[a:b] for a, b in itertools.pairwise(edges)]
+    fake_cluster.snapshot = [WHOLE[a:b] for a, b in itertools.pairwise(edges)]
     target = tmp_path / "snap"
     saved = await make_client().maintenance.save_snapshot(target)
     assert target.read_bytes() == WHOLE
@@ -30,15 +30,15 @@ async def test_a_whole_snapshot_is_saved_however_it_is_cut(cluster, make_client,
 
 
 @pytest.mark.parametrize("damaged", [WHOLE[:-1], BODY, b"", b"short", b"y" + WHOLE[1:]])
-async def test_a_damaged_one_leaves_nothing_behind(cluster, make_client, tmp_path, damaged):
-    cluster.snapshot = [damaged]
+async def test_a_damaged_one_leaves_nothing_behind(fake_cluster, make_client, tmp_path, damaged):
+    fake_cluster.snapshot = [damaged]
     with pytest.raises(SnapshotDamaged):
         await make_client().maintenance.save_snapshot(tmp_path / "snap")
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_nothing_is_overwritten(cluster, make_client, tmp_path):
-    cluster.snapshot = [WHOLE]
+async def test_nothing_is_overwritten(fake_cluster, make_client, tmp_path):
+    fake_cluster.snapshot = [WHOLE]
     (tmp_path / "snap").write_text("precious")
     with pytest.raises(FileExistsError):
         await make_client().maintenance.save_snapshot(tmp_path / "snap")
@@ -57,13 +57,13 @@ async def test_its_time_limit_holds_while_it_waits_for_a_connection(make_client,
 @pytest.mark.parametrize(
     ("index", "offset", "fault"), [(0, None, "is empty"), (9, 0, "disk"), (9, 6, "disk"), (9, 99, "disk")]
 )
-async def test_an_unusable_one_from_an_older_node_is_refused(cluster, make_client, tmp_path, index, offset, fault):
+async def test_an_unusable_one_from_an_older_node_is_refused(fake_cluster, make_client, tmp_path, index, offset, fault):
     """Such a node sends whatever its file holds, with a matching checksum."""
     file = write_backup(tmp_path / "sent", MemoryStore().view(), SnapshotMeta(index, 0, ConfState((1,))))
     content = bytearray(file.read_bytes()[:-32])
     if offset is not None:
         content[offset] ^= 1
-    cluster.snapshot = [bytes(content[:10]), sealed(bytes(content))[10:]]
+    fake_cluster.snapshot = [bytes(content[:10]), sealed(bytes(content))[10:]]
     with pytest.raises(SnapshotDamaged, match=fault):
         await make_client().maintenance.save_snapshot(tmp_path / "snap")
     assert list(tmp_path.iterdir()) == [file]

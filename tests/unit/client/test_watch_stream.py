@@ -23,8 +23,8 @@ MakeClient = Callable[..., AsyncClient]
 class WatchedNode(FakeNode):
     """A node with a history. It serves one watch per stream, and sends one revision per response."""
 
-    def __init__(self, cluster: FakeCluster, member_id: int) -> None:
-        super().__init__(cluster, member_id)
+    def __init__(self, fake_cluster: FakeCluster, member_id: int) -> None:
+        super().__init__(fake_cluster, member_id)
         self.history: list[common_pb2.Event] = []
         self.compacted = 0
         self.begun = 0  # the number of streams so far
@@ -79,8 +79,8 @@ class WatchedNode(FakeNode):
 
 
 @pytest.fixture
-def node(cluster: FakeCluster, run: Callable[..., Any]) -> Iterator[WatchedNode]:
-    node = WatchedNode(cluster, 1)
+def node(fake_cluster: FakeCluster, run: Callable[..., Any]) -> Iterator[WatchedNode]:
+    node = WatchedNode(fake_cluster, 1)
     run(node.start())
     yield node
     run(node.stop())
@@ -276,7 +276,6 @@ async def test_a_silent_watch_on_etcd_is_reopened_only_if_it_can_be_probed(
     make_client: MakeClient, version: str, has_health: bool, is_reopened: bool
 ) -> None:
     etcd = WatchedNode(FakeCluster(), 1)
-    etcd.shows_leader = False
     etcd.has_health = has_health
     etcd._status = lambda _: maintenance_pb2.StatusResponse(version=version, leader=1)
     await etcd.start()
