@@ -64,7 +64,8 @@ def await_close(pool):
 
 
 def test_a_dropped_client_disconnects_and_is_freed(threaded_etcd):
-    pool = weakref.ref(connected(threaded_etcd)[1])
+    """The timer for the deadline of its call, an hour away, must not keep it in memory."""
+    pool = weakref.ref(connected(threaded_etcd, timeout=3600)[1])
     until(lambda: gc.collect() >= 0 and pool() is None and not threaded_etcd.watching)
 
 
