@@ -19,6 +19,7 @@ PROGRAMS = ".ci/install .ci/platforms .ci/versions .venv/bin/python scripts/docs
 
 @pytest.fixture
 def run(tmp_path):
+    """Return a function that runs a copy of `.ci/run` among stubs. The stub that is named `failing` exits with 1."""
     checkout = tmp_path / "checkout"
     for name in PROGRAMS.split():
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
@@ -37,11 +38,13 @@ def run(tmp_path):
 
 
 def steps(done):
+    """Return the command line of each stub that has run, except for the installation."""
     return re.findall(r"(?m)^ran (?!\.ci/install)(.*)", done.stdout)
 
 
 def test_without_a_name_all_parts_run(run):
-    whole, parts = run("--full"), [steps(run("--full", part)) for part in PARTS]
+    whole = run("--full")
+    parts = [steps(run("--full", part)) for part in PARTS]
     assert whole.returncode == 0
     assert all(parts)
     assert steps(whole) == [step for part in parts for step in part]
@@ -50,7 +53,8 @@ def test_without_a_name_all_parts_run(run):
 def test_what_the_first_part_leaves_out_is_in_exactly_one_other(run):
     first, *others = steps(run("--full"))
     paths = [path for step in others if " -m pytest " in step for path in re.findall(r"tests/\S+", step)]
-    assert sorted(paths) == sorted(set(re.findall(r"--ignore=(\S+)", first))) != []
+    assert paths
+    assert sorted(paths) == sorted(set(re.findall(r"--ignore=(\S+)", first)))
     assert all((ROOT / path).exists() for path in paths)
 
 
@@ -58,13 +62,23 @@ def test_a_failure_is_reported_and_later_parts_still_run(run):
     done = run("--full", "manual", "sdk", failing="scripts/docs")
     assert done.returncode == 1
     assert re.findall(r"(?m)^== (\w+ \w+) in ", done.stdout) == ["manual FAILED", "sdk passed"]
-    assert [run(failing=failing).returncode for failing in ("", "scripts/test")] == [0, 1]
+
+
+def test_the_gate_fails_if_the_tests_fail(run):
+    assert run().returncode == 0
+    assert run(failing="scripts/test").returncode == 1
+
+
+def test_the_script_names_no_file_outside_the_checkout():
+    """Otherwise the gate could check more for one contributor than for another."""
+    assert "../" not in (ROOT / ".ci/run").read_text()
 
 
 @pytest.mark.parametrize("arguments", [["--full", "sdk", "sock"], ["--full", ""], ["sdk"]])
 def test_a_wrong_name_is_refused_before_any_work(run, arguments):
     done = run(*arguments)
-    assert (done.returncode, done.stdout) == (1, "")
+    assert done.returncode == 1
+    assert done.stdout == ""
     assert " ".join(PARTS) in done.stderr
 
 
