@@ -123,6 +123,7 @@ class FakeEtcd(FakeNode):
         self.watches = 0  # streams that are open
         # A member without a leader refuses streams.
         self.has_leader = True
+        self.refused_streams = 0
 
     @property
     def leases(self) -> dict[int, int]:
@@ -165,6 +166,7 @@ class FakeEtcd(FakeNode):
         self, requests: AsyncIterator[lease_pb2.LeaseKeepAliveRequest], context: Any
     ) -> AsyncIterator[lease_pb2.LeaseKeepAliveResponse]:
         if not self.has_leader:
+            self.refused_streams += 1
             await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
         async for request in requests:
             self.calls.append("KeepAlive")
@@ -177,6 +179,7 @@ class FakeEtcd(FakeNode):
         self, requests: AsyncIterator[watch_pb2.WatchRequest], context: Any
     ) -> AsyncIterator[watch_pb2.WatchResponse]:
         if not self.has_leader:
+            self.refused_streams += 1
             await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
         wanted = (await anext(requests)).create_request
         first = wanted.start_revision or self.cluster.revision + 1

@@ -1,4 +1,8 @@
-"""What each kind of fault changes about the node that was asked."""
+"""What each kind of fault changes in the client's view of the node that was asked.
+
+An `Attempt` is one try of a call at one node. Most tests report a fault to it directly, on a real client that has not
+connected to anything, and then look at that client's state.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +25,8 @@ from tests.unit.client.fake_cluster import quiet
 from tests.unit.client.leasing import FakeEtcd, LeaseClock, LeasingCluster, MakeClient
 
 
-class Stream:
-    """A stream that is open at the node."""
+class FakeStream:
+    """Stands for a stream that is open at the node."""
 
     is_open = True
 
@@ -31,16 +35,18 @@ class Stream:
 
 
 class Learnt:
-    """An endpoint that was chosen for reads, and what a fault has changed about it."""
+    """Observes what faults change about an endpoint that has one open stream, and is the cached choice for reads."""
 
     def __init__(self, pool: Pool, endpoint: Endpoint) -> None:
         self.pool = pool
         self.endpoint = endpoint
-        self.stream, self.search = Stream(), pool.monitor._search._requested
+        self.stream = FakeStream()
+        self.search = pool.monitor._search._requested
         endpoint.open_streams[self.stream] = True
         pool.view._choices[RoutingPurpose.READ] = endpoint
 
     def learn(self, kind: FaultKind, times: int = 1) -> set[str]:
+        """Fail `times` attempts with this kind of fault, and return the names of the effects that now hold."""
         for _ in range(times):
             Attempt(self.pool, self.endpoint).failed(Fault(kind, kind.name, "", not_executed=True))
         changes = {
@@ -57,7 +63,7 @@ class Learnt:
 
 @pytest.fixture
 def opened(run: Callable[..., Any]) -> Iterator[Callable[[], Learnt]]:
-    # The client is opened and its background tasks never get a turn, so that nothing else changes what is known.
+    """Return a function that opens a client. Its background tasks never run, so only a fault changes its view."""
     client = AsyncClient("127.0.0.1:1")
 
     def open_client() -> Learnt:
@@ -82,12 +88,13 @@ CHANGES = {
 
 @pytest.mark.parametrize("kind", list(FaultKind))
 async def test_each_kind_of_fault_changes_what_it_says(kind: FaultKind, opened: Callable[[], Learnt]) -> None:
+    """A kind that `CHANGES` does not list must have no effect."""
     learnt = opened()
     assert learnt.learn(kind) == CHANGES.get(kind, set())
 
 
 async def test_broken_connections_open_the_breaker_and_silence_does_not(opened: Callable[[], Learnt]) -> None:
-    """Time also runs out because the cluster is slow, or the caller gave it little."""
+    """A timeout is not the node's fault, because the cluster may be slow, or the caller's time limit short."""
     learnt = opened()
     assert "breaker open" not in learnt.learn(FaultKind.NO_RESPONSE, times=10)
     assert "breaker open" in learnt.learn(FaultKind.UNREACHABLE, times=10)
@@ -110,9 +117,14 @@ async def test_what_broke_an_earlier_connection_says_nothing_about_this_one(open
 async def test_streams_leave_a_node_that_has_no_leader(
     make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A follower of etcd that is cut off from the others refuses streams, and its health service does not say why."""
+    """A follower of etcd that is cut off refuses streams, and has no health service to say why.
+
+    The client sends renewals to a follower first. Both they and a watch must end up at the leader. Advancing the clock
+    of leases by 4 s makes a renewal due, and more than 8 s remain only after its confirmation.
+    """
     cluster = LeasingCluster()
-    leader, follower = FakeEtcd(cluster, 1), FakeEtcd(cluster, 2)
+    leader = FakeEtcd(cluster, 1)
+    follower = FakeEtcd(cluster, 2)
     cluster.nodes = [leader, follower]
     for node in (leader, follower):
         node.has_health = False
@@ -125,6 +137,7 @@ async def test_streams_leave_a_node_that_has_no_leader(
     lease = await client.lease(9)
     clock.advance(4)
     await eventually(lambda: lease.remaining() > 8)
+    assert follower.refused_streams
     async with asyncio.timeout(10), client.watch("k") as watch:
         await eventually(lambda: leader.watches == 1)
         assert watch.endpoint == leader.endpoint
@@ -134,8 +147,10 @@ async def test_streams_leave_a_node_that_has_no_leader(
 
 
 async def test_a_late_refusal_does_not_hide_that_a_node_is_in_service_again(opened: Callable[[], Learnt]) -> None:
+    """The call goes elsewhere, but the node's newer health report stands."""
     learnt = opened()
     fault = fault_from_status(grpc.StatusCode.UNAVAILABLE, "", [("raftkv-error", "OUT_OF_SERVICE")])
     learnt.endpoint.health = Health.SERVING
     Attempt(learnt.pool, learnt.endpoint).failed(fault)
-    assert (fault.kind.needs_other_endpoint, learnt.endpoint.health) == (True, Health.SERVING)
+    assert fault.kind.needs_other_endpoint is True
+    assert learnt.endpoint.health == Health.SERVING

@@ -1,4 +1,9 @@
-"""Every kind of call and stream pauses as the user's `Retry` says. Real nodes, virtual time."""
+"""Every kind of call and stream pauses as the user's `Retry` says.
+
+The tests run on real nodes in virtual time, except for the one with `table`, whose fake raftkv nodes refuse single
+puts. A pause is a random fraction of a limit, which begins at `backoff_initial_s` and grows up to `backoff_max_s`. The
+fixture `mean_jitter` makes that fraction a half.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +23,19 @@ from tests.support.virtual.loop import running
 from tests.unit.client.application import NODES, Application, started
 from tests.unit.client.session_nodes import nodes_of, puts_only, refusal
 
+pytestmark = pytest.mark.usefixtures("mean_jitter")
+
 GENTLE = Retry(backoff_initial_s=60, backoff_max_s=60)
 GROWING = Retry(backoff_initial_s=0.2, backoff_factor=3, backoff_max_s=4)
-PAUSES = [0.1, 0.3, 0.9, 2, 2]  # of `GROWING`, if each random fraction is a half
+# These are the halves of the first five limits of `GROWING`.
+PAUSES = [0.1, 0.3, 0.9, 2, 2]
 
 
 @pytest.fixture
 def refused(monkeypatch):
-    """The names of the methods that all nodes refuse for overload."""
-    names, serve = set(), MethodServer.serve
+    """Return a set of method names. All nodes refuse the methods in it, as if they were overloaded."""
+    names = set()
+    serve = MethodServer.serve
     trailers = (("raftkv-error", "TOO_MANY_REQUESTS"), ("raftkv-executed", "no"))
 
     def serve_or_refuse(server, call):
@@ -56,6 +65,7 @@ async def wait_for_lock(client):
         await client.lock("lock", ttl=600).acquire(timeout=25)
 
 
+# Each function makes the client call the RPC that its key names. "Stream" is the session stream.
 STREAMS = {"Watch": watch, "LeaseKeepAlive": renew, "Lock": wait_for_lock}
 CALLS = {
     **STREAMS,
@@ -65,12 +75,13 @@ CALLS = {
 }
 
 
-@pytest.fixture(autouse=True)
-def _mean_jitter(monkeypatch):
+@pytest.fixture
+def mean_jitter(monkeypatch):
     monkeypatch.setattr("raftkv.client.calls.retry.RANDOM", SimpleNamespace(random=lambda: 0.5))
 
 
 async def pauses_of(virtual, refused, method, retry):
+    """Refuse a method for 20 s, and return the pauses that the client reports. Check that it really pauses so long."""
     await virtual.start(1)
     events = []
 
@@ -92,7 +103,8 @@ async def test_pauses_grow_as_the_settings_say(virtual, refused, method):
 
 
 async def test_the_pauses_of_a_rejected_put_grow(fake_cluster, table, make_client):
-    node, events = nodes_of(fake_cluster)[0], []
+    node = nodes_of(fake_cluster)[0]
+    events = []
     node.rule = puts_only(refusal("TOO_MANY_REQUESTS", 8), times=5)
     client = make_client(node, retry=GROWING, event_hooks={"attempt_failed": events.append})
     await client.put("k", "v")
@@ -103,16 +115,21 @@ async def test_the_pauses_of_a_rejected_put_grow(fake_cluster, table, make_clien
 @pytest.mark.parametrize("retry", [None, Retry(attempts_max=1)], ids=["none", "one attempt"])
 @pytest.mark.parametrize("method", STREAMS)
 async def test_streams_resume_although_calls_are_not_retried(virtual, refused, method, retry):
+    """Streams then use the default backoff, whose limit grows to 1 s."""
     assert (await pauses_of(virtual, refused, method, retry))[-1] == 0.5
 
 
 async def test_a_long_backoff_costs_no_lease(virtual, refused):
+    """A pause of 30 s would end the lease, which `renew` checks. The client shortens it, but still tries only a few
+    times.
+    """
     assert len(await pauses_of(virtual, refused, "LeaseKeepAlive", GENTLE)) < 5
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["crash", "stop"])
 async def test_a_long_backoff_does_not_delay_a_move(virtual, end):
+    """Each node goes down in turn while an application makes calls every 0.1 s. None of its calls takes a second."""
     members = await virtual.start(3)
     async with started(Application(virtual.client(retry=GENTLE), period_s=0.1), settle_s=2) as app:
         for member in members:
@@ -124,18 +141,22 @@ async def test_a_long_backoff_does_not_delay_a_move(virtual, end):
 
 
 async def test_the_pauses_between_dials_grow(virtual, monkeypatch):
+    """The only node is never started. The pauses between the client's dials grow from about 0.1 s to about 0.8 s."""
     virtual.add(1, 1)
-    times, connect = [], redialing.connect
+    times = []
+    connect = redialing.connect
     monkeypatch.setattr(redialing, "connect", lambda *a, **k: times.append(running().time()) or connect(*a, **k))
     async with virtual.client() as client:
         with pytest.raises(Unavailable):
             await client.get("k", timeout=10)
     pauses = [after - before for before, after in itertools.pairwise(times)]
     assert pauses[0] < 0.15
+    assert len(pauses) > 5
     assert all(0.6 < each < 1 for each in pauses[5:])
 
 
 async def test_a_clone_with_a_long_backoff_does_not_block_the_others(virtual, refused):
+    """A clone shares the session stream. Its refused put must not make the stream pause for 30 s."""
     await virtual.start(1)
     refused.add("Stream")
     async with virtual.client() as client:
@@ -147,6 +168,9 @@ async def test_a_clone_with_a_long_backoff_does_not_block_the_others(virtual, re
 
 
 async def test_a_long_backoff_before_a_session_does_not_block_the_others(virtual):
+    """The nodes are cut off from each other, so the clone's put cannot open a session. Later calls must not inherit its
+    pause.
+    """
     await virtual.start(3)
     async with virtual.client() as client:
         await client.get("k")
@@ -156,7 +180,8 @@ async def test_a_long_backoff_before_a_session_does_not_block_the_others(virtual
         gentle.cancel()
         virtual.network.dropped.clear()
         for pair in itertools.combinations(NODES, 2):
-            virtual.network.reset(*pair)  # as the pings between real nodes would
+            # The pings between real nodes would likewise break these connections.
+            virtual.network.reset(*pair)
         await asyncio.sleep(5)
         await client.get("k")
         await client.put("k", "v")

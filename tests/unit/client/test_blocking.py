@@ -1,4 +1,9 @@
-"""The blocking client: threads, forks, callbacks, the end of the process."""
+"""The blocking client: threads, forks, callbacks, and the end of the process.
+
+`cluster_in_thread` has the endpoints of a fake etcd with the members n1 to n3, on real sockets. It begins at revision
+1, and never responds to a call about the key "hold". All blocking clients of a process run their calls on one event
+loop, that of `LoopThread`.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ def client(cluster_in_thread):
 
 
 def test_it_does_what_its_twin_does(client):
+    """The blocking client has the calls of the asyncio client."""
     assert client.put("k", "1").revision == 2
     assert client.get("k").text == "1"
     assert client.get("none") is None
@@ -58,6 +64,7 @@ def test_many_threads_use_one_client(client):
 
 
 def test_a_scan_that_is_left_early_ends(client):
+    """Closing the iterator between two pages must neither hang nor raise."""
     for number in range(10):
         client.put(f"k{number}", "v")
     scan = client.scan("k", page_size=2)
@@ -82,6 +89,7 @@ def test_a_closed_client_says_so(cluster_in_thread):
 
 
 def test_a_callback_that_would_wait_for_itself_is_told(cluster_in_thread):
+    """A listener runs in the loop's thread, so a blocking call there would never return. It raises an error instead."""
     raised = []
     client = Client(cluster_in_thread)
 
@@ -207,6 +215,11 @@ def test_a_client_that_was_made_before_a_fork_works_in_both_processes(cluster_in
 @pytest.mark.parametrize("has_threads", [True, False])
 @pytest.mark.parametrize("options", ["{}", "{'channel_options': [('grpc.enable_retries', 0)]}"], ids=["own", "grpc"])
 def test_an_atexit_function_can_use_a_younger_client(cluster_in_thread, options, has_threads):
+    """`late` is registered before raftkv is imported, so it runs after raftkv's own exit handler.
+
+    It deletes the key with an open client, reads it with a new one, and gets Closed from a closed one. A call from a
+    finalizer, later still, must not hang or print a traceback.
+    """
     printed = run(
         f"""
         import atexit, sys, threading
@@ -299,6 +312,7 @@ def test_an_unknown_outcome_reaches_the_thread_that_asked(client):
 
 
 def test_an_unfinished_iteration_may_be_collected_in_the_loops_own_thread() -> None:
+    """The garbage collector can close an iterator in the loop's thread, where it must not wait for the loop."""
     ended = threading.Event()
 
     async def numbers() -> AsyncIterator[int]:

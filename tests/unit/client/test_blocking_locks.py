@@ -1,4 +1,8 @@
-"""Leases and locks for threads: right even while the loop thread is held up."""
+"""Leases and locks of the blocking client, which must be right even while its loop thread is held up.
+
+The server is a fake etcd in another thread, which counts requests by name. A waiter for a lock there opens a "Watch".
+The fixture `clock` stops the clock by which the client judges its leases, until the test advances it.
+"""
 
 from __future__ import annotations
 
@@ -40,8 +44,9 @@ def client(threaded_etcd: FakeEtcd) -> Iterator[Client]:
 
 @contextmanager
 def held_up() -> Iterator[None]:
-    """Nothing runs in the loop thread meanwhile."""
-    begun, gate = threading.Event(), threading.Event()
+    """Block the thread that runs the event loop of all blocking clients."""
+    begun = threading.Event()
+    gate = threading.Event()
 
     def block() -> None:
         begun.set()
@@ -68,6 +73,7 @@ def leadership_of(client: Client) -> BlockingLock:
 def test_a_thread_sees_the_loss_while_the_loop_thread_is_held_up(
     make: Callable[[Client], BlockingLock], client: Client, clock: LeaseClock
 ) -> None:
+    """The calling thread reads the clock itself. Only the callback has to wait for the loop thread."""
     lock = make(client)
     told = threading.Event()
     lock.when_lost(told.set)
@@ -88,6 +94,7 @@ def test_a_thread_sees_the_loss_while_the_loop_thread_is_held_up(
 
 @pytest.mark.slow
 def test_a_thread_sees_the_end_of_a_lease_while_the_loop_thread_is_held_up(client: Client, clock: LeaseClock) -> None:
+    """The client's deadline is the TTL, less 1% for the drift of clocks and a margin of 5%."""
     lease = client.lease(9)
     assert not lease.lost.is_set()
     lease.grant()
@@ -125,6 +132,7 @@ def test_a_release_does_not_set_the_lost_event(client: Client, threaded_etcd: Fa
 
 
 def test_a_waiting_thread_reads_the_clock_again_at_the_deadline() -> None:
+    """The arguments of `LostEvent` say whether the lease is lost, and how many seconds remain."""
     looks: list[bool] = [False, False, True]
     event = LostEvent(lambda: looks.pop(0), lambda: 0.001)
     assert event.wait()
@@ -135,6 +143,7 @@ def test_a_waiting_thread_reads_the_clock_again_at_the_deadline() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["sys.exit(0)", "os.kill(os.getpid(), signal.SIGINT); time.sleep(30)"])
 def test_the_end_of_a_process_gives_back_what_it_holds(end: str, threaded_etcd: FakeEtcd) -> None:
+    """The program ends while it holds a lock and a thread waits for the same lock. Both leases must be revoked."""
     program = f"""
 import os, signal, sys, threading, time
 import raftkv
@@ -153,7 +162,9 @@ while len(client.range("x/", prefix=True)) < 2: pass
 
 @pytest.mark.slow
 def test_a_leader_task_is_stopped_while_it_waits_or_works(client: Client, threaded_etcd: FakeEtcd) -> None:
-    working, finish = threading.Event(), threading.Event()
+    """The first task leads and may finish its work. The second is waiting, and the third has not begun."""
+    working = threading.Event()
+    finish = threading.Event()
 
     def work(leadership: BlockingLeadership) -> str:
         working.set()
@@ -171,7 +182,8 @@ def test_a_leader_task_is_stopped_while_it_waits_or_works(client: Client, thread
             assert task.stopped
         assert waiting.result(30) is None
         assert tasks[2].run() is None, "it was stopped before it began"
-        until(lambda: len(threaded_etcd.keys(b"boss/")) <= 1)  # the candidate leaves the queue in the background
+        # The stopped candidate leaves the queue in the background.
+        until(lambda: len(threaded_etcd.keys(b"boss/")) <= 1)
         finish.set()
         assert leading.result(30) == "done"
     assert not threaded_etcd.leases
@@ -221,7 +233,9 @@ def test_a_thread_that_would_wait_for_itself_is_warned(client: Client) -> None:
 
 @pytest.mark.filterwarnings("error")
 def test_a_pooled_thread_may_wait_for_the_lock_of_its_last_request(client: Client, threaded_etcd: FakeEtcd) -> None:
-    first, second = client.lock("x"), client.lock("x")
+    """The same thread serves two requests, each with its own context. The second must not be warned of a deadlock."""
+    first = client.lock("x")
+    second = client.lock("x")
     with ThreadPoolExecutor(1) as pool:
         pool.submit(contextvars.copy_context().run, first.__enter__).result()
         waiting = pool.submit(contextvars.copy_context().run, second.acquire)

@@ -1,4 +1,8 @@
-"""Clients that are copied, or pickled for another process."""
+"""Clients that are copied, or pickled for another process.
+
+`cluster_in_thread` has the endpoints of a fake etcd. A client connects only at its first call, so the others need no
+server.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""A blocking client that is dropped closes, but not before the program is done with it."""
+"""A blocking client that is dropped closes, but not before the program is done with it.
+
+A client is dropped when the program no longer refers to it, nor to any object that it has returned. A background check
+then closes its pool of connections, unless the client still has a lease, a listener, an unfinished release or buffered
+writes. The server is a fake etcd in another thread, whose `watching` counts the health streams of connected clients.
+"""
 
 from __future__ import annotations
 
@@ -48,25 +53,40 @@ def threaded_etcd(threaded_etcd, monkeypatch):
 
 
 def connected(threaded_etcd, **settings):
+    """Return a client that has made a call, and its pool, which does not keep the client from being dropped."""
     client = Client(threaded_etcd.endpoint, **settings)
     client.put("k", "v")
     return client, client.async_client._context.pool
 
 
 def stays_open(pool):
+    """Collect garbage, and return whether the pool is still open after ten checks."""
     gc.collect()
     time.sleep(10 * dropped.CHECK_INTERVAL_S)
     return not pool.closed
 
 
 def await_close(pool):
-    until(lambda: pool.closed or (gc.collect() and False))
+    def is_closed():
+        gc.collect()
+        return pool.closed
+
+    until(is_closed)
+
+
+def await_freed(reference):
+    def is_freed():
+        gc.collect()
+        return reference() is None
+
+    until(is_freed)
 
 
 def test_a_dropped_client_disconnects_and_is_freed(threaded_etcd):
     """The timer for the deadline of its call, an hour away, must not keep it in memory."""
     pool = weakref.ref(connected(threaded_etcd, timeout=3600)[1])
-    until(lambda: gc.collect() >= 0 and pool() is None and not threaded_etcd.watching)
+    await_freed(pool)
+    until(lambda: not threaded_etcd.watching)
 
 
 @pytest.mark.slow
@@ -83,6 +103,7 @@ def test_what_was_obtained_keeps_the_client_open(threaded_etcd, kind):
 
 @pytest.mark.slow
 def test_a_lock_without_any_reference_is_renewed_until_it_is_lost(threaded_etcd, clock):
+    """`clock` is the client's clock for leases. After 4 s a renewal is due, and after 20 s more the lock is lost."""
     pool = Client(threaded_etcd.endpoint).lock("x", ttl=9).acquire()._wrapped._context.pool
     assert stays_open(pool)
     clock.advance(4)
@@ -122,7 +143,7 @@ def test_a_closed_client_is_freed_even_if_its_hook_refers_to_it(threaded_etcd):
     client.close()
     client = weakref.ref(client)
     del seen, _
-    until(lambda: gc.collect() >= 0 and client() is None)
+    await_freed(client)
 
 
 def test_the_exit_releases_the_lock_of_a_dropped_client(threaded_etcd):
@@ -130,13 +151,17 @@ def test_the_exit_releases_the_lock_of_a_dropped_client(threaded_etcd):
         f"import gc, raftkv; raftkv.Client({threaded_etcd.endpoint!r}).lock('x', ttl=3600).acquire(); gc.collect()"
     )
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert (len(threaded_etcd.cluster.granted), threaded_etcd.leases, result.stderr) == (1, {}, "")
+    assert len(threaded_etcd.cluster.granted) == 1
+    assert threaded_etcd.leases == {}
+    assert result.stderr == ""
 
 
 @pytest.mark.slow
 def test_buffered_writes_are_stored_first(threaded_etcd):
+    """A write-behind cache has a write that its source refuses. The client stays open until the write is stored."""
     client, pool = connected(threaded_etcd)
-    source, is_up = {}, threading.Event()
+    source = {}
+    is_up = threading.Event()
 
     def store(key, value):
         if not is_up.is_set():

@@ -1,4 +1,7 @@
-"""A hook calls `sys.exit` while the client takes back the calls of a broken stream."""
+"""A hook calls `sys.exit` while the client takes back the calls of a broken stream.
+
+`with_sessions` starts fake raftkv nodes, and returns a table whose `executed` lists the keys that were really put.
+"""
 
 import asyncio
 import contextlib
@@ -14,6 +17,11 @@ from tests.unit.client.session_nodes import puts_only, with_sessions
 @pytest.mark.parametrize("attempts_max", [None, 1])
 @pytest.mark.parametrize("last_key", [None, b"goodbye"])
 def test_a_hook_that_exits_is_not_called_again_during_the_cleanup(last_key, attempts_max):
+    """The stream breaks before it executes two puts, and the hook ends the event loop at the first failed attempt.
+
+    The program then cleans up, with or without a last put. No put may be executed twice, and the hook is not called
+    again. With one attempt allowed, at least the put that has failed is not repeated.
+    """
     failed_attempts = []
 
     def leave(event):

@@ -1,4 +1,8 @@
-"""A user's test may freeze the time. The cluster's time goes on, and so must the client's."""
+"""A user's test may freeze the time. The cluster's time goes on, and so must the client's.
+
+The server is a fake etcd in another thread. `clock` is the client's clock for leases, which the freeze does not affect,
+and which moves only when the test advances it. `real_time` has the functions that the SDK uses to escape a freeze.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +27,15 @@ FROZEN_AT = 1_709_164_800.0
 
 @contextlib.contextmanager
 def frozen() -> Iterator[None]:
-    """As freezegun, which lets the monotonic clocks show the date."""
+    """Freeze the monotonic clocks at a date, as freezegun does."""
     with mock.patch.multiple(time, monotonic=lambda: FROZEN_AT, perf_counter=lambda: FROZEN_AT):
         yield
 
 
 def await_renewal(threaded_etcd: FakeEtcd, clock: LeaseClock) -> None:
-    before, give_up_at = threaded_etcd.count("KeepAlive"), real_time.monotonic() + 20
+    """Advance the clock by more than a third of the TTL of 9 s, and wait for the renewal that is then due."""
+    before = threaded_etcd.count("KeepAlive")
+    give_up_at = real_time.monotonic() + 20
     clock.advance(3.1)
     while threaded_etcd.count("KeepAlive") == before:
         assert real_time.monotonic() < give_up_at, "the lease is not renewed"
@@ -56,6 +62,7 @@ def test_a_blocking_call_times_out_during_a_freeze(threaded_etcd: FakeEtcd) -> N
 
 
 def test_a_wait_for_a_loss_times_out_during_a_freeze() -> None:
+    """The lease is not lost, and has 5 s left, so only the wait's own timeout can end it."""
     with frozen():
         assert not LostEvent(lambda: False, lambda: 5.0).wait(0.01)
 
@@ -65,6 +72,8 @@ def test_a_wait_for_a_loss_times_out_during_a_freeze() -> None:
 async def test_a_frozen_event_loop_renews_and_reports_a_loss(
     threaded_etcd: FakeEtcd, clock: LeaseClock, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """The freeze stops asyncio's timers too. The client works all the same, and advises `real_asyncio=True` once."""
+
     async def hold(client: AsyncClient) -> None:
         freeze.enter_context(frozen())
         async with client.lock("x", ttl=9):

@@ -1,4 +1,9 @@
-"""Exceptions that a signal handler raises in a thread that uses the blocking client, and what they leave behind."""
+"""Exceptions that a signal handler raises in a thread that uses the blocking client, and what they leave behind.
+
+SIGALRM raises `TimeLimitError` in every test here. The server is a fake etcd in another thread, where no lease ever
+runs out, so a lease that is gone was revoked. A waiter for a lock there opens a "Watch". `LoopThread` runs the calls of
+all blocking clients.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ MOMENTS = 25
 
 
 class TimeLimitError(Exception):
-    """As SoftTimeLimitExceeded of Celery."""
+    """Stands for Celery's SoftTimeLimitExceeded."""
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +45,7 @@ def handler() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def patient_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the process stalls for 2 s, the client leaves a lease to run out. At `FakeEtcd` it would stay for ever."""
+    """Give a revocation 60 s instead of 2 s, so that a pause of a busy machine cannot leave a lease behind for good."""
     monkeypatch.setattr("raftkv.client.coordination.revocation_duty.REVOKE_TIMEOUT_S", 60.0)
 
 
@@ -84,16 +89,19 @@ def register(client: Client) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # the interruption came before the call began
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # it came while an object was freed
-@pytest.mark.filterwarnings("ignore:raftkv. .* was dropped")  # it came at the very start of `__exit__`
+# An interruption can come before the call has begun, while an object is freed, or at the very start of `__exit__`.
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.filterwarnings("ignore:raftkv. .* was dropped")
 @pytest.mark.parametrize("work", [hold, acquire_and_release, lead, keep_lease, register])
 def test_an_interruption_at_any_moment_leaves_nothing_behind(
     work: Callable[[Client], None],
     client: Client,
     threaded_etcd: FakeEtcd,
 ) -> None:
-    work(client)  # connects, which takes longer than all the rest
+    """The work is timed, and then interrupted at evenly spread moments of its duration. No lease may remain."""
+    # The first run connects, which takes longer than all the rest.
+    work(client)
     duration_s = min(timeit.repeat(lambda: work(client), number=1, repeat=3))
     interrupted = 0
     for moment in range(1, MOMENTS):
@@ -110,10 +118,12 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(
 
 
 def test_a_lock_whose_release_is_still_queued_is_not_taken_for_an_outer_block(client: Client) -> None:
+    """The loop thread is busy for 0.1 s, so the abandoned lock is still held when the same thread asks for it again."""
     with client.lock("x") as lock:
         client.loop_thread.loop.call_soon_threadsafe(threading.Event().wait, 0.1)
         lock.abandon()
-        hold(client)  # a warning would be an error
+        # A warning that the thread waits for itself would fail the test.
+        hold(client)
 
 
 def test_an_interrupted_waiter_leaves_the_queue(client: Client, threaded_etcd: FakeEtcd) -> None:
@@ -129,6 +139,7 @@ def test_an_interrupted_waiter_leaves_the_queue(client: Client, threaded_etcd: F
 
 
 def test_a_result_that_the_thread_did_not_get_is_undone() -> None:
+    """The call succeeds, but its caller is interrupted first. `run` passes the result to its second argument."""
     undone: list[str] = []
 
     async def succeed() -> str:
@@ -153,7 +164,8 @@ def test_a_block_that_was_left_without_its_exit_is_released(create, client: Clie
     block = create(client)
     block.__enter__()
     assert threaded_etcd.leases
-    client.loop_thread.run(asyncio.sleep(0))  # the loop thread may still refer to the block when `__enter__` returns
+    # The loop thread may still refer to the block when `__enter__` returns.
+    client.loop_thread.run(asyncio.sleep(0))
     with pytest.warns(RuntimeWarning, match="dropped"):  # noqa: PT031
         del block
         gc.collect()
@@ -173,7 +185,8 @@ def watch_with_backlog(client: Client, revisions: range, batch_size: int):
 
     watch = client.watch("k")
     watch._wrapped._next_batch = next_batch
-    assert client.loop_thread.loop  # starts the thread
+    # This starts the thread.
+    assert client.loop_thread.loop
     return watch
 
 
@@ -181,13 +194,17 @@ def watch_with_backlog(client: Client, revisions: range, batch_size: int):
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("in_batches", [False, True])
 def test_an_interrupted_iteration_loses_no_event(client: Client, in_batches: bool) -> None:
-    revisions, seen, interrupted = range(1, 20_000), [], 0
+    """The iteration is interrupted and resumed after ever longer times, until it ends."""
+    revisions = range(1, 20_000)
+    seen = []
+    interrupted = 0
     watch = watch_with_backlog(client, revisions, 50)
     while True:
         try:
             signal.setitimer(signal.ITIMER_REAL, 1e-5 * (1 + interrupted))
             for item in watch.batches() if in_batches else watch:
-                seen += item.events if in_batches else (item,)  # no call, so no handler runs here
+                # This statement makes no call, so the signal handler cannot run inside it.
+                seen += item.events if in_batches else (item,)
             signal.setitimer(signal.ITIMER_REAL, 0)
             break
         except TimeLimitError:
@@ -198,6 +215,7 @@ def test_an_interrupted_iteration_loses_no_event(client: Client, in_batches: boo
 
 
 def test_a_watch_enters_the_loop_thread_once_for_each_batch(client: Client) -> None:
+    """There are three batches of 100 events, and a fourth call finds the end."""
     watch = watch_with_backlog(client, range(1, 301), 100)
     with mock.patch.object(LoopThread, "run", autospec=True, side_effect=LoopThread.run) as run:
         assert len(list(watch)) == watch.revision == 300

@@ -1,6 +1,12 @@
 """Known retry bugs of other clients: the SDK must not have them, and the checks must detect them.
 
-A mutant is the SDK's own code with the bug added. It must fail the check for that bug.
+A mutant is the SDK's own code with the bug added. `mutation_tests` makes two tests: each check must pass on the real
+code, and fail with its mutant. X1, X2, X3 and K3 are invariants in docs/internals/invariants.md.
+
+`with_sessions` starts three fake raftkv nodes, and returns a table whose `executed` lists the keys that were really
+put, and whose `answers` holds the open sessions. A node's `rule` decides the fate of each request: "break" executes it
+and then breaks the stream, and a `refusal` rejects it as not executed. `puts_only(fate, n)` is a rule for the first n
+puts.
 """
 
 from __future__ import annotations
@@ -73,6 +79,7 @@ async def what_was_perhaps_done_is_not_called_undone(fake_cluster: FakeCluster, 
     await client.put("ready", "1")
 
     def then_refuse(refused: session_pb2.SessionError) -> Rule:
+        """Return a rule that breaks the stream after the first put, and refuses the repetitions of that put."""
         broken = False
 
         def rule(request: session_pb2.SessionRequest) -> session_pb2.SessionError | str | None:
@@ -135,6 +142,7 @@ def goes_on_under_a_new_session(patch: pytest.MonkeyPatch) -> None:
 
 
 def forgets_that_an_attempt_may_have_been_done(patch: pytest.MonkeyPatch) -> None:
+    """A write whose stream has broken is treated as if it had never been sent."""
     original = Pipeline._requeue_unanswered
 
     def take_back(self: Pipeline, stream: SessionStream, fault: Fault, pause_s: float) -> None:
@@ -157,5 +165,8 @@ MUTANTS = [
     (forgets_that_an_attempt_may_have_been_done, what_was_perhaps_done_is_not_called_undone),
 ]
 test_sound, test_mutant_is_found = mutation_tests(
-    CHECKS, MUTANTS, fixtures=["fake_cluster", "make_client"], failures=(AssertionError, pytest.fail.Exception, RaftkvError)
+    CHECKS,
+    MUTANTS,
+    fixtures=["fake_cluster", "make_client"],
+    failures=(AssertionError, pytest.fail.Exception, RaftkvError),
 )

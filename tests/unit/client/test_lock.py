@@ -454,6 +454,7 @@ async def leave_lease(client: AsyncClient) -> None:
 async def test_a_release_that_is_cancelled_is_completed_in_the_background(
     leaving: Any, client: AsyncClient, server: Server
 ) -> None:
+    """The lease starts the background revocation. The end of a lock's block starts it too, so either suffices there."""
     server.script = holding(asyncio.Event(), "LeaseRevoke")
     task = asyncio.create_task(leaving(client))
     await eventually(lambda: server.count("LeaseRevoke") == 1)

@@ -1,4 +1,10 @@
-"""Logins and pauses at moments that only scripted nodes can choose."""
+"""Logins and pauses at moments that only scripted nodes can choose. The tests run in virtual time.
+
+`make_client` connects to a fake etcd without authentication. `with_sessions` replaces its members with fake raftkv
+nodes, and returns a table whose `executed` lists the keys that were really put. On those nodes, the verdict "break"
+executes a put and then breaks the stream, and a `refusal` (with a reason and a gRPC code) rejects it. Tests with
+`virtual` use real nodes.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +27,8 @@ USER = {"user": "web", "password": "secret", "timeout": 20}
 BAD_TOKEN = refusal("INVALID_AUTH_TOKEN", 16)
 
 
-class Logins:
-    """Takes the place of the call Authenticate."""
+class FakeLogins:
+    """Stands for the call Authenticate. It counts the logins, and can hold them up or refuse them."""
 
     def __init__(self):
         self.count = 0
@@ -40,7 +46,7 @@ class Logins:
 
 @pytest.fixture
 def logins(monkeypatch):
-    monkeypatch.setattr("raftkv.client.client.authenticate", made := Logins())
+    monkeypatch.setattr("raftkv.client.client.authenticate", made := FakeLogins())
     return made
 
 
@@ -74,19 +80,22 @@ async def test_nodes_without_the_auth_service_need_no_token(make_client):
 
 
 async def test_refused_writes_share_one_login_and_keep_their_order(fake_cluster, make_client, logins):
+    """All 30 writes are refused for their token. One login follows the first one, and serves them all."""
     table = await with_sessions(fake_cluster)
     keys = [b"%d" % number for number in range(30)]
     script(fake_cluster, *[BAD_TOKEN] * len(keys))
     client = make_client(fake_cluster.nodes[0], **USER)
     await asyncio.gather(*(client.put(key, "") for key in keys))
-    assert (table.executed, logins.count) == (keys, 2)
+    assert table.executed == keys
+    assert logins.count == 2
 
 
 async def test_a_write_whose_answer_was_lost_is_done_once_across_a_login(fake_cluster, make_client, logins):
     table = await with_sessions(fake_cluster)
     script(fake_cluster, "break", BAD_TOKEN)
     await make_client(**USER).put("k", "")
-    assert (table.executed, logins.count) == ([b"k"], 2)
+    assert table.executed == [b"k"]
+    assert logins.count == 2
 
 
 @pytest.mark.parametrize(
@@ -98,6 +107,7 @@ async def test_a_write_whose_answer_was_lost_is_done_once_across_a_login(fake_cl
     ],
 )
 async def test_a_refusal_does_not_hide_an_earlier_attempt(fake_cluster, make_client, logins, verdicts, error):
+    """The second login fails. If the first attempt may have been executed, the error must be OutcomeUnknown."""
     await with_sessions(fake_cluster)
     script(fake_cluster, *verdicts)
     logins.refused_after = 1
@@ -115,6 +125,7 @@ async def test_a_node_that_refuses_every_token_is_not_flooded_with_logins(fake_c
 
 
 async def test_a_login_outlives_impatient_callers(make_client, logins):
+    """Three calls time out while they wait for the same login. It goes on, and serves the fourth."""
     logins.answers.clear()
     client = make_client(**USER)
     with pytest.raises(DeadlineExceeded):
@@ -138,8 +149,10 @@ async def test_close_ends_the_calls_that_wait_for_a_login(make_client, logins):
 
 
 async def test_a_slow_login_is_not_repeated(virtual, monkeypatch):
+    """The nodes take 25 s to serve Authenticate. `count_traffic` counts the client's RPCs by name."""
     await virtual.start(3)
-    sent, serve = count_traffic(monkeypatch), MethodServer.serve
+    sent = count_traffic(monkeypatch)
+    serve = MethodServer.serve
 
     def serve_slowly(server, call):
         running().call_later(25 * call.headers[":path"].endswith("/Authenticate"), serve, server, call)
@@ -151,8 +164,10 @@ async def test_a_slow_login_is_not_repeated(virtual, monkeypatch):
 
 
 async def test_a_login_passes_a_minority_that_freezes(virtual, monkeypatch):
+    """The first two nodes that get the login freeze for 100 s. The third attempt succeeds."""
     await virtual.start(5)
-    serve, frozen = MethodServer.serve, []
+    serve = MethodServer.serve
+    frozen = []
 
     def freeze_twice(server, call):
         if len(frozen) == 2 or not call.headers[":path"].endswith("/Authenticate"):
@@ -176,13 +191,15 @@ async def test_an_overloaded_node_is_left_alone_as_long_as_it_says(fake_cluster,
     script(fake_cluster, refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=3_600_000))
     with pytest.raises(DeadlineExceeded) as caught:
         await client.put("k", "", timeout=1.5)
-    assert (caught.value.code, caught.value.retry_after_s) == ("TOO_MANY_REQUESTS", 3600)
+    assert caught.value.code == "TOO_MANY_REQUESTS"
+    assert caught.value.retry_after_s == 3600
 
 
 @pytest.mark.real_time
 async def test_status_passes_on_the_warning_of_an_exposed_node(fake_cluster, make_client, monkeypatch, capsys):
     monkeypatch.setattr(FakeNode, "_status", lambda *_: maintenance_pb2.StatusResponse(exposure="open to all"))
-    await with_sessions(fake_cluster)  # new nodes, with that answer
+    # These new nodes give the patched status.
+    await with_sessions(fake_cluster)
     (found,) = await make_client(fake_cluster.nodes[0], timeout=20).cluster.status()
     assert found.status.exposure == "open to all"
     assert await asyncio.to_thread(run, ["status", "--endpoints", found.endpoint, "--timeout", "20"]) == 0

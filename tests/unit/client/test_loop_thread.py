@@ -1,4 +1,8 @@
-"""Blocking calls return or raise, whatever the host does to their tasks and their thread."""
+"""Blocking calls return or raise, whatever the host does to their tasks and their thread.
+
+All blocking clients share one thread with an event loop. `LoopThread().run` runs a coroutine there as a task, and waits
+for its result.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from tests.support.waiting import until
 
 @pytest.fixture(autouse=True)
 def own_thread(monkeypatch):
-    """The other tests of this process keep their thread."""
+    """Give each test a shared thread of its own, which it may break. The other tests of this process keep theirs."""
     monkeypatch.setattr(loop_thread, "_shared_thread", None)
     first = LoopThread()._bind()
     yield first
@@ -31,6 +35,8 @@ async def answer():
 
 
 def test_a_tracer_may_wrap_each_task(own_thread, threaded_etcd):
+    """Tracing agents install a task factory that wraps each coroutine. The server is a fake etcd."""
+
     async def traced(coroutine):
         return await coroutine
 
@@ -46,6 +52,8 @@ def test_a_tracer_may_wrap_each_task(own_thread, threaded_etcd):
     ("how", "error"), [("factory", LookupError), ("wrapper", LookupError), ("cancel", CancelledError)]
 )
 def test_a_task_that_cannot_start_fails_only_its_call(own_thread, how, error):
+    """For one task, the factory raises, substitutes a failing coroutine, or cancels the task before it begins."""
+
     async def broken_wrapper():
         raise LookupError
 
@@ -66,20 +74,33 @@ def test_a_task_that_cannot_start_fails_only_its_call(own_thread, how, error):
 
 
 async def test_a_result_is_undone_as_soon_as_its_caller_has_left():
-    undone, running = [], set()
-    running.add(call := loop_thread._Call(answer(), undone.append, running))
+    """The caller gives up between the end of its task and the delivery of the result, which must be undone at once."""
+    undone = []
+    running = set()
+    call = loop_thread._Call(answer(), undone.append, running)
+    running.add(call)
     call.start(asyncio.get_running_loop())
-    await asyncio.sleep(0)  # the task has ended, and its callback is still to come
+    # After this step the task has ended, and its callback is still to come.
+    await asyncio.sleep(0)
     call.abandon()
     assert undone == [42]
     await asyncio.sleep(0.01)
-    assert (undone, running) == ([42], set())
+    assert undone == [42]
+    assert running == set()
 
 
 @pytest.mark.parametrize("how", ["stopped", "failed"])
 def test_the_end_of_the_thread_fails_running_queued_and_later_calls(own_thread, how, caplog):
-    thread, loop, may_end, queued = LoopThread(), own_thread.loop, threading.Event(), answer()
-    is_ending, never = threading.Event(), loop.create_future()
+    """The loop is stopped, or its selector raises, while one call runs and another has not begun.
+
+    Both calls raise Closed, and so does a later one. Only the call that was running may have been executed.
+    """
+    thread = LoopThread()
+    loop = own_thread.loop
+    may_end = threading.Event()
+    queued = answer()
+    is_ending = threading.Event()
+    never = loop.create_future()
 
     async def wait_for_ever():
         loop.call_soon(end)

@@ -1,4 +1,14 @@
-"""Mutations over the session stream: how they are sent, and to which node."""
+"""Writes over the session stream: how they are sent, and to which node.
+
+The tests run in virtual time. The fixture `table` starts three fake raftkv nodes, of which the first leads. They share
+a table of sessions, whose `executed` lists the keys that were really put, and whose `answers` has an entry for each
+open session. A node records the `requests` of its session streams and the sizes of their `batches`, and `count` counts
+its RPCs.
+
+A node's `rule` decides the fate of each request. "break" executes it and then breaks the stream, "break-before" breaks
+the stream first, "mute" executes it without a response, and a `refusal` (with a reason, a gRPC code, and whether it was
+executed) rejects it. `puts_only(fate, n)` is a rule for the first n puts.
+"""
 
 from __future__ import annotations
 
@@ -25,13 +35,14 @@ MakeClient = Callable[..., AsyncClient]
 
 @pytest.fixture(params=["own channel", pytest.param("grpc.aio", marks=pytest.mark.real_time)])
 def make_client(request: pytest.FixtureRequest, make_client: MakeClient) -> MakeClient:
-    """Creates clients with either kind of channel."""
+    """Run each test with raftkv's own channel, and again in real time with that of grpc.aio."""
     if request.param == "own channel":
         return make_client
     return partial(make_client, transport="grpcio")
 
 
 def asked_for(node: SessionNode, key: bytes) -> int:
+    """Return how many requests for this key the node has received on session streams."""
     return sum(key in request.payload for request in node.requests)
 
 
@@ -44,6 +55,7 @@ async def write_through(node: SessionNode, client: AsyncClient) -> None:
 async def test_concurrent_calls_leave_together(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """500 puts share a few messages, make no unary call, and leave at most `WINDOW` results in a session."""
     client = make_client()
     results = await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(500)))
     assert len({result.revision for result in results}) == 500
@@ -88,18 +100,21 @@ async def test_a_large_request_goes_alone(fake_cluster: FakeCluster, table: Tabl
     await client.put("a", "1")
     sizes = (1, 1, BATCH_BYTES_MAX + 1, 1, BATCH_BYTES_MAX // 2, BATCH_BYTES_MAX // 2, 1, 1)
     await asyncio.gather(*(client.put(f"k{number}", bytes(size)) for number, size in enumerate(sizes)))
-    assert node.batches[2:] == [2, 1, 2, 3]  # after those of the session and of the first put
+    # The first two batches were the opening of the session and the first put. A batch ends before it would exceed
+    # `BATCH_BYTES_MAX`.
+    assert node.batches[2:] == [2, 1, 2, 3]
 
 
 async def test_a_request_that_grpc_refuses_is_refused_alone(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
-    """It ends the stream, and would do so again, so the other calls in flight are sent again without it."""
+    """A message over the node's limit ends the stream. The other calls in flight are sent again without it."""
     for node in nodes_of(fake_cluster):
         await node.stop()
         node.message_bytes_max = 1_000_000
         await node.start()
-    client = make_client(nodes_of(fake_cluster)[0])  # after a move to another node, a refusal would prove nothing
+    # The client gets one node, because a refusal after a move to another node would prove nothing.
+    client = make_client(nodes_of(fake_cluster)[0])
     await client.put("a", "1")
     sizes = {"small": 1, "large": 900_000, "too large": 1_000_001, "larger": 3_000_000, "medium": 400_000}
     results = await asyncio.gather(
@@ -120,7 +135,8 @@ async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
         await node.start()
     client = make_client()
     await client.put("a", "1")
-    at = client._context.pool.shared(Pipeline)  # nothing else shows that the request has begun to leave
+    # Only the pipeline shows that the request has begun to leave.
+    at = client._context.pool.shared(Pipeline)
     given_up = asyncio.create_task(client.put("too large", bytes(2_000_000)))
     while not at._in_flight:  # noqa: ASYNC110 - it is refused a moment later
         await asyncio.sleep(0)
@@ -133,7 +149,10 @@ async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
 async def test_a_call_that_is_given_up_between_two_attempts_makes_room_for_the_next(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All sessions are full, and no call is in flight whose answer would wake the sender."""
+    """The only session has room for one write, which is told to pause for 60 s, and times out after 4 s.
+
+    No response arrives then, so the timeout itself must wake the sender for the next write.
+    """
     monkeypatch.setattr(sessions, "WINDOW", 1)
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 1)
     once = puts_only(refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=60_000), 1)
@@ -152,6 +171,7 @@ async def test_a_call_that_is_given_up_between_two_attempts_makes_room_for_the_n
 async def test_a_cancelled_call_that_was_not_sent_is_never_sent(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """A call that is cancelled in the queue never leaves. If it has left, the node is told of the cancellation."""
     client = make_client()
     await client.put("a", "1")
     tasks = [asyncio.create_task(client.put("dropped", "1"))]
@@ -188,6 +208,7 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     make_client: MakeClient,
     make_proxy: Callable[[FakeNode], Awaitable[Proxy]],
 ) -> None:
+    """The write waits at one follower during the election, and moves to the other when only that one serves again."""
     leader, *followers = nodes_of(fake_cluster)
     proxy = await make_proxy(leader)
     client = make_client(proxy, *followers)
@@ -195,7 +216,8 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
 
     proxy.set(is_cut=True)
     for node in followers:
-        node.rule = lambda request: "mute"  # they hold requests until there is a leader
+        # Nodes hold requests until there is a leader.
+        node.rule = lambda request: "mute"
         node.set_serving(False)
     waiting = asyncio.create_task(client.put("meanwhile", "1"))
     await eventually(lambda: any(asked_for(node, b"meanwhile") for node in followers))
@@ -203,12 +225,15 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     streams = mine.count("Stream")
     await asyncio.sleep(0.3)
     # The client stays, because only the frozen node has not reported that it cannot serve.
-    assert (asked_for(mine, b"meanwhile"), asked_for(other, b"meanwhile")) == (1, 0)
-    assert (mine.count("Stream"), mine.streams) == (streams, 1)
+    assert asked_for(mine, b"meanwhile") == 1
+    assert asked_for(other, b"meanwhile") == 0
+    assert mine.count("Stream") == streams
+    assert mine.streams == 1
     assert not waiting.done()
 
     other.rule = None
-    other.set_serving(True)  # so `mine` is the node that is cut off
+    # The other follower has found a leader, so `mine` must be the node that is cut off.
+    other.set_serving(True)
     await waiting
     assert asked_for(other, b"meanwhile") == 1
 
@@ -225,12 +250,14 @@ async def test_the_stream_moves_from_a_leader_that_is_cut_off_to_its_successor(
     await eventually(lambda: asked_for(old, b"meanwhile"))
     fake_cluster.elect(2)
     await waiting
-    assert (asked_for(heir, b"meanwhile"), asked_for(third, b"meanwhile")) == (1, 0)
+    assert asked_for(heir, b"meanwhile") == 1
+    assert asked_for(third, b"meanwhile") == 0
 
 
 async def test_the_stream_leaves_a_leader_that_is_cut_off_again_after_a_slow_election(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """While no node serves, the write goes to the old leader again. It must move when the others begin to serve."""
     client = make_client()
     old, *others = nodes_of(fake_cluster)
     await write_through(old, client)
@@ -242,7 +269,8 @@ async def test_the_stream_leaves_a_leader_that_is_cut_off_again_after_a_slow_ele
     await eventually(client._context.pool.view.none_serves)
     waiting = asyncio.create_task(client.put("meanwhile", "1"))
     await eventually(lambda: asked_for(old, b"meanwhile"))
-    for node in others:  # the client's last round of discovery has just missed the new leader
+    # The others serve again, but the client has not yet learned of a new leader.
+    for node in others:
         node.set_serving(True)
     await waiting
     assert table.executed.count(b"meanwhile") == 1
@@ -252,6 +280,7 @@ async def test_the_stream_leaves_a_leader_that_is_cut_off_again_after_a_slow_ele
 async def test_a_node_that_is_only_slow_keeps_the_stream(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """The leader does not respond to the write, but answers the health checks with which the client probes it."""
     client = make_client()
     leader = nodes_of(fake_cluster)[0]
     await write_through(leader, client)
@@ -269,7 +298,10 @@ async def test_a_node_that_is_only_slow_keeps_the_stream(
 async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Then the read raises CancelledError, although `stream.cancelled()` is False."""
+    """A stream that has just ended raises CancelledError from its read, although `cancelled()` is False.
+
+    The patch imitates that. The pipeline must not take the error for its own cancellation.
+    """
     client = make_client()
     await client.put("a", "1")
     at = client._context.pool.shared(Pipeline)
@@ -300,7 +332,7 @@ async def test_a_client_that_is_closed_while_its_stream_breaks_does_not_hang(
 async def test_the_stream_follows_the_leader_even_under_load(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
-    """A write saves a hop there; see docs/build/client.md."""
+    """Eight writers keep the stream busy through three elections. Each time, all requests end up at the new leader."""
     client = make_client()
     puts = 0
 
@@ -314,7 +346,7 @@ async def test_the_stream_follows_the_leader_even_under_load(
         return [len(node.requests) for node in nodes_of(fake_cluster)]
 
     async def one_serves() -> int:
-        """The member that everything goes to, once it is one for a while."""
+        """Wait until one member has received all of the last 50 puts, and return its ID."""
         while True:
             before, start = asked(), puts
             await eventually(lambda start=start: puts >= start + 50)
@@ -337,6 +369,7 @@ async def test_the_stream_follows_the_leader_even_under_load(
 
 
 async def test_servers_without_the_stream_get_unary_calls(fake_cluster: FakeCluster, make_client: MakeClient) -> None:
+    """Without `table`, the nodes have only etcd's API. A call that falls back to a unary RPC is counted once."""
     client = make_client()
     await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(20)))
     assert sum(node.count("Put") for node in fake_cluster.nodes) == 20
@@ -346,7 +379,7 @@ async def test_servers_without_the_stream_get_unary_calls(fake_cluster: FakeClus
 async def test_calls_that_wait_for_room_become_unary_calls_if_there_is_no_stream(
     fake_cluster: FakeCluster, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They came before this was known, and get their room after the pipeline has ended."""
+    """The pipeline has room for one call. The other four get their turn after it has found that there is no stream."""
     monkeypatch.setattr(pipeline, "CALLS_MAX", 1)
     client = make_client()
     async with asyncio.timeout(10):
@@ -356,6 +389,7 @@ async def test_calls_that_wait_for_room_become_unary_calls_if_there_is_no_stream
 
 @given(st.lists(st.integers(0, WINDOW * 2), max_size=300))
 def test_numbers_stay_within_the_window_and_are_never_given_twice(choices: list[int]) -> None:
+    """Each choice completes the open sequence number at that position, or else asks the session for a new number."""
     session = ServerSession(1)
     open_numbers: list[int] = []
     given_out: set[int] = set()
@@ -381,6 +415,7 @@ async def test_calls_that_time_out_before_a_node_is_connected_are_forgotten(make
 
 
 async def test_a_timeout_may_exceed_what_a_request_can_state(table: Table, make_client: MakeClient) -> None:
+    """A request states its timeout in 32 bits of milliseconds, which is about 50 days."""
     client = make_client(timeout=365 * 86_400)
     await client.put("k", "1")
     assert (await client.get("k")).text == "1"

@@ -1,4 +1,14 @@
-"""Mutations over the session stream: what their callers get if something goes wrong."""
+"""Writes over the session stream: what their callers get if something goes wrong.
+
+The tests run in virtual time. The fixture `table` starts three fake raftkv nodes, of which the first leads. They share
+a table of sessions, whose `executed` lists the keys that were really put, and whose `answers` has an entry for each
+open session. A node records the `requests` of its session streams and the sizes of their `batches`, and `count` counts
+its RPCs.
+
+A node's `rule` decides the fate of each request. "break" executes it and then breaks the stream, "break-before" breaks
+the stream first, "mute" executes it without a response, and a `refusal` (with a reason, a gRPC code, and whether it was
+executed) rejects it. `puts_only(fate, n)` is a rule for the first n puts.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +51,7 @@ async def test_passing_errors_are_retried_even_if_the_write_may_have_been_done(
 async def test_a_write_that_was_done_gets_its_answer_although_space_ran_out_meanwhile(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """A full node refuses new writes, but accepts a repetition that is marked `perhaps_done`, to look up its result."""
     first = puts_only("break", 1)
     full = refusal("NO_SPACE", 8)
 
@@ -60,6 +71,7 @@ async def test_a_write_that_was_done_gets_its_answer_although_space_ran_out_mean
 async def test_a_write_refused_for_lack_of_space_was_not_done(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """The first attempt breaks. A node would have found its result, so the refusal of the second proves it undone."""
     first = puts_only("break-before", 1)
     refused = puts_only(refusal("NO_SPACE", 8), 1)
     for node in nodes_of(fake_cluster):
@@ -73,7 +85,9 @@ async def test_a_write_refused_for_lack_of_space_was_not_done(
 async def test_a_refusal_of_the_state_is_an_answer(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
-    once = puts_only(refusal("LOCK_LOST", 9), 1)  # on any node
+    """The state machine's refusal is final. The rule refuses only once, so a retry would have executed the write."""
+    # The nodes share one rule, so only the first put in the whole cluster is refused.
+    once = puts_only(refusal("LOCK_LOST", 9), 1)
     for node in nodes_of(fake_cluster):
         node.rule = once
     client = make_client()
@@ -103,6 +117,7 @@ async def test_an_expired_session_is_replaced_if_nothing_was_done(
 ) -> None:
     client = make_client()
     await client.put("a", "1")
+    # The session expires.
     table.answers.clear()
     await client.put("b", "1")
     assert table.executed == [b"a", b"b"]
@@ -111,7 +126,7 @@ async def test_an_expired_session_is_replaced_if_nothing_was_done(
 async def test_an_expired_session_makes_the_outcome_of_earlier_attempts_unknown(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
-    """Invariant X3: it is never run again under a new session."""
+    """The stream breaks and the session expires. The write must not be repeated in a new session (invariant X3)."""
     client = make_client()
     await client.put("a", "1")
 
@@ -134,6 +149,7 @@ async def test_an_expired_session_makes_the_outcome_of_earlier_attempts_unknown(
 async def test_an_expired_session_is_replaced_if_all_attempts_were_refused(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """Both attempts before the expiry were refused as not executed, so the write may be sent in a new session."""
     client = make_client()
     await client.put("a", "1")
     refused = 0
@@ -174,7 +190,11 @@ async def test_a_deadline_is_an_unknown_outcome_only_after_sending(
 async def test_only_calls_that_were_never_sent_become_unary_calls(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient, silent_about: str
 ) -> None:
-    """A mixed cluster, whose only node with the stream dies at one request or the other."""
+    """Only one node has the session stream, and it dies during the opening of the session or during the put.
+
+    A put that was never sent goes to another node as a unary call. One that was sent must not be executed a second
+    time.
+    """
     first, *others = nodes_of(fake_cluster)
     for number, node in enumerate(others, 1):
         await node.stop()
@@ -199,6 +219,7 @@ async def test_only_calls_that_were_never_sent_become_unary_calls(
 async def test_the_outcome_is_unknown_if_no_node_is_left_to_ask(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """The stream breaks after the write, just as the client finds that all its endpoints belong to another cluster."""
     client = make_client()
     await client.put("a", "1")
 
@@ -281,16 +302,20 @@ async def test_a_client_that_is_closed_ends_the_last_attempt_with_closed(
 async def test_a_denied_stream_says_nothing_about_a_write_on_an_earlier_one(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient, was_sent: bool, error: type[Exception]
 ) -> None:
+    """The nodes deny every new stream. If a stream was already open, the put is executed on it before it breaks."""
+
     async def deny(requests, context):
         await context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
         yield
 
     client = make_client()
-    await settled(client)  # or the first stream may move to the leader
+    # The client must know the leader first, or its first stream could move there.
+    await settled(client)
     if was_sent:
         await client.put("first", "v")
     for node in nodes_of(fake_cluster):
-        node.rule, node._answers = puts_only("break", 1), deny
+        node.rule = puts_only("break", 1)
+        node._answers = deny
     with pytest.raises(error, match="permission denied"):
         await client.put("k", "v")
     assert (b"k" in table.executed) == was_sent

@@ -1,4 +1,14 @@
-"""Linearizable reads of one key share the session stream with the writes; they need no session."""
+"""Reads of one key share the session stream with the writes, but need no session.
+
+The tests run in virtual time. The fixture `table` starts three fake raftkv nodes, of which the first leads. They share
+a table of sessions, whose `executed` lists the keys that were really put, and whose `answers` has an entry for each
+open session. A node records the `requests` of its session streams and the sizes of their `batches`, and `count` counts
+its RPCs.
+
+A node's `rule` decides the fate of each request. "break" executes it and then breaks the stream, "break-before" breaks
+the stream first, "mute" executes it without a response, and a `refusal` (with a reason, a gRPC code, and whether it was
+executed) rejects it. `puts_only(fate, n)` is a rule for the first n puts.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +63,7 @@ async def test_serializable_reads_share_a_stream_to_a_follower(
 async def test_reads_of_ranges_and_long_keys_are_calls_of_their_own(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """A key of more than 1,024 bytes is too long for the session stream."""
     client = make_client()
     await client.put("a/1", "x")
     assert [item.text async for item in client.scan("a/")] == ["x"]
@@ -63,6 +74,7 @@ async def test_reads_of_ranges_and_long_keys_are_calls_of_their_own(
 async def test_a_read_does_not_wait_for_writes_without_a_session(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """The nodes never confirm the opening of a session, so the write stays in the queue."""
     for node in nodes_of(fake_cluster):
         node.rule = lambda request: "mute" if request.method == session_pb2.SESSION_METHOD_OPEN else None
     client = make_client()
@@ -92,6 +104,7 @@ async def test_a_read_is_sent_again_when_its_stream_breaks(
 async def test_a_read_that_failed_or_ended_is_never_of_unknown_outcome(
     fake_cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
+    """A read fails in four ways: by a final refusal, by repeated refusals, by its deadline, and by a close."""
     client = make_client()
     await client.put("k", "v")
     for node in nodes_of(fake_cluster):

@@ -1,4 +1,9 @@
-"""After an attempt with an unknown outcome, a lease call never claims that it was not executed."""
+"""After an attempt with an unknown outcome, a lease call never claims that it was not executed.
+
+On etcd, which has no sessions, the client repeats grants and revocations itself, with `call_repeatable`. A
+`TimeoutBudget` is the time limit that these attempts share. NoLeader means "not executed", and is a kind of
+Unavailable.
+"""
 
 import asyncio
 import contextlib
@@ -17,6 +22,7 @@ from raftkv.client.options import Timeout
 
 
 def context_with(*outcomes):
+    """Return a stand-in for a client of etcd, whose calls raise or return these outcomes in turn."""
     return SimpleNamespace(
         call=AsyncMock(side_effect=outcomes), pool=SimpleNamespace(view=SimpleNamespace(is_raftkv=False, is_etcd=True))
     )
@@ -45,6 +51,7 @@ async def test_a_failed_retry_leaves_the_outcome_unknown(call_with):
 
 @pytest.mark.parametrize(("extended_total_s", "attempts"), [(None, 1), (60, 3)])
 async def test_a_lock_with_a_longer_timeout_goes_on_repeating_with_longer_attempts(extended_total_s, attempts):
+    """The client's own time limit is used up. Only a lock's longer limit allows further attempts, of 1, 2 and 4 s."""
     context = context_with(OutcomeUnknown("no response"), OutcomeUnknown("no response"), None)
     budget = TimeoutBudget(Timeout(total=1e-9), extended_total_s)
     await asyncio.sleep(0.001)
@@ -54,12 +61,14 @@ async def test_a_lock_with_a_longer_timeout_goes_on_repeating_with_longer_attemp
 
 
 async def test_a_granted_lease_whose_ttl_cannot_be_read_is_not_reported_as_unavailable():
+    """The repeated grant finds that the lease exists, and the third call, which reads its TTL, fails."""
     lease_exists = ConditionFailed("exists", code="LEASE_EXISTS")
     with pytest.raises(OutcomeUnknown):
         await grant_with(OutcomeUnknown("no response"), lease_exists, NoLeader("no quorum"))
 
 
 async def test_a_lock_that_loses_the_quorum_still_raises_unavailable(make_client, fake_etcd, monkeypatch):
+    """The outcome of the grant is unknown, but the caller certainly does not hold the lock, and may try again."""
     called_methods = []
 
     async def lose_quorum(_, method, *args):

@@ -1,4 +1,9 @@
-"""A living client finishes the cleanups that an outage has interrupted. Virtual time."""
+"""A living client finishes the cleanups that an outage has interrupted. The tests run in virtual time.
+
+The client's `Revoker` retries failed revocations in the background. The leases last an hour, so one that is gone was
+revoked. `virtual` has real nodes, which `loop.stall` freezes. A test with `server` runs on a real node and on a fake
+etcd, whose script can hold up (`holding`) or refuse (`failing`) requests by name. Its `client` has a time limit of 3 s.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,7 @@ def pending(client):
 @pytest.mark.parametrize("ending", ["fails to enter", "is cancelled", "fails to leave"])
 @pytest.mark.parametrize("kind", HOLDS)
 async def test_nothing_stays_held_after_a_stall(virtual, kind, ending):
+    """The node freezes for 30 s, before the block is entered or inside it. No lease may be left afterwards."""
     (member,) = await virtual.start(1)
     async with virtual.client(timeout=1) as client:
         await Queue(client, "q").put("item")
@@ -52,6 +58,7 @@ async def test_nothing_stays_held_after_a_stall(virtual, kind, ending):
 
 
 async def test_an_outage_that_is_longer_than_the_ttl_does_not_end_the_retries(virtual):
+    """A restarted node gives the lease its full 30 s again, so only a revocation can have removed it after 15 s."""
     (member,) = await virtual.start(1)
     async with virtual.client(timeout=1) as client:
         lock = await client.lock("x", ttl=30).acquire()
@@ -66,10 +73,15 @@ async def test_an_outage_that_is_longer_than_the_ttl_does_not_end_the_retries(vi
 
 
 async def test_a_grant_that_is_executed_after_the_cleanup_is_revoked_too(virtual, monkeypatch):
+    """The request that joins a lock is delayed until its caller has given up. Another client then delivers it.
+
+    The first client must find that late lease and revoke it, so that the lock becomes free.
+    """
     await virtual.start(1)
     async with virtual.client(retry=None) as client, virtual.client() as other:
         await client.put("k", "v")
-        call, delayed = type(client._context).call, []
+        call = type(client._context).call
+        delayed = []
 
         async def lose_grant(context, method, request, *arguments):
             if method is not LEASE_GRANT or delayed:
@@ -83,11 +95,13 @@ async def test_a_grant_that_is_executed_after_the_cleanup_is_revoked_too(virtual
         await asyncio.sleep(10)
         assert (await other.call(LEASE_GRANT, delayed[0], RoutingPurpose.WRITE)).fence
         async with other.lock("x", timeout=30):
-            await asyncio.sleep(1)  # the lock can pass before the answer to the revocation has arrived
+            # The lock can pass on before the response to the revocation has arrived.
+            await asyncio.sleep(1)
             assert not pending(client)
 
 
 async def test_the_checks_for_a_late_grant_end_with_the_ttl(virtual):
+    """The lease of a doubtful grant never appears. The revoker looks for it a few times within its TTL of 60 s."""
     await virtual.start(1)
     async with virtual.client() as client:
         await client.put("k", "v")
@@ -104,6 +118,7 @@ async def test_the_checks_for_a_late_grant_end_with_the_ttl(virtual):
 
 
 async def test_a_second_grant_of_the_same_object_is_not_revoked(client, server):
+    """The first grant times out, and is revoked in the background. That cleanup must spare the second grant."""
     server.script = holding(asyncio.Event(), "LeaseGrant", "LeaseRevoke")
     lease = client.lease(TTL_S)
     with pytest.raises(OutcomeUnknown):
@@ -115,6 +130,7 @@ async def test_a_second_grant_of_the_same_object_is_not_revoked(client, server):
 
 
 async def test_an_id_that_a_caller_has_chosen_can_be_used_again(client, server):
+    """A revocation of a chosen ID is not retried for long, because it could hit a later lease with that ID."""
     await client.grant_lease(TTL_S, id=42)
     lease = await client.keep_alive(42)
     server.script = failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
@@ -129,6 +145,7 @@ async def test_an_id_that_a_caller_has_chosen_can_be_used_again(client, server):
 
 
 async def test_the_retries_are_bounded_and_end_with_a_last_attempt_at_close(client, server, monkeypatch):
+    """Of 60 failed revocations, the client keeps the 50 with the longest TTLs, and retries less than once a second."""
     monkeypatch.setattr(revoker, "PENDING_MAX", 50)
     leases = [await client.lease(TTL_S + number) for number in range(60)]
     server.script = failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
@@ -144,6 +161,7 @@ async def test_the_retries_are_bounded_and_end_with_a_last_attempt_at_close(clie
 
 
 async def test_the_item_of_an_interrupted_get_is_put_back_after_an_outage(virtual):
+    """`_put_back` is what a queue calls if the caller of `get` was interrupted before it got the item."""
     (member,) = await virtual.start(1)
     async with virtual.client(timeout=1) as client:
         queue = Queue(client, "q")
@@ -159,6 +177,8 @@ async def test_the_item_of_an_interrupted_get_is_put_back_after_an_outage(virtua
 
 
 def test_a_failed_acquire_of_the_etcd3_adapter_is_cleaned_up(threaded_etcd):
+    """The fake etcd grants the lease, and then refuses both the lock's transaction and the first revocations."""
+
     async def refuse(name, request, context):
         if name in ("Txn", "LeaseRevoke"):
             await context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")

@@ -1,4 +1,9 @@
-"""The session stream on each kind of channel."""
+"""The session stream on each kind of channel.
+
+The fixture `table` starts three fake raftkv nodes, and its `executed` lists the keys that were really put. A node
+counts the session streams that were opened as "Stream". The client uses raftkv's own channel, unless an option needs
+that of grpc.aio. `make_proxy` puts a TCP proxy in front of a node.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +42,15 @@ class Recorder(grpc.aio.StreamStreamClientInterceptor):  # type: ignore[misc]
 
 
 async def test_the_stream_shares_the_connection_of_its_endpoint(
-    fake_cluster: FakeCluster, table: Table, make_client: MakeClient
+    fake_cluster: FakeCluster, table: Table, make_client: MakeClient, make_proxy: Callable[[FakeNode], Awaitable[Proxy]]
 ) -> None:
-    client = make_client()
+    """The put uses the stream, and the read of a range is a unary call. The proxy has a link for each connection."""
+    proxy = await make_proxy(fake_cluster.nodes[0])
+    client = make_client(proxy)
     await client.put("a", "1")
+    await client.range("a", prefix=True)
     assert stream_of(client).endpoint in client._context.pool.endpoints
+    assert len(proxy.links) == 1
 
 
 @pytest.mark.real_time
@@ -121,6 +130,7 @@ async def test_a_silent_connection_is_replaced(
     make_client: MakeClient,
     make_proxy: Callable[[FakeNode], Awaitable[Proxy]],
 ) -> None:
+    """The proxy freezes the open connection, but lets new ones through."""
     proxy = await make_proxy(nodes_of(fake_cluster)[0])
     client = make_client(proxy)
     await client.put("a", "1")
@@ -141,7 +151,9 @@ async def test_a_node_at_the_end_of_a_slow_line_is_given_time(
     make_proxy: Callable[[FakeNode], Awaitable[Proxy]],
     delay_s: float,
 ) -> None:
-    """Its answers take longer than a node on a quick line may be silent."""
+    """Its responses take longer than a node on a fast line may stay silent. The client must adapt, and not give up on
+    it.
+    """
     proxy = await make_proxy(nodes_of(fake_cluster)[0])
     client = make_client(proxy)
     await client.put("a", "1")

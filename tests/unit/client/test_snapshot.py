@@ -1,4 +1,8 @@
-"""A snapshot is saved complete or not at all."""
+"""A snapshot is saved complete or not at all.
+
+A snapshot ends with the SHA-256 of its body. The server is a fake etcd, which streams the chunks in
+`fake_cluster.snapshot`.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ WHOLE = BODY + hashlib.sha256(BODY).digest()
 
 @pytest.mark.parametrize("cuts", [(), (4990,), (5000,), (5016,), (1, 2, 3)])
 async def test_a_whole_snapshot_is_saved_however_it_is_cut(fake_cluster, make_client, tmp_path, cuts):
+    """The chunks end inside the body, at its end, or inside the checksum."""
     edges = [0, *cuts, len(WHOLE)]
     fake_cluster.snapshot = [WHOLE[a:b] for a, b in itertools.pairwise(edges)]
     target = tmp_path / "snap"
@@ -46,7 +51,8 @@ async def test_nothing_is_overwritten(fake_cluster, make_client, tmp_path):
 
 
 async def test_its_time_limit_holds_while_it_waits_for_a_connection(make_client, tmp_path):
-    with socket.socket() as bound:  # and does not listen
+    # The socket does not listen, so connections are refused.
+    with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         client = make_client(f"127.0.0.1:{bound.getsockname()[1]}", timeout=3600.0)
         async with asyncio.timeout(30):
@@ -58,7 +64,11 @@ async def test_its_time_limit_holds_while_it_waits_for_a_connection(make_client,
     ("index", "offset", "fault"), [(0, None, "is empty"), (9, 0, "disk"), (9, 6, "disk"), (9, 99, "disk")]
 )
 async def test_an_unusable_one_from_an_older_node_is_refused(fake_cluster, make_client, tmp_path, index, offset, fault):
-    """Such a node sends whatever its file holds, with a matching checksum."""
+    """Such a node sends whatever its file holds, with a matching checksum.
+
+    The test writes a real backup, with the log index 0 of an empty node or with one flipped bit. `sealed` appends a new
+    checksum.
+    """
     file = write_backup(tmp_path / "sent", MemoryStore().view(), SnapshotMeta(index, 0, ConfState((1,))))
     content = bytearray(file.read_bytes()[:-32])
     if offset is not None:

@@ -1,4 +1,8 @@
-"""Equal watches of a client share one stream, and each behaves as if it were alone."""
+"""Equal watches of a client share one stream, and each behaves as if it were alone.
+
+The tests run in virtual time on a fake etcd. Each watch buffers up to `QUEUE_BATCHES_MAX` responses. If its buffer is
+full while another watch of the stream reads on, it is detached, and catches up later.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +31,8 @@ class WatchedNode(FakeNode):
         super().__init__(fake_cluster, member_id)
         self.history: list[common_pb2.Event] = []
         self.compacted = 0
-        self.begun = 0  # the number of streams so far
-        self.open = 0
+        self.begun = 0  # streams so far
+        self.open = 0  # streams that are open
         self._changed = asyncio.Event()
 
     def write(self, key: str, *values: int) -> int:
@@ -118,7 +122,10 @@ async def test_equal_watches_share_one_stream(node: WatchedNode, client: AsyncCl
 async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
     node: WatchedNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its reader gets a CancelledError then, although the stream itself was not cancelled."""
+    """A stream that has just ended raises CancelledError from its read, although `cancelled()` is False.
+
+    The patch imitates that. The watch must not take the error for its own cancellation.
+    """
     async with client.watch("k") as watch:
         node.write("k", 1)
         assert await read(watch, 1) == [1]
@@ -138,7 +145,9 @@ async def test_a_watch_that_does_not_read_holds_up_no_other_and_misses_nothing(
         for number in range(count):
             node.write("k", number)
             assert await read(quick, 1) == [number]
-        assert (node.begun, node.open) == (2, 1), "it is left alone until it reads"
+        # Each watch has begun on a stream of its own. The slow one gets no further stream until it reads.
+        assert node.begun == 2
+        assert node.open == 1
         assert await read(slow, count) == list(range(count))
         # It has caught up, so it shares a stream again from the next event on.
         node.write("k", count)
@@ -149,6 +158,7 @@ async def test_a_watch_that_does_not_read_holds_up_no_other_and_misses_nothing(
 
 
 async def test_a_stream_with_one_watch_waits_for_its_reader(node: WatchedNode, client: AsyncClient) -> None:
+    """A stream whose only watch has a full buffer is kept. A new watch must not be held up behind it."""
     count = 5 * QUEUE_BATCHES_MAX
     async with client.watch("k") as slow:
         for number in range(count):
@@ -156,7 +166,7 @@ async def test_a_stream_with_one_watch_waits_for_its_reader(node: WatchedNode, c
         stream = slow._queue.stream
         assert stream is not None
         await eventually(lambda: slow._queue.full)
-        async with client.watch("k") as quick:  # must not be behind the other
+        async with client.watch("k") as quick:
             node.write("k", count)
             assert await read(quick, 1) == [count]
         assert await read(slow, count + 1) == list(range(count + 1))
@@ -166,6 +176,7 @@ async def test_a_stream_with_one_watch_waits_for_its_reader(node: WatchedNode, c
 
 @pytest.mark.parametrize("number", range(3))
 async def test_each_watch_begins_at_its_own_revision(node: WatchedNode, client: AsyncClient, number: int) -> None:
+    """The watches begin at the writes of the values 4, 10 and 12, and are opened in three different orders."""
     revisions = [node.write("k", value) for value in range(10)]
     starts = [revisions[4], revisions[-1] + 1, revisions[-1] + 3]
     starts = starts[number:] + starts[:number]
@@ -185,6 +196,7 @@ async def test_each_watch_begins_at_its_own_revision(node: WatchedNode, client: 
 
 
 async def test_a_watch_that_ends_leaves_the_shared_stream_to_the_others(node: WatchedNode, client: AsyncClient) -> None:
+    """Two watches are stopped, and one is garbage collected while open. The remaining watch misses nothing."""
     async with client.watch("k") as last:
         async with client.watch("k") as first, client.watch("k") as second:
             await eventually(lambda: node.open == 1)
@@ -223,6 +235,7 @@ async def test_all_watches_continue_after_their_stream_breaks(node: WatchedNode,
 
 
 async def test_a_watch_that_needs_no_compacted_history_continues(node: WatchedNode, client: AsyncClient) -> None:
+    """While the shared stream is down, the history is compacted. That ends only the watch that needs the lost part."""
     begin = node.cluster.revision
     async with client.watch("k") as first, client.watch("k", start_revision=begin + 100) as later:
         await eventually(lambda: node.open == 1)
@@ -260,7 +273,8 @@ async def test_closing_a_watch_ends_all_tasks_that_read_it(node: WatchedNode, cl
 async def test_tasks_that_read_one_watch_together_miss_nothing(node: WatchedNode, client: AsyncClient) -> None:
     async with client.watch("k") as watch:
         readers = [asyncio.create_task(read(watch, 1)) for _ in range(2)]
-        await asyncio.sleep(0)  # both wait for a batch
+        # Both readers now wait for a batch.
+        await asyncio.sleep(0)
         node.write("k", 0, 1)
         node.write("k", 2, 3)
         first = [value for reader in readers for value in await reader]
@@ -275,6 +289,9 @@ async def test_tasks_that_read_one_watch_together_miss_nothing(node: WatchedNode
 async def test_a_silent_watch_on_etcd_is_reopened_only_if_it_can_be_probed(
     make_client: MakeClient, version: str, has_health: bool, is_reopened: bool
 ) -> None:
+    """The fake never answers a request for progress. The client relies on those only from etcd 3.5.13 on, and not
+    through etcd's proxy, which it recognizes by the missing health service.
+    """
     etcd = WatchedNode(FakeCluster(), 1)
     etcd.has_health = has_health
     etcd._status = lambda _: maintenance_pb2.StatusResponse(version=version, leader=1)

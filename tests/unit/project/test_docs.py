@@ -24,7 +24,7 @@ from raftkv.server.settings.config import NodeConfig
 from tests.support import ROOT
 from tests.support.pages import anchors
 
-PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/README.md")])
+PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("[!.]*/README.md")])
 OPERATING = (ROOT / "docs" / "operate" / "configuration.md").read_text()
 MONITORING = (ROOT / "docs" / "operate" / "monitoring.md").read_text()
 CLI = (ROOT / "docs" / "build" / "cli.md").read_text()
