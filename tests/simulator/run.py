@@ -1,5 +1,7 @@
 """Runs the simulation for one seed and checks the result.
 
+The nodes are those of `raftkv.sim`: the real Raft core, replica and state machine, with a simulated clock, network and
+disk.
 The first phase injects faults and checks safety after each step. The second phase heals all faults and checks that the
 cluster makes progress. Finally, all nodes must have the same state. Violation ids such as V1 refer to
 docs/internals/invariants.md.

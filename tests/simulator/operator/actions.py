@@ -20,7 +20,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import convert_for_new_cluster, read_state_header, replay
 from raftkv.state.store import MemoryStore
 from tests.simulator.operator.node import Directory, OperatedNode, restored
-from tests.simulator.operator.world import World, keys_of
+from tests.simulator.operator.world import OperatedCluster, keys_of
 
 
 def founding_conf(members: Sequence[NodeId]) -> ConfState:
@@ -31,7 +31,7 @@ def founding_conf(members: Sequence[NodeId]) -> ConfState:
 class Operator:
     """Each method in `actions` takes its details from `random`."""
 
-    def __init__(self, world: World, random: Random, initial: Sequence[NodeId]) -> None:
+    def __init__(self, world: OperatedCluster, random: Random, initial: Sequence[NodeId]) -> None:
         self._world = world
         self._random = random
         self.initial = [world.nodes[node] for node in initial]

@@ -30,7 +30,7 @@ from raftkv.state.store import MemoryStore
 from tests.simulator.operator.streams import REDIAL_TICKS
 
 if TYPE_CHECKING:
-    from tests.simulator.operator.world import World
+    from tests.simulator.operator.world import OperatedCluster
 
 NO_MEMBERS = ConfState(voters=())
 _COMPARISON_TICK_S = 0.1  # a tick as the comparison sees it, so that a short run has several rounds
@@ -50,7 +50,9 @@ class Directory:
 class OperatedNode(SimNode):
     """Implements `AdmissionHost`."""
 
-    def __init__(self, node_id: NodeId, conf: ConfState, options: NodeOptions, random: Random, world: World) -> None:
+    def __init__(
+        self, node_id: NodeId, conf: ConfState, options: NodeOptions, random: Random, world: OperatedCluster
+    ) -> None:
         super().__init__(node_id, conf, options, world.scheduler, random, world, clock_rate=1.0)
         self.world = world
         self.initial_cluster_id = self.cluster_id = 1  # according to the settings, and to the directory

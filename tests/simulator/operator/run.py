@@ -14,7 +14,7 @@ from raftkv.sim.config import PRODUCTION, SimConfig
 from raftkv.sim.history import InvariantViolation, Outcome
 from tests.simulator.operator.actions import Operator, founding_conf
 from tests.simulator.operator.node import OperatedNode
-from tests.simulator.operator.world import World, keys_of
+from tests.simulator.operator.world import OperatedCluster, keys_of
 from tests.simulator.run import Report, SeedFailed, replay_command
 
 ROUND_TICKS = 30
@@ -32,7 +32,7 @@ def run_operator_seed(
     initial = range(1, (nodes or random.choice((1, 2, 3, 3, 3, 3, 5))) + 1)
     options = SimConfig.of(seed, settings).options
     options.raft = replace(options.raft, pre_vote=True)  # as on every real node
-    world = World(seed, founding_conf(initial), options, trace=trace)
+    world = OperatedCluster(seed, founding_conf(initial), options, trace=trace)
     operator = Operator(world, random, initial)
     try:
         _act_at_random(world, operator, random, ticks)
@@ -68,7 +68,7 @@ def _describe(node: OperatedNode) -> str:
     )
 
 
-def _act_at_random(world: World, operator: Operator, random: Random, ticks: float) -> None:
+def _act_at_random(world: OperatedCluster, operator: Operator, random: Random, ticks: float) -> None:
     """Each run has its own subset of the actions, so that some runs get far with few kinds of trouble."""
     actions = [action for action in operator.actions if random.random() < 0.5] + [operator.start_some]
     interval_ticks = random.choice((8, 20, 40))
@@ -92,7 +92,7 @@ def _act_at_random(world: World, operator: Operator, random: Random, ticks: floa
             action()
 
 
-def _follow_advice(world: World, operator: Operator) -> OperatedNode:
+def _follow_advice(world: OperatedCluster, operator: Operator) -> OperatedNode:
     """Start all machines, and do what the nodes say until one cluster is healthy. Return its leader."""
     world.add_to_trace("operator follows the advice")
     operator.heal()
@@ -146,7 +146,7 @@ def _is_healthy(leader: OperatedNode, members: list[OperatedNode]) -> bool:
     )
 
 
-def _apply_remedy(world: World, operator: Operator, leader: OperatedNode, node: OperatedNode) -> None:
+def _apply_remedy(world: OperatedCluster, operator: Operator, leader: OperatedNode, node: OperatedNode) -> None:
     if node not in operator.machines:
         operator.change(leader, ConfChangeKind.REMOVE, node.id)
     elif node.admission_check.standing.remedy in (Remedy.REPLACE, Remedy.GIVE_WAY) or (
@@ -160,7 +160,7 @@ def _apply_remedy(world: World, operator: Operator, leader: OperatedNode, node: 
         world.start(node)
 
 
-def _recover(world: World, operator: Operator) -> None:
+def _recover(world: OperatedCluster, operator: Operator) -> None:
     if world.original and world.original_survives and not world.corrupted:
         raise InvariantViolation("H2", "a majority of the voters has its stores, but the cluster takes no writes")
     world.add_to_trace("operator recovers")
@@ -181,7 +181,7 @@ def _recover(world: World, operator: Operator) -> None:
         world.start(node)
 
 
-def _check_one_cluster_goes_on(world: World, operator: Operator) -> None:
+def _check_one_cluster_goes_on(world: OperatedCluster, operator: Operator) -> None:
     """Check that of two clusters with one id that dial each other, at most one takes writes."""
     leaders = [node for node in operator.machines if node.leads]
     if len({leader.lineage for leader in leaders}) < 2:
@@ -197,7 +197,7 @@ def _check_one_cluster_goes_on(world: World, operator: Operator) -> None:
             raise InvariantViolation("H2", f"nodes {one.id} and {other.id} lead two clusters side by side")
 
 
-def _check_original(world: World, leader: OperatedNode) -> None:
+def _check_original(world: OperatedCluster, leader: OperatedNode) -> None:
     written = {key for key, lineage in world.acknowledged.items() if lineage == leader.lineage}
     missing = written - keys_of(leader.machine)
     if missing and leader.lineage not in world.forked:

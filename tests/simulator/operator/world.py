@@ -1,4 +1,4 @@
-"""`World`: the nodes of a run, and the checks of what they do. Violation ids refer to docs/internals/invariants.md.
+"""The nodes of a run, and the checks of what they do. Violation ids refer to docs/internals/invariants.md.
 
 The checks do not rely on the nodes' history ids. The simulator numbers the true histories itself, as *lineages*.
 """
@@ -40,8 +40,8 @@ def keys_of(machine: StateMachine) -> set[bytes]:
     return {kv.key for kv in machine.range(RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)).kvs}
 
 
-class World:
-    """Implements `NodeHost`."""
+class OperatedCluster:
+    """The simulated nodes of a run, and the checks of what they do. Implements `NodeHost`."""
 
     def __init__(self, seed: int, conf: ConfState, options: NodeOptions, *, trace: bool) -> None:
         self.scheduler = Scheduler()

@@ -1,5 +1,8 @@
 """Whole applications under deterministic simulation: long-lived asyncio workers on the real SDK, in virtual time.
 
+The recipes, the SDK and three nodes run their real code. The clock, the network, the disks, the proxy and the workers'
+processes are simulated, so a seed determines the whole run.
+
 world       one run: what the seed chooses, and the phases from the first fault to the last close
 recipes     one application for each long-running recipe, with the guarantees that the manual gives it
 worker      the base class of those applications, and the worker that runs one in one process
@@ -17,8 +20,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tests.soak.applications.world import World
+from tests.soak.applications.world import ApplicationSimulation
 
 
 def run(seed: int, seconds: float = 0) -> Counter[str]:
-    return World(seed).play()
+    return ApplicationSimulation(seed).play()

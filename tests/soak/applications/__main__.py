@@ -3,13 +3,13 @@
 import click
 
 from tests.simulator.run import SeedFailed
-from tests.soak.applications.world import World
+from tests.soak.applications.world import ApplicationSimulation
 
 
 @click.command(help=__doc__)
 @click.argument("seed", type=click.IntRange(0))
 def main(seed: int) -> None:
-    world = World(seed)
+    world = ApplicationSimulation(seed)
     try:
         world.play()
     except SeedFailed as failure:

@@ -13,7 +13,7 @@ from tests.soak.applications.process import Machine, State
 from tests.support.virtual.cluster import Member
 
 if TYPE_CHECKING:
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 Fault = Callable[[], Coroutine[Any, Any, None]]
 FAULTY_TTLS = 8
@@ -22,7 +22,7 @@ FAULTY_TTLS = 8
 class Faults:
     """Injects a random subset of the kinds of fault, so that some seeds repeat one kind many times."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ApplicationSimulation) -> None:
         self._world = world
         self._draw = draw = world.random
         every_kind = (

@@ -16,7 +16,7 @@ from tests.support.virtual.loop import Loop, running
 
 if TYPE_CHECKING:
     from tests.soak.applications.worker import Worker
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 RECOVERY_S = 30
 """How long after the last fault there may still be trouble, and how long a worker may need to get its turn."""
@@ -54,7 +54,7 @@ class Judge:
     *Trouble* is a lost lease, an error that a worker has raised, or a logged error.
     """
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: ApplicationSimulation) -> None:
         self._world = world
         self._renewers: dict[int, Loop] = {}  # by lease
         self._trouble_at = 0.0

@@ -1,4 +1,7 @@
-"""Deliberate bugs in the SDK and the recipes. Many of them restore a fault that a release had."""
+"""Deliberate bugs in the SDK and the recipes, grouped by the rule of the simulation that each one breaks.
+
+Each function patches one bug into raftkv. Many of them restore a fault that a release had.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,10 @@ from raftkv.recipes.workflows.saga import saga
 
 
 def renewals_stop_if_the_last_lease_ends_as_its_stream_fails(patch: pytest.MonkeyPatch) -> None:
-    """Before Python 3.13, the stream's task then looks cancelled. It used to end without a result in that case."""
+    """The client stops renewing leases for good if its last lease ends while the keepalive stream fails.
+
+    Before Python 3.13, the stream's task looks cancelled in that case. The mutant then ends the task without a result.
+    """
 
     async def run_stream(self: LeaseKeepAlive, attempt: Any) -> Any:
         ended = asyncio.get_running_loop().create_future()
@@ -50,10 +56,12 @@ def renewals_stop_if_the_last_lease_ends_as_its_stream_fails(patch: pytest.Monke
 
 
 def waiters_fill_the_connection_to_a_proxy(patch: pytest.MonkeyPatch) -> None:
+    """The client ignores a proxy's limit on streams, so waiting calls fill the connection and block other calls."""
     patch.setattr(Overflow, "_streams_max", lambda self, carrier: math.inf)
 
 
 def a_background_leader_ends_if_its_work_returns_after_a_loss(patch: pytest.MonkeyPatch) -> None:
+    """A background `LeaderTask` ends, instead of campaigning again, if its work returns after a lost leadership."""
     ends_after = CampaignPolicy.ends_after
     patch.setattr(
         CampaignPolicy,
@@ -63,11 +71,13 @@ def a_background_leader_ends_if_its_work_returns_after_a_loss(patch: pytest.Monk
 
 
 def a_watch_that_is_stuck_behind_a_proxy_is_never_reopened(patch: pytest.MonkeyPatch) -> None:
+    """A silent watch sends its probe but expects no response, so the client never notices that the stream is stuck."""
     probe = WatchStream._probe
     patch.setattr(WatchStream, "_probe", lambda self: probe(self) and False)
 
 
 def follow_keeps_the_keys_that_were_deleted_before_a_compaction(patch: pytest.MonkeyPatch) -> None:
+    """When `follow` reads the keys again after a compaction, it keeps the keys that were deleted meanwhile."""
     state_from_read = following._state_from_read
 
     def keep_old_keys(items: dict[bytes, Any], read_result: Any) -> Any:
@@ -80,6 +90,7 @@ def follow_keeps_the_keys_that_were_deleted_before_a_compaction(patch: pytest.Mo
 
 
 def a_worker_forgets_a_saga_that_it_could_not_claim(patch: pytest.MonkeyPatch) -> None:
+    """A worker does not put a saga back into its backlog after an error has interrupted the claim or the run."""
     resume = saga.Saga._resume
 
     async def resume_without_refresh(self: saga.Saga, id: bytes, backlog: saga.Backlog, *arguments: Any) -> None:
@@ -92,6 +103,8 @@ def a_worker_forgets_a_saga_that_it_could_not_claim(patch: pytest.MonkeyPatch) -
 
 
 def a_waiting_take_raises_when_its_lease_ends(patch: pytest.MonkeyPatch) -> None:
+    """A consumer that waits for an item raises `LockLost` when its lease ends, instead of taking a new lease."""
+
     async def acquire_within(self: queue.Claim, timeout_s: float | None) -> None:
         try:
             await self._acquire(partial(self._take, wait=self._begin_wait(timeout_s), grant=self._grant_lease))
@@ -102,6 +115,11 @@ def a_waiting_take_raises_when_its_lease_ends(patch: pytest.MonkeyPatch) -> None
 
 
 def consumers_behind_a_dead_one_report_an_empty_queue(patch: pytest.MonkeyPatch) -> None:
+    """A consumer that times out behind a dead consumer reports an empty queue, without a last look at the items.
+
+    The dead consumer also blocks the line for a lock's default TTL, instead of the queue's TTL.
+    """
+
     async def give_up(self: queue_line.ItemWait[Any]) -> None:
         raise self._wait.error()
 
@@ -110,15 +128,18 @@ def consumers_behind_a_dead_one_report_an_empty_queue(patch: pytest.MonkeyPatch)
 
 
 def a_put_forgets_its_guards(patch: pytest.MonkeyPatch) -> None:
+    """`put` drops its guards, so the former holder of a lock can still write."""
     put = AsyncClient.put
     patch.setattr(AsyncClient, "put", lambda self, *arguments, guards=(), **options: put(self, *arguments, **options))
 
 
 def a_semaphore_has_one_permit_too_many(patch: pytest.MonkeyPatch) -> None:
+    """A semaphore admits one holder more than it has permits."""
     patch.setattr(Semaphore, "permits", property(lambda self: self._permits + 1))
 
 
 def done_writes_the_result_before_it_removes_the_item(patch: pytest.MonkeyPatch) -> None:
+    """`done` writes the result and removes the item in two transactions, so a fault between them repeats the work."""
     done = queue.Claim.done
 
     async def write_then_remove(self: queue.Claim, *ops: Any) -> None:
@@ -129,6 +150,8 @@ def done_writes_the_result_before_it_removes_the_item(patch: pytest.MonkeyPatch)
 
 
 def a_new_leader_repeats_the_last_scheduled_run(patch: pytest.MonkeyPatch) -> None:
+    """The leader notes a scheduled run only in its memory, so the next leader starts that run again."""
+
     async def claim_in_memory(self: Shift, time: Any) -> None:
         self._ledger = replace(self._ledger, done=time)
 
@@ -136,6 +159,8 @@ def a_new_leader_repeats_the_last_scheduled_run(patch: pytest.MonkeyPatch) -> No
 
 
 def a_former_owner_of_a_saga_still_writes(patch: pytest.MonkeyPatch) -> None:
+    """A saga's writes do not check its owner, so a worker that has lost the saga can still write."""
+
     async def commit(self: Ownership, branches: Branches, *_: Any) -> int:
         return (await self._client.commit(Branches(then=branches.then))).revision
 
@@ -146,6 +171,7 @@ def a_former_owner_of_a_saga_still_writes(patch: pytest.MonkeyPatch) -> None:
 
 
 def run_returns_in_silence_after_a_loss(patch: pytest.MonkeyPatch) -> None:
+    """`LeaderTask.run` ends without logging an error when its work returns after a lost leadership."""
     ends_after = CampaignPolicy.ends_after
     patch.setattr(
         CampaignPolicy,
@@ -155,14 +181,17 @@ def run_returns_in_silence_after_a_loss(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_saga_worker_logs_no_outage(patch: pytest.MonkeyPatch) -> None:
+    """A saga worker does not log that it cannot reach the cluster."""
     patch.setattr(saga, "log_outages", lambda *_: asyncio.Event().wait())
 
 
 def a_lost_registration_logs_no_error(patch: pytest.MonkeyPatch) -> None:
+    """The registry does not log that it cannot register an instance again."""
     patch.setattr(registry, "OutageLog", lambda *_: SimpleNamespace(add=lambda error, **_: None))
 
 
 def an_orderly_exit_is_logged_as_a_loss(patch: pytest.MonkeyPatch) -> None:
+    """A `LeaderTask` does not notice that its client is closing, and logs the end of its lease as a lost leadership."""
     patch.setattr(leader_task, "is_closing", lambda client: False)
 
 
@@ -170,12 +199,15 @@ def an_orderly_exit_is_logged_as_a_loss(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_release_of_a_saga_outlives_its_client(patch: pytest.MonkeyPatch) -> None:
+    """Closing the client does not end the pause between two attempts to release a saga, so a task is left behind."""
     patch.setattr(ownership, "wait_until_set", lambda event, timeout_s: asyncio.sleep(timeout_s))
 
 
 def close_revokes_no_lease(patch: pytest.MonkeyPatch) -> None:
+    """Closing the client leaves its leases to expire, instead of revoking them."""
     patch.setattr(LeaseKeepAlive, "_revoke_all", lambda self: None)
 
 
 def nobody_retrieves_the_error_of_a_release(patch: pytest.MonkeyPatch) -> None:
+    """A queue does not retrieve the error of a release in the background, so asyncio logs "never retrieved"."""
     patch.setattr(queue_line, "in_background", shared_leases._background.start)

@@ -13,7 +13,7 @@ from tests.support.virtual import proxy
 from tests.support.virtual.loop import Loop
 
 if TYPE_CHECKING:
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 LAST_TURNS_S = 0.005
 """Time for tasks that are already cancelled to unwind. It is too short for a timer."""
@@ -42,7 +42,9 @@ class Machine:
     process: Process
     """The latest process."""
 
-    def __init__(self, world: World, name: str, applications: list[Application], *, is_behind_proxy: bool) -> None:
+    def __init__(
+        self, world: ApplicationSimulation, name: str, applications: list[Application], *, is_behind_proxy: bool
+    ) -> None:
         self.world = world
         self.name = name
         self.applications = applications

@@ -1,4 +1,14 @@
-"""Fixed seeds of the simulation, its determinism, and the deliberate bugs that each of its rules must find."""
+"""Tests the simulation of applications: fixed seeds pass, a seed determines its run, and each rule finds its mutants.
+
+`ApplicationSimulation(seed)` draws a few of the `APPLICATIONS`, each of which uses one recipe. Its method `play` runs
+them on the real SDK and three nodes in virtual time. Most seeds inject faults, and the others only restart the
+applications' processes in an orderly way. `run(seed)` does the same in one call, and returns how often each fault and
+event has occurred.
+
+A run raises `SeedFailed` if it breaks one of four rules: "recovery" (all workers work again after the faults), "safety"
+(the guarantees of the recipes), "truthful logs" (errors are logged in an outage, and only then), and "no leftovers" (no
+task or lease outlives its client).
+"""
 
 import hashlib
 import sys
@@ -8,7 +18,7 @@ import pytest
 
 from tests.soak.applications import mutants, run
 from tests.soak.applications.recipes import APPLICATIONS
-from tests.soak.applications.world import World
+from tests.soak.applications.world import ApplicationSimulation
 from tests.soak.services.replay import output_of_another_process
 from tests.support.mutants import find_by_seed
 
@@ -25,12 +35,16 @@ FAULTS = (
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", GATE_SEEDS)
 def test_a_seed_passes(seed):
+    """`run` raises if the seed breaks a rule."""
     run(seed)
 
 
 def test_the_seeds_of_the_gate_run_every_application_and_both_kinds_of_run():
-    """If this fails after an application was added, choose other seeds."""
-    worlds = [World(seed) for seed in GATE_SEEDS]
+    """Together, the seeds have every application, a run with faults and a run without.
+
+    If this test fails after an application was added, choose other seeds.
+    """
+    worlds = [ApplicationSimulation(seed) for seed in GATE_SEEDS]
 
     assert {type(application) for world in worlds for application in world.applications} == set(APPLICATIONS)
     assert {world.has_faults for world in worlds} == {True, False}
@@ -41,14 +55,15 @@ def test_seeds_pass_and_exercise_every_application_and_fault():
     counts = sum(map(run, range(100, 140)), Counter())
 
     wanted = (*FAULTS, "lost leases", "logged errors", *(f"work of {each.__name__}" for each in APPLICATIONS))
-    assert [name for name in wanted if not counts[name]] == []
+    never_seen = [name for name in wanted if not counts[name]]
+    assert never_seen == []
 
 
 def digests_of(seeds):
     """Play the seeds in the given order, and return a hash of each one's events, ordered by seed."""
     digests = {}
     for seed in seeds:
-        world = World(seed)
+        world = ApplicationSimulation(seed)
         world.play()
         digests[seed] = hashlib.sha256("\n".join(world.events()).encode()).hexdigest()
     return sorted(digests.items())
@@ -56,12 +71,14 @@ def digests_of(seeds):
 
 @pytest.mark.full
 def test_a_seed_determines_the_run_in_any_process_and_after_any_other_run():
+    """A process with another hash seed plays the seeds in the opposite order, and gets the same events."""
     script = f"from tests.soak.applications.test_applications import digests_of; print(digests_of({GATE_SEEDS}))"
 
     assert output_of_another_process(script).strip() == str(digests_of(reversed(GATE_SEEDS)))
 
 
-# Each mutant has the first seed that finds it, and words from the failure of that seed.
+# Each row has a function that patches a bug into raftkv, the first seed that finds the bug, and words from the first
+# line of that seed's failure.
 MUTANTS = (
     pytest.param(
         mutants.renewals_stop_if_the_last_lease_ends_as_its_stream_fails,
@@ -96,6 +113,11 @@ MUTANTS = (
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(("mutant", "seed", "words"), MUTANTS, ids=lambda each: getattr(each, "__name__", ""))
 def test_a_seed_finds_the_mutant(mutant, seed, words):
+    """A run with the mutant fails for the expected reason.
+
+    `find_by_seed` applies the mutant and plays `seed`. If that passes, it tries the seeds from 0 on, and fails the test
+    if they all pass.
+    """
     _, failure = find_by_seed(mutant, run, seed, seeds_max=1000)
 
     assert words in str(failure).splitlines()[0]

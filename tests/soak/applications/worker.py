@@ -17,7 +17,7 @@ from tests.soak.services.ledger import Holder
 
 if TYPE_CHECKING:
     from tests.soak.applications.process import Process
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 Errors = tuple[type[RaftkvError], ...]
 Step = Callable[[], Awaitable[object]]
@@ -44,7 +44,7 @@ class Application(abc.ABC):
     errors: Errors = ()
     """The errors with which the manual lets a fault end `run`. Any other error fails the seed."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         self.world = world
         self.name = name
         self.ttl = world.ttl

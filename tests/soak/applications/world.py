@@ -23,7 +23,9 @@ MACHINES = 4
 DEPLOYMENTS = 8
 
 
-class World(CheckedCluster):
+class ApplicationSimulation(CheckedCluster):
+    """Real recipes, SDK clients and nodes in virtual time, with simulated processes, disks and network."""
+
     ledger: ApplicationLedger
     proxy: BalancingProxy
     feeder: AsyncClient

@@ -20,7 +20,7 @@ from raftkv.local.faults.proxy import Proxy
 from tests.soak.blocking_applications import routes, worker
 from tests.soak.blocking_applications.journal import Journal, Kind
 from tests.soak.blocking_applications.programs import TTL_S
-from tests.soak.cluster.site import Site
+from tests.soak.cluster.site import RealDeployment
 from tests.support import ROOT
 
 WORKERS = 5
@@ -56,7 +56,7 @@ class Post:
 
 
 class Crew:
-    def __init__(self, site: Site, folder: Path, prefix: str, mutant: str, covered: Counter[str]) -> None:
+    def __init__(self, site: RealDeployment, folder: Path, prefix: str, mutant: str, covered: Counter[str]) -> None:
         self._site = site
         self._folder = folder
         self._arguments = [str(folder / "journal.jsonl"), prefix, mutant]

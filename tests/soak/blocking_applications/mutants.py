@@ -1,4 +1,7 @@
-"""Bugs that a worker plants in its own copy of raftkv, to show that each rule can fail."""
+"""Bugs that a worker plants in its own copy of raftkv, to show that each rule can fail.
+
+A worker gets the name of a mutant on its command line. The patch lasts until the worker's process ends.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +21,16 @@ MUTANTS: dict[str, Callable[[], None]] = {}
 
 
 def mutant(plant: Callable[[], None]) -> None:
+    """Register a function that plants a bug, under the function's name."""
     MUTANTS[plant.__name__] = plant
 
 
 @mutant
 def renewals_end_after_a_loss() -> None:
-    """Once a lease has expired, the client renews no other. A waiting `take` replaces its lost leases in silence."""
+    """Once a lease has expired, the client renews no other lease.
+
+    A waiting `take` replaces its lost leases without an error, so only the expiring leases show the bug.
+    """
     end = raftkv.Lease.end
 
     async def hang(*_: object) -> None:
@@ -39,20 +46,24 @@ def renewals_end_after_a_loss() -> None:
 
 @mutant
 def no_campaign_after_a_loss() -> None:
-    """A process that has led never campaigns again. The standby takes over, so the jobs still run for a while."""
+    """A process that has led waits an hour before it campaigns again.
+
+    The standby takes over, so the jobs still run for a while.
+    """
     next_campaign = CampaignPolicy.next_campaign
     CampaignPolicy.next_campaign = lambda policy: 3600 if policy._leading_since else next_campaign(policy)
 
 
 @mutant
 def put_drops_its_guards() -> None:
+    """`put` drops its guards, so the former holder of a lock can still write."""
     put = raftkv.Client.put
     raftkv.Client.put = lambda *arguments, guards=(), **options: put(*arguments, **options)
 
 
 @mutant
 def claims_are_not_stored() -> None:
-    """Only the first state of a job reaches the cluster."""
+    """Only the first claim of a job reaches the cluster. Later claims report success without a write."""
     claim = recipes.JobGroup.claim
 
     def claim_once(group: recipes.JobGroup, job: str, revision: int, *arguments: Any, **options: Any) -> bool:
@@ -63,20 +74,24 @@ def claims_are_not_stored() -> None:
 
 @mutant
 def outages_are_not_logged() -> None:
+    """The recipes do not log that they cannot reach the cluster."""
     OutageLog.add = lambda *_: None
 
 
 @mutant
 def elections_are_logged_as_errors() -> None:
+    """A `LeaderTask` logs an error when it is elected, although nothing has failed."""
     CampaignPolicy.elected = lambda _: logging.getLogger("raftkv").error("the leadership has changed")
 
 
 @mutant
 def close_revokes_no_leases() -> None:
+    """Closing the client leaves its leases to expire, instead of revoking them."""
     LeaseKeepAlive._revoke_all = lambda _: None
 
 
 @mutant
 def pools_keep_their_threads() -> None:
+    """Closing a pool of worker threads does not end the threads."""
     unclosed: list[WorkerPool] = []
     WorkerPool.close = lambda pool: unclosed.append(pool)

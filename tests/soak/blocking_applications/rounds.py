@@ -22,7 +22,7 @@ from tests.soak.blocking_applications.crew import Crew, assign, duration
 from tests.soak.blocking_applications.journal import Kind
 from tests.soak.blocking_applications.observer import Observer
 from tests.soak.blocking_applications.programs import PROGRAMS, TTL_S, Settings
-from tests.soak.cluster.site import Site, insist
+from tests.soak.cluster.site import RealDeployment, insist
 from tests.soak.cluster.workload import PREFIX
 from tests.soak.finding import Finding, Undecided, evidence
 from tests.soak.scratch import scratch_folder
@@ -35,7 +35,11 @@ QUIET_S = 3 * TTL_S
 FAULTS_S = 5 * TTL_S
 LOOK_EVERY_S = 0.5
 PROGRAMS_PER_CREW = 9
-NODE_FAULTS = {"node kills": Site.kill, "node pauses": Site.pause, "partitions": Site.partition}
+NODE_FAULTS = {
+    "node kills": RealDeployment.kill,
+    "node pauses": RealDeployment.pause,
+    "partitions": RealDeployment.partition,
+}
 
 
 class Rule(StrEnum):
@@ -53,7 +57,7 @@ class Broken(AssertionError):
 class Shift:
     """The time from the start of one crew to its end."""
 
-    def __init__(self, site: Site, crew: Crew, prefix: str, rng: Random, covered: Counter[str]) -> None:
+    def __init__(self, site: RealDeployment, crew: Crew, prefix: str, rng: Random, covered: Counter[str]) -> None:
         self.site = site
         self.crew = crew
         self.prefix = prefix
@@ -218,7 +222,7 @@ Round = Callable[[Shift], Awaitable[None]]
 
 class Soak:
     def __init__(self, seed: int, directory: Path, mutant: str) -> None:
-        self.site = Site(directory / "nodes", NODE_COMMAND, machines=3)
+        self.site = RealDeployment(directory / "nodes", NODE_COMMAND, machines=3)
         self.balancer: str | None = None
         self.covered: Counter[str] = Counter()
         self.doubts: list[str] = []

@@ -11,7 +11,7 @@ from random import Random
 
 from raftkv.local.certificates import NODE_NAME
 from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
-from tests.soak.cluster.site import PATIENCE_S, Site
+from tests.soak.cluster.site import PATIENCE_S, RealDeployment
 from tests.support.ports import is_listening, own_port
 from tests.support.waiting import eventually
 
@@ -35,7 +35,7 @@ RESET, BLACK_HOLE, FORGOTTEN = "connection resets", "black holes", "forgotten co
 
 
 @contextlib.asynccontextmanager
-async def balancer(site: Site, folder: Path) -> AsyncIterator[str | None]:
+async def balancer(site: RealDeployment, folder: Path) -> AsyncIterator[str | None]:
     """Run HAProxy, which balances each call, and yield its address. Yield None if it is not installed."""
     if HAPROXY is None:
         yield None

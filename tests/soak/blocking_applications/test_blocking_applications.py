@@ -1,4 +1,15 @@
-"""Every program passes on real processes, and each rule finds its mutants."""
+"""Tests the soak of the blocking API: every program passes on real processes, and each rule finds its mutants.
+
+A *program* uses one recipe or adapter, and a *worker* is a process that runs some programs. `play` starts three real
+nodes and a *crew* of workers, plays the given rounds, and stops the workers. In the round `Shift.faults`, nodes,
+connections and workers fail at random. In `Shift.outage`, the cluster has no quorum until every program has reported
+that.
+
+`play` returns counts of what has happened. It raises a `Finding` that names the rule if the crew does not work again
+after a round ("Recovery"), breaks a recipe's guarantee ("Safety"), logs too few or too many errors ("Truthful logs"),
+or leaves a thread or a lease behind ("No leftovers"). It raises `Undecided` instead if a lack of CPU time may be the
+cause.
+"""
 
 from __future__ import annotations
 
@@ -23,10 +34,12 @@ MANY_FAULTS = [Shift.faults] * 20
 
 @pytest.fixture(autouse=True)
 def temporary_evidence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the logs that a failed run saves in the test's own folder. This changes nothing in raftkv."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
 
 def play_one_crew(workers: list[list[str]], its_rounds: list[Round], mutant: str = "") -> dict[str, int]:
+    """Play the rounds with the seed 1. `workers` lists the programs of each worker, and each plants `mutant`."""
     try:
         return play(1, lambda soak: soak.play(workers, its_rounds), mutant=mutant)
     except Undecided as doubt:
@@ -35,11 +48,15 @@ def play_one_crew(workers: list[list[str]], its_rounds: list[Round], mutant: str
 
 
 def test_every_program_works_again_after_faults_and_after_an_outage() -> None:
+    """`assign` spreads all programs over several workers. A round counts once the crew has recovered from it."""
     covered = play_one_crew(assign(list(PROGRAMS), Random(1)), [Shift.faults, Shift.outage])
     assert covered["rounds"] == 2
-    assert [name for name in PROGRAMS if not covered[f"turns of {name}"]] == []
+    idle_programs = [name for name in PROGRAMS if not covered[f"turns of {name}"]]
+    assert idle_programs == []
 
 
+# Each row has the name of a bug in mutants.py, the programs of each worker, the rounds, and a pattern for the finding.
+# Without rounds, the crew only starts, works on a healthy cluster, and stops.
 MUTANT_CASES = [
     ("renewals_end_after_a_loss", [["queue"]] * 3, [Shift.outage], "Recovery: the trouble does not end"),
     ("no_campaign_after_a_loss", [["apscheduler"]] * 2, MANY_FAULTS, "Recovery: .*apscheduler"),
@@ -56,12 +73,14 @@ MUTANT_CASES = [
 def test_a_mutant_is_found(
     mutant: str, workers: list[list[str]], its_rounds: list[Round], finding: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A crew that does not recover fails only after this bound, which is 60 s by default.
     monkeypatch.setattr(rounds, "BOUND_S", 40.0)
     with pytest.raises(Finding, match=finding):
         play_one_crew(workers, its_rounds, mutant)
 
 
 def test_an_error_on_a_starved_machine_is_undecided(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mutant logs a needless error, but the run is undecided because a thread has mostly waited for a core."""
     monkeypatch.setattr(Observer, "starvation", lambda *_: 0.8)
     with pytest.raises(Undecided, match="80% of the time for a core; Truthful logs"):
         play(1, lambda soak: soak.play([["leader"]], []), mutant="elections_are_logged_as_errors")

@@ -20,7 +20,7 @@ from random import Random
 from raftkv import Compacted, Delete, FutureRevision, Key, KeyValue, LockLost, PermissionDenied, Put
 from raftkv.testing.checkers import check
 from tests.soak.cluster.levels import SAMPLES_MIN, Levels
-from tests.soak.cluster.site import MEMBERS_MAX, MEMBERS_MIN, PATIENCE_S, Site, insist
+from tests.soak.cluster.site import MEMBERS_MAX, MEMBERS_MIN, PATIENCE_S, RealDeployment, insist
 from tests.soak.cluster.workload import PREFIX, Caller, Round
 from tests.soak.finding import Finding, evidence
 from tests.soak.scratch import scratch_folder
@@ -28,17 +28,17 @@ from tests.support import backups, released
 from tests.support.waiting import eventually
 
 UPGRADE, RESTORE = "rolling upgrades", "restores"
-FAULTS: dict[str, tuple[int, Callable[[Site], Awaitable[None]]]] = {  # with their weights
-    UPGRADE: (0, Site.upgrade),
-    "kills": (4, Site.kill),
-    "pauses": (3, Site.pause),
-    "power cuts": (4, Site.cut_power),
-    "power cuts of all nodes": (2, Site.cut_all_power),
-    "partitions": (6, Site.partition),
-    "leader transfers": (2, Site.transfer_leadership),
-    "member removals": (3, Site.remove_member),
-    "member additions": (1, Site.add_member),
-    "disk replacements": (2, Site.replace_disk),
+FAULTS: dict[str, tuple[int, Callable[[RealDeployment], Awaitable[None]]]] = {  # with their weights
+    UPGRADE: (0, RealDeployment.upgrade),
+    "kills": (4, RealDeployment.kill),
+    "pauses": (3, RealDeployment.pause),
+    "power cuts": (4, RealDeployment.cut_power),
+    "power cuts of all nodes": (2, RealDeployment.cut_all_power),
+    "partitions": (6, RealDeployment.partition),
+    "leader transfers": (2, RealDeployment.transfer_leadership),
+    "member removals": (3, RealDeployment.remove_member),
+    "member additions": (1, RealDeployment.add_member),
+    "disk replacements": (2, RealDeployment.replace_disk),
 }
 WEIGHTS = {kind: weight for kind, (weight, _) in FAULTS.items()} | {RESTORE: 1}
 STRETCH = (0.2, 0.8)  # the part of a run in which two nodes are spared
@@ -49,7 +49,7 @@ ARCHIVE, ARCHIVE_KEYS, ARCHIVE_WRITES, ARCHIVE_VALUE_BYTES = "archive/", 32, 20,
 
 
 class Soak:
-    def __init__(self, seed: int, site: Site, directory: Path) -> None:
+    def __init__(self, seed: int, site: RealDeployment, directory: Path) -> None:
         self.seed, self.site = seed, site
         self.covered: Counter[str] = Counter()
         self.levels = Levels()
@@ -236,7 +236,9 @@ def play(
     """Start a cluster with `command`, or else on the released version, and run `plan`. Leave only evidence behind."""
     with scratch_folder("soak") as name:  # power cuts are simulated
         directory = Path(name)
-        site = Site(directory / "nodes", command or released.unpack(released.LAST, directory / "release").command)
+        site = RealDeployment(
+            directory / "nodes", command or released.unpack(released.LAST, directory / "release").command
+        )
         soak = Soak(seed, site, directory)
 
         async def main() -> None:

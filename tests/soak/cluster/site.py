@@ -1,4 +1,7 @@
-"""The cluster, and what an operator or bad luck does to it."""
+"""A cluster of real node processes on loopback, and what an operator or bad luck does to it.
+
+Kills and pauses are real signals. Power cuts and faults of the network are injected by the local cluster.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ async def insist(what: str, call: Callable[[], Awaitable[T]], *also: type[Except
         await asyncio.sleep(0.2)
 
 
-class Site:
+class RealDeployment:
     """Five machines by default, of which at least three are members.
 
     Each fault begins with a whole cluster, and undoes itself.

@@ -3,7 +3,8 @@
 The real stores play a scenario while a preloaded library records their file operations. After each operation, images
 that a power cut can leave (`disk.py`) are opened as a node opens its directory. The node must start, and have all that
 it has acknowledged. Some of those starts crash in turn, and the scenario is repeated with EIO, ENOSPC or a short write
-at one call after another. This needs Linux and a C compiler.
+at one call after another. No node process runs, and the power cuts exist only in the model of the file system. This
+needs Linux and a C compiler.
 """
 
 from __future__ import annotations

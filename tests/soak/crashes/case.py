@@ -29,7 +29,7 @@ from raftkv.storage.log import store as log_store
 from raftkv.storage.watermark import Watermark
 from tests.soak.crashes import mutants, recorder
 from tests.soak.crashes.disk import Disk, Image, Operation, read_image, write_image
-from tests.soak.crashes.node import DATA_DIR, Found, Node, Promise
+from tests.soak.crashes.node import DATA_DIR, Found, Promise, StorageDriver
 from tests.soak.crashes.scenarios import SCENARIOS, Action, reopening
 from tests.soak.finding import evidence
 
@@ -63,7 +63,7 @@ class Explorer:
         self.found: dict[int, Found] = {}
 
     def play(self) -> None:
-        node = Node(random.Random(self.case.seed))
+        node = StorageDriver(random.Random(self.case.seed))
         node.root = self.root
         self.root.mkdir()
         action = SCENARIOS[self.case.scenario](node, self.root.parent)
@@ -76,7 +76,7 @@ class Explorer:
             self.covered["starts that crashed again"] += 1
 
     def explore(
-        self, start: Disk, stopped: Node, action: Action, story: str, error_step: int
+        self, start: Disk, stopped: StorageDriver, action: Action, story: str, error_step: int
     ) -> list[tuple[Disk, Promise, str]]:
         """Cut the power at every operation of `action`, and let its calls fail. Return crashes to go on from."""
         node, operations = self.record(start, stopped, action, story)
@@ -113,12 +113,12 @@ class Explorer:
     def record(
         self,
         disk: Disk,
-        stopped: Node,
+        stopped: StorageDriver,
         action: Action,
         story: str,
         fault: recorder.Fault = recorder.NO_FAULT,
         call: int = 0,
-    ) -> tuple[Node, list[Operation]]:
+    ) -> tuple[StorageDriver, list[Operation]]:
         node = copy.copy(stopped)
         node.rng, node.model, node.states = copy.copy(node.rng), node.model.copy(), set(node.states)
         node.promises = [(0, node.promise)]
@@ -151,7 +151,7 @@ class Explorer:
             self.clean_up(node)
         return node, operations
 
-    def check(self, image: Image, node: Node, promise: Promise, story: str) -> None:
+    def check(self, image: Image, node: StorageDriver, promise: Promise, story: str) -> None:
         key = hash(tuple((path, content or 0) for path, content in image.items() if path.startswith(f"{DATA_DIR}/")))
         try:
             if key not in self.found:
@@ -166,7 +166,7 @@ class Explorer:
         except Exception as error:
             raise Failure(story, image) from error
 
-    def clean_up(self, node: Node) -> None:
+    def clean_up(self, node: StorageDriver) -> None:
         close_all()
         node.is_running = False
         shutil.rmtree(self.root)

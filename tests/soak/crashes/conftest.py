@@ -1,3 +1,5 @@
+"""The process in which the tests of this folder run real storage and record its file operations."""
+
 from __future__ import annotations
 
 import shutil

@@ -1,4 +1,4 @@
-"""Deliberate bugs that the crash images must reveal: these, and the lack of any one sync."""
+"""Deliberate bugs that the crash images must reveal: the four functions here, and the lack of any one sync."""
 
 from __future__ import annotations
 
@@ -13,18 +13,23 @@ from raftkv.storage.leveldb.engine import Engine
 from raftkv.storage.log import opening
 from tests.soak.crashes import recorder, syncs
 
-skipped_syncs: list[int] = []  # the number of operations before each
+skipped_syncs: list[int] = []
+"""For each sync that a mutant has skipped, the number of file operations before it."""
 
 
 def torn_writes_stay(patch: pytest.MonkeyPatch) -> None:
+    """A starting node does not recognize that a power cut has torn the last write of its Raft log."""
     patch.setattr(opening, "find_torn_write", lambda _: None)
 
 
 def gaps_in_the_state_stay(patch: pytest.MonkeyPatch) -> None:
+    """A starting node keeps the writes of its state that follow a gap, which a power cut has left."""
     patch.setattr(state_store, "repair_unsynced_tail", lambda *_: None)
 
 
 def failed_writes_are_ignored(patch: pytest.MonkeyPatch) -> None:
+    """The storage engine reports success for a write that has failed."""
+
     def write(self: Engine, batch: Any, *, sync: bool) -> None:
         with suppress(Exception):
             batch.write()
@@ -33,6 +38,7 @@ def failed_writes_are_ignored(patch: pytest.MonkeyPatch) -> None:
 
 
 def failed_syncs_are_repeated(patch: pytest.MonkeyPatch) -> None:
+    """A failed `fsync` is repeated and then trusted, although the kernel may have dropped the unwritten data."""
     fsync = os.fsync
 
     def twice(descriptor: int) -> None:

@@ -102,8 +102,11 @@ def _entries(log: LogStore) -> tuple[Entry, ...]:
     return tuple(log.entries(log.first_index(), log.last_index() + 1, 1 << 30))
 
 
-class Node:
-    """While it is stopped, a node may be copied and given another `root`."""
+class StorageDriver:
+    """Calls a node's real storage as the node would, without Raft, a network or a node process.
+
+    While it is stopped, a driver may be copied and given another `root`.
+    """
 
     root: Path
     storage: NodeStorage

@@ -25,18 +25,18 @@ from raftkv.storage.log.keys import pack_meta
 from raftkv.storage.snapshots.state_copy import StateCopy
 from raftkv.storage.state_store import StateStore
 from tests.soak.crashes import recorder
-from tests.soak.crashes.node import CLUSTER, TERM_START, Holdings, Node, digest
+from tests.soak.crashes.node import CLUSTER, TERM_START, Holdings, StorageDriver, digest
 from tests.support.survivors import entry
 from tests.unit.storage.backups import write_backup
 
-Action = Callable[[Node], None]
-Scenario = Callable[[Node, Path], Action]  # the path is a directory for files that outlive the preparation
+Action = Callable[[StorageDriver], None]
+Scenario = Callable[[StorageDriver, Path], Action]  # the path is a directory for files that outlive the preparation
 
 JOINING = Holdings(log_format=2, must_join=True)
 FILLING_BYTES = 17_000  # LevelDB begins a new log file after two entries with two such values
 
 
-def _with_data(node: Node) -> None:
+def _with_data(node: StorageDriver) -> None:
     node.start()
     for _ in range(node.rng.randint(1, 3)):
         node.append(commit_all=True)
@@ -45,26 +45,26 @@ def _with_data(node: Node) -> None:
     node.stop()
 
 
-def _write_a_little(node: Node) -> None:
+def _write_a_little(node: StorageDriver) -> None:
     node.start()
     node.append(commit_all=True)
     node.apply()
 
 
-def _record_stores(node: Node) -> None:
+def _record_stores(node: StorageDriver) -> None:
     with node.writing(log_format=3):
         node.storage.log.use_format_for(ConfState((1,), stores=(StoreRecord(1, node.storage.store.id, 3),)))
 
 
-def reopening(node: Node) -> None:
+def reopening(node: StorageDriver) -> None:
     """The start after a crash, and writes that rely on what it has found."""
     node.start()
     node.vote()
     node.compact()
 
 
-def first_start(node: Node, _: Path) -> Action:
-    def act(node: Node) -> None:
+def first_start(node: StorageDriver, _: Path) -> Action:
+    def act(node: StorageDriver) -> None:
         _write_a_little(node)
         node.append(commit_all=True)
         node.apply()
@@ -73,12 +73,12 @@ def first_start(node: Node, _: Path) -> Action:
     return act
 
 
-def joining(node: Node, scratch: Path) -> Action:
+def joining(node: StorageDriver, scratch: Path) -> Action:
     node.settings["initial_cluster_state"] = "existing"
     node.note(options=(JOINING,))
     node.expect_snapshot(scratch, in_blocks=False)
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         node.start()
         node.install()
         _record_stores(node)
@@ -86,13 +86,13 @@ def joining(node: Node, scratch: Path) -> Action:
     return act
 
 
-def starting_anew(node: Node, _: Path) -> Action:
+def starting_anew(node: StorageDriver, _: Path) -> Action:
     """The cluster never formed, and the node discards its directory: for new settings, or to join."""
     node.start()
     node.vote()
     node.stop()
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         node.note(store=0, boots=0)
         if "initial_cluster_state" not in node.settings:
             with node.writing(Holdings()):
@@ -105,10 +105,10 @@ def starting_anew(node: Node, _: Path) -> Action:
     return act
 
 
-def appending(node: Node, _: Path) -> Action:
+def appending(node: StorageDriver, _: Path) -> Action:
     _with_data(node)
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         node.start()
         with node.writing(history=b"history"):
             node.storage.log.save_history(b"history")
@@ -123,11 +123,11 @@ def appending(node: Node, _: Path) -> Action:
     return act
 
 
-def compacting(node: Node, _: Path) -> Action:
+def compacting(node: StorageDriver, _: Path) -> Action:
     """Both databases begin new log files and write tables in the background, while the Raft log is compacted."""
     _with_data(node)
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         node.start()
         for is_slow in (True, False):
             recorder.hold_tables(is_slow)
@@ -139,10 +139,10 @@ def compacting(node: Node, _: Path) -> Action:
     return act
 
 
-def defragmenting(node: Node, _: Path) -> Action:
+def defragmenting(node: StorageDriver, _: Path) -> Action:
     _with_data(node)
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         _write_a_little(node)
         node.storage.state.compact_prefixes([LIVE_KEY_PREFIX])
         node.append(commit_all=True)
@@ -153,11 +153,11 @@ def defragmenting(node: Node, _: Path) -> Action:
     return act
 
 
-def taking_a_snapshot(node: Node, _: Path) -> Action:
+def taking_a_snapshot(node: StorageDriver, _: Path) -> Action:
     """The worker's task writes it from a copy of the state, and a client saves it as a backup."""
     _with_data(node)
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         _write_a_little(node)
         state, machine, directory = node.storage.state, node.storage.machine, node.config.data_dir
         meta = SnapshotMeta(machine.applied_index, machine.applied_term, ConfState((1,)))
@@ -178,11 +178,11 @@ def taking_a_snapshot(node: Node, _: Path) -> Action:
     return act
 
 
-def installing_a_snapshot(node: Node, scratch: Path) -> Action:
+def installing_a_snapshot(node: StorageDriver, scratch: Path) -> Action:
     _with_data(node)
     node.expect_snapshot(scratch, in_blocks=True)
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         node.start()
         node.install()
         node.append(commit_all=True)
@@ -191,13 +191,13 @@ def installing_a_snapshot(node: Node, scratch: Path) -> Action:
     return act
 
 
-def setting_aside(node: Node, _: Path) -> Action:
+def setting_aside(node: StorageDriver, _: Path) -> Action:
     """The node's data is kept: as evidence that it differs, for its lost writes, or because it is damaged."""
     _with_data(node)
     lost_writes, chance = {"cause": aside.LOST_WRITES, "committed": True}, node.rng.random()
     cause = {} if chance >= 0.75 else {"cause": aside.DAMAGE} if chance >= 0.6 else lost_writes
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         node.start()
         directory = node.config.data_dir
         facts = {"term": 1, "index": 2, **cause, **node.storage.describe_membership(node.storage.log.snapshot().conf)}
@@ -214,14 +214,14 @@ def setting_aside(node: Node, _: Path) -> Action:
     return act
 
 
-def _new_cluster(node: Node, create: Action) -> Action:
+def _new_cluster(node: StorageDriver, create: Action) -> Action:
     """`create` makes a data directory from the model's state. Until then, a node would find none."""
     header = convert_for_new_cluster(node.model, BUMP_MIN)
     node.states.add(digest(node.model))
     node.note(options=(Holdings(),), store=0, boots=0)
     index, term = header.applied_index, header.applied_term
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         with node.writing(hard_state=HardState(term, 0, index), compacted=(index, term)):
             create(node)
         _write_a_little(node)
@@ -229,18 +229,18 @@ def _new_cluster(node: Node, create: Action) -> Action:
     return act
 
 
-def restore(node: Node, scratch: Path) -> Action:
+def restore(node: StorageDriver, scratch: Path) -> Action:
     node.apply_to_model(node.new_entries(1, 1, 4))
     backup = write_backup(scratch / "backup", node.model, SnapshotMeta(4, 1, ConfState((1,))))
 
-    def create(node: Node) -> None:
+    def create(node: StorageDriver) -> None:
         settings = {"data_dir": node.config.data_dir, "initial_cluster": CLUSTER, **node.settings}
         restoring.restore(backup, restoring.RestoreConfig(name="n1", **settings))
 
     return _new_cluster(node, create)
 
 
-def recover(node: Node, scratch: Path) -> Action:
+def recover(node: StorageDriver, scratch: Path) -> Action:
     _with_data(node)
     node.start()  # which turns LevelDB's logs into tables
     node.append()
@@ -248,7 +248,7 @@ def recover(node: Node, scratch: Path) -> Action:
     node.apply_to_model(node.held.entries[StateMachine(node.model).applied_index :])
     survivor = node.config.data_dir.rename(scratch / "survivor")
 
-    def create(node: Node) -> None:
+    def create(node: StorageDriver) -> None:
         settings = {"data_dir": node.config.data_dir, "initial_cluster": CLUSTER, **node.settings}
         restoring.recover([survivor], restoring.RecoverConfig(**settings))
 
@@ -273,7 +273,7 @@ machine.apply_many([(entry.index, 1, decode_batch(entry.data)) for entry in entr
 """
 
 
-def migrating(node: Node, scratch: Path) -> Action:
+def migrating(node: StorageDriver, scratch: Path) -> Action:
     """A directory that the first release has written gets a store id, and format 3 for its log and its state."""
     config, entries = node.config, node.new_entries(1, 1, 3)
     arguments = [config.data_dir, config.cluster_id, config.member_id, *(each.data.hex() for each in entries)]
@@ -284,7 +284,7 @@ def migrating(node: Node, scratch: Path) -> Action:
     node.states.add(digest(node.model))
     node.note(options=(replace(node.held, hard_state=HardState(1, 0, 3), entries=entries, log_format=2),))
 
-    def act(node: Node) -> None:
+    def act(node: StorageDriver) -> None:
         node.start()
         _record_stores(node)
         quota = QuotaSetRequest(prefix=b"k", max_keys=100)

@@ -20,15 +20,17 @@ _SYNC = re.compile(r"(^|_)(f|m|fdata|fullf|d|r)?sync(fs)?($|_)", re.IGNORECASE)
 _NO_REAL_DISK = ("sim/", "injected/", "raft/", "recipes/", "_pb/")
 
 
-class Site(NamedTuple):
+class SyncCall(NamedTuple):
+    """The place of one sync in raftkv's source."""
+
     file: str
     lines: range
 
 
 @functools.cache
-def sites() -> dict[str, Site]:
+def sites() -> dict[str, SyncCall]:
     """Return the calls of anything named like a sync, and those that pass on such a name or set `sync`."""
-    found: dict[str, Site] = {}
+    found: dict[str, SyncCall] = {}
     seen: Counter[str] = Counter()
     for path in sorted((ROOT / "raftkv").rglob("*.py")):
         module, text = path.relative_to(ROOT / "raftkv").as_posix(), path.read_text()
@@ -38,7 +40,7 @@ def sites() -> dict[str, Site]:
             name = f"{module} {function} {what}"
             seen[name] += 1
             lines = range(call.lineno, (call.end_lineno or 0) + 1)
-            found[name if seen[name] == 1 else f"{name} {seen[name]}"] = Site(str(path), lines)
+            found[name if seen[name] == 1 else f"{name} {seen[name]}"] = SyncCall(str(path), lines)
     return found
 
 
@@ -65,7 +67,7 @@ def _name(node: ast.AST) -> str:
     return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
 
 
-def is_running(site: Site) -> bool:
+def is_running(site: SyncCall) -> bool:
     """Return whether this thread is inside the call at `site`."""
     frame: Any = sys._getframe()
     while frame and not (frame.f_code.co_filename == site.file and frame.f_lineno in site.lines):

@@ -1,4 +1,7 @@
-"""Every sync in raftkv, with the scenario that fails without it, or else the reason to keep it.
+"""Lists every sync in raftkv, with the scenario that fails without it, or else the reason to keep it.
+
+`syncs.sites()` finds the syncs in raftkv's source, and returns the lines of each by its name. A scenario is something
+that a node does with its real storage. It prepares a directory, and returns the action that is tested.
 
 Only the last test needs a compiler. Without one, the others still fail if a sync is removed or no longer takes place.
 """
@@ -11,11 +14,12 @@ from pathlib import Path
 import pytest
 
 from tests.soak.crashes import Player, case, recorder, syncs
-from tests.soak.crashes.node import Node
+from tests.soak.crashes.node import StorageDriver
 from tests.soak.crashes.scenarios import SCENARIOS
 from tests.soak.finding import Finding
 
-# A sync is named by its module, its function and what it calls.
+# For each scenario, these are the syncs without which a power cut breaks it. A sync is named by its module, its
+# function and what it calls. A number marks a further such call in the same function.
 NEEDED = {
     "first_start": (
         "common/file_sync.py sync_descriptor fsync",
@@ -77,6 +81,7 @@ NEEDED = {
 _ONE_TORN_WRITE = "a start repairs only a torn last write, so no two writes of the log may be unsynced together"
 _RESUMING = "without it, an interrupted transfer starts again from an earlier offset"
 _BEFORE_THE_CUT = "the copy must be durable before the cut is; only damage, which the model lacks, makes it matter"
+# No scenario fails without these syncs, so each has the reason to keep it.
 REASONS = {
     "common/file_sync.py sync_descriptor F_FULLFSYNC": "on macOS, fsync leaves the data in the drive's cache",
     "local/layout.py save sync_descriptor": "a local cluster's description must never be empty",
@@ -115,22 +120,27 @@ PAIRS = [(name, scenario) for scenario, names in NEEDED.items() for name in name
 
 
 def test_the_list_is_complete() -> None:
+    """Each sync in the source is in exactly one of `NEEDED` and `REASONS`, and neither names any other."""
     assert sorted(syncs.sites()) == sorted([*dict(PAIRS), *REASONS])
 
 
 @pytest.mark.parametrize("scenario", NEEDED)
 def test_the_needed_syncs_take_place(scenario: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The scenario's action reaches each of its needed syncs. It runs in this process, without power cuts."""
+    # This shrinks LevelDB's buffers. The recorder of file operations is a C library, which this process lacks.
     case.adapt_storage(monkeypatch)
     monkeypatch.setattr(recorder, "count", lambda _: 0)
     monkeypatch.setattr(recorder, "hold_tables", lambda _: None)
     missing = {name: syncs.sites()[name] for name in NEEDED[scenario]}
 
     def note() -> bool:
+        """Strike off the syncs whose lines are on the call stack. `intercept` calls this at each real sync."""
         for name in [name for name, site in missing.items() if syncs.is_running(site)]:
             del missing[name]
-        return False  # which saves time
+        # False skips the sync itself, which saves time.
+        return False
 
-    node = Node(random.Random(2))
+    node = StorageDriver(random.Random(2))
     node.root = tmp_path / "root"
     try:
         action = SCENARIOS[scenario](node, tmp_path)
@@ -146,5 +156,9 @@ def test_the_needed_syncs_take_place(scenario: str, tmp_path: Path, monkeypatch:
 @pytest.mark.parametrize(("name", "scenario"), PAIRS)
 @pytest.mark.full
 def test_the_mutant_without_a_sync_is_found(player: Player, name: str, scenario: str) -> None:
+    """`hunt` plays the scenario without this one sync, and opens the files that a power cut can leave at each step.
+
+    On some of them, the node must fail to start, or lack something that it has acknowledged.
+    """
     with pytest.raises(Finding, match="a power cut:"):
         player.hunt(name, scenario)

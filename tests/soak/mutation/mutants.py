@@ -1,4 +1,8 @@
-"""Which mutants there are, and which of them a seed picks. Cosmic Ray's operators make them."""
+"""Lists the mutants of raftkv's source, and picks one for a seed.
+
+A mutant here is a mechanical change of one line, which one of Cosmic Ray's operators makes. It exists only as text in
+memory, and no file of raftkv is changed.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +71,7 @@ class RemoveStatement(Operator):
 
 
 def _operators(*names: str, prefix: str = "") -> list[Operator]:
+    """Return Cosmic Ray's operators with these names, which are separated by spaces."""
     return [OperatorProvider()[prefix + name]() for name in " ".join(names).split()]
 
 
@@ -91,6 +96,8 @@ OPERATORS = [
 
 @dataclass(frozen=True)
 class Mutant:
+    """One change of one line: the `occurrence`th application of `operator` in the file `path`."""
+
     path: str
     function: str
     """Such as `Class.method`. Outside functions, the name of the class, or nothing."""
@@ -104,14 +111,17 @@ class Mutant:
 
     @property
     def area(self) -> str:
+        """The package of raftkv whose unit tests are tried first."""
         return "storage" if self.path == "raftkv/common/file_sync.py" else self.path.split("/")[1]
 
     @cached_property
     def source(self) -> str:
+        """The whole file with the change."""
         return str(mutate_code(source_of(self.path), self.operator, self.occurrence))
 
     @property
     def becomes(self) -> str:
+        """The changed line."""
         return next(" ".join(line[1:].split()) for line in self.diff.splitlines()[2:] if line.startswith("+"))
 
     @property
@@ -151,6 +161,7 @@ def files() -> dict[str, str]:
 
 
 def _lineage(node: Any) -> Iterator[Any]:
+    """Yield a node of the syntax tree and its ancestors, without the module."""
     while node.parent:
         yield node
         node = node.parent

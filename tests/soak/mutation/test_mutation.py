@@ -1,4 +1,13 @@
-"""The tool tells a killed mutant from a survivor, and its explanations match the source."""
+"""Tests the mutation tool: it tells a killed mutant from a survivor, and its explanations match the source.
+
+A `Mutant` changes one line of raftkv, from the text `was` to the text `becomes`. The functions of `judge` run real
+tests against it in another process. `candidates(mutant, files, seconds)` returns the tests that run the line, as far as
+they fit into the time. `first_failure` returns the first of some tests that fails with the mutant, and `killer_among`
+also confirms that the mutant is the cause. `killer_of` does all of this, and returns the killing test or None.
+
+`mutation.run` judges the mutant that a seed picks. It raises a `Gap` for a survivor, unless explained.toml has an entry
+for it.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +31,17 @@ RETRY = "if self.in_round and tick - self._round_tick > self._retry_ticks:"
 
 
 def mutants_of(path: str, function: str, was: str) -> Iterator[Mutant]:
+    """Yield the mutants that change the line `was` of a function."""
     for place in mutants.places_in(path).values():
         yield from (mutant for mutant in place if (mutant.function, mutant.was) == (function, was))
 
 
 @pytest.fixture
 def early_retry(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> Mutant:
-    """Every seed picks this mutant, and one file has all the tests."""
+    """Return the mutant that turns `>` into `>=` in `RETRY`, so that a round of reads is repeated one tick early.
+
+    Every seed picks this mutant, and only the tests of one file judge it.
+    """
     mutant = next(each for each in mutants_of(READS, "PendingReads.start_round", RETRY) if ">=" in each.becomes)
     monkeypatch.setattr(mutants, "pick", lambda seed: mutant)
     monkeypatch.setattr(judge, "UNIT_TESTS", ("tests/unit/replica/test_waiting_reads.py",))
@@ -46,6 +59,8 @@ def test_a_mutant_is_killed_by_the_test_of_its_boundary(early_retry: Mutant) -> 
 
 
 def test_a_mutant_that_survives_needs_an_explanation(early_retry: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without its killers, the mutant is a gap whose message shows the change. With an explanation, it passes."""
+    # Keep only the tests that run the line and pass with the mutant.
     others = judge.candidates(early_retry, judge.UNIT_TESTS, 60)
     while killer := judge.first_failure(others, early_retry):
         others = [each for each in others if each.test != killer]
@@ -58,11 +73,13 @@ def test_a_mutant_that_survives_needs_an_explanation(early_retry: Mutant, monkey
 
 
 def test_a_mutant_that_loops_forever_is_killed(early_retry: Mutant) -> None:
+    """The line becomes `while True:`. A test that hangs in the loop is stopped, and counts as a killer."""
     endless = SimpleNamespace(path=READS, source=mutants.source_of(READS).replace(RETRY, "while True:"))
     assert judge.killer_among(judge.candidates(early_retry, judge.UNIT_TESTS, 1), endless)
 
 
 def test_a_mutant_in_a_coroutine_of_the_sdk_is_killed(monkeypatch, tmp_path) -> None:
+    """The tool also sees which tests run a line with `await`, and one of them kills the mutant of that line."""
     monkeypatch.setattr(judge, "SDK_TESTS", ("tests/unit/client/test_lease.py",))
     monkeypatch.setattr(judge, "CACHE", tmp_path)
     mutant = next(mutants_of(LEASE, "Lease.revoke", "await self._revoke(timeout)"))
@@ -72,6 +89,7 @@ def test_a_mutant_in_a_coroutine_of_the_sdk_is_killed(monkeypatch, tmp_path) -> 
 
 @pytest.mark.parametrize("source", ["import os; os._exit(1)", "import time\nwhile True: time.sleep(0.01)"])
 def test_a_mutant_of_the_sdk_that_ends_or_hangs_the_process_fails(source, monkeypatch) -> None:
+    """`source` replaces a whole module of the SDK, and exits or hangs on import. That counts as the test's failure."""
     monkeypatch.setattr(judge, "SDK_TIMEOUT_S", 3)
     test = Measured("tests/unit/client/test_lease.py::test_a_removed_callback_is_not_called", 0, {})
     assert judge.first_failure([test], SimpleNamespace(path=LEASE, source=source)) == test.test
@@ -79,8 +97,12 @@ def test_a_mutant_of_the_sdk_that_ends_or_hangs_the_process_fails(source, monkey
 
 @pytest.mark.parametrize(("failures", "is_kill"), [("x-x", True), ("xx", False), ("x--", False)])
 def test_a_test_with_a_disk_kills_only_if_the_mutant_decides_its_outcome(failures, is_kill, monkeypatch) -> None:
-    """It runs with the mutant, without it, and with it again."""
-    test, outcomes = Measured("tests/unit/storage/test_a.py::test_a", 0, {}), iter(failures)
+    """A test of storage can fail for other reasons, so it runs with the mutant, without it, and with it again.
+
+    `failures` has the scripted outcomes of these runs, where "x" is a failure and "-" is a pass.
+    """
+    test = Measured("tests/unit/storage/test_a.py::test_a", 0, {})
+    outcomes = iter(failures)
     monkeypatch.setattr(judge, "first_failure", lambda *_, **__: test.test if next(outcomes) == "x" else None)
     assert bool(judge.killer_among([test], object())) == is_kill
 
@@ -89,7 +111,9 @@ def test_a_test_with_a_disk_kills_only_if_the_mutant_decides_its_outcome(failure
 def test_seeds_pick_mutants_that_compile_and_differ() -> None:
     picked = {mutants.pick(seed) for seed in range(8)}
     assert len(picked) == 8
+    # The seeds below 500 pick only from the core.
     assert not any(mutant.path.startswith(mutants.SDK) for mutant in picked)
+    # A glob that matches nothing after a move of files would silently shrink the search.
     globs = (*mutants.SCOPE, *judge.UNIT_TESTS, *judge.SDK_TESTS, *judge.SIMULATIONS)
     assert all(any(mutants.ROOT.glob(glob)) for glob in globs)
     for mutant in picked:

@@ -1,5 +1,7 @@
 """Exhaustive search of the real Raft core and admission check, within the small bounds in `searches`.
 
+The clock, the disks, the network and the state machine are replaced by the simple models in `node` and `explorer`.
+
 Each state is checked for election safety, log matching, leader completeness, state machine safety, durability of
 committed entries on a majority, and stale reads. Any exception in the core is a failure too.
 """

@@ -21,7 +21,7 @@ from raftkv.replica.admission.check import AdmissionCheck
 from raftkv.sim.disk import SimLog
 from tests.soak.search.facts import Committed, Decided, Fact, begins_with, contradiction
 from tests.soak.search.frozen import Freezer, Frozen
-from tests.soak.search.node import Action, Envelope, Node, Setup
+from tests.soak.search.node import Action, Envelope, SearchedNode, Setup
 
 
 class Settle(NamedTuple):
@@ -87,7 +87,7 @@ def _each(bits: int) -> Iterator[int]:
 class Explorer:
     def __init__(self, search: Search) -> None:
         self._search = search
-        self._freezer = Freezer(shared=(Node, Raft, AdmissionCheck, SimLog))
+        self._freezer = Freezer(shared=(SearchedNode, Raft, AdmissionCheck, SimLog))
         self._locals: dict[Frozen, Local] = {}
         self._bits: dict[object, int] = {}
         self._meanings: dict[int, Any] = {}
@@ -167,7 +167,7 @@ class Explorer:
     def _bits_of(self, meanings: Collection[object]) -> int:
         return sum({self._bit(meaning) for meaning in meanings})
 
-    def _intern(self, node: Node) -> Local:
+    def _intern(self, node: SearchedNode) -> Local:
         frozen = self._freezer.freeze(node, set())
         if frozen not in self._locals:
             disk = None if node.has_lost_disk else self._bit(node.durable_log())
@@ -230,7 +230,7 @@ class Explorer:
         return self._actions[key]
 
     def _play_prefix(self) -> State:
-        nodes = {node: Node(node, self._search.setup) for node in self._search.setup.nodes}
+        nodes = {node: SearchedNode(node, self._search.setup) for node in self._search.setup.nodes}
         waiting: list[Envelope] = []
         facts: list[Fact] = []
 
@@ -266,7 +266,7 @@ class Explorer:
         bits = self._bits_of([*waiting, *facts]) | self._all_allowances
         return State(tuple([self._intern(node) for node in nodes.values()]), bits, None, 0)
 
-    # Invariants. Those that concern a single node are assertions in `Node`.
+    # Invariants. Those that concern a single node are assertions in `SearchedNode`.
 
     def _check(self, nodes: tuple[Local, ...], bits: int) -> str:
         key = (bits & self._facts, *[local.disk for local in nodes])

@@ -62,7 +62,7 @@ class Setup:
 
 
 class Action(NamedTuple):
-    """A call of a method of `Node`."""
+    """A call of a method of `SearchedNode`."""
 
     node: NodeId
     method: str
@@ -103,7 +103,7 @@ class Dice:
         return 100 * self.process
 
 
-class Node:
+class SearchedNode:
     """Implements `AdmissionHost`. Its state machine is the sequence of the applied entries."""
 
     machine: Any = SimpleNamespace(has_had_restrictions=False, has_had_rollback=False)

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tests.soak.services.world import World
+from tests.soak.services.world import ServiceSimulation
 
 
 def run(seed: int, seconds: float) -> Counter[str]:
-    return World(seed).play()
+    return ServiceSimulation(seed).play()

@@ -31,7 +31,7 @@ from tests.soak.services.model import Login, NodeModel
 from tests.support.virtual.network import Call
 
 if TYPE_CHECKING:
-    from tests.soak.services.world import World
+    from tests.soak.services.world import ServiceSimulation
     from tests.support.virtual.cluster import Member
 
 METHODS = {
@@ -92,7 +92,7 @@ async def _read_from_session(call: Call) -> bytes:
 
 
 class Client:
-    def __init__(self, world: World, user: str) -> None:
+    def __init__(self, world: ServiceSimulation, user: str) -> None:
         self.world, self.user = world, user
         self.random, self.ledger, self.counts = world.random, world.ledger, world.counts
         self._token = ""

@@ -9,7 +9,7 @@ from raftkv._pb.kv_pb2 import DeleteRangeRequest
 from raftkv.server.runtime.idleness import IDLE_AFTER_TICKS
 
 if TYPE_CHECKING:
-    from tests.soak.services.world import World
+    from tests.soak.services.world import ServiceSimulation
 
 DELAY_S = 0.0002
 """The network is fast in this phase, so that the bounds can be tight. Its rare long delays stay below a tick."""
@@ -18,7 +18,7 @@ CALM_S = 1.0
 ELECTION_AND_WRITE_S = 1.0
 
 
-async def check_failover(world: World) -> None:
+async def check_failover(world: ServiceSimulation) -> None:
     """Check that sleeping followers keep a live leader, and give up a frozen one as soon as waking followers would."""
     world.network.delay_s = DELAY_S
     await asyncio.sleep(CALM_S)

@@ -26,7 +26,7 @@ from tests.soak.services.locks import SHORT_TTL_S
 from tests.support.virtual.loop import running
 
 if TYPE_CHECKING:
-    from tests.soak.services.world import World
+    from tests.soak.services.world import ServiceSimulation
     from tests.support.virtual.cluster import Member
 
 FAULTS = ("move leader", "move leader", "stop", "crash", "isolate", "freeze", "break")
@@ -83,7 +83,7 @@ class Holder(KeyClient):
                 )
 
 
-async def check_holders(world: World) -> None:
+async def check_holders(world: ServiceSimulation) -> None:
     """Run the phase. It needs the feature "slices", without which a node does not pause in virtual time."""
     config = world.members[0].config
     world.network.delay_s = min(world.network.delay_s, DELAY_S_MAX)
@@ -103,7 +103,7 @@ async def check_holders(world: World) -> None:
     await world._settle(lambda: ["a lease to expire (L4)" * bool(leases & world.ledger.model.leases.keys())])
 
 
-async def _hold_during_large_command(world: World, ttl_s: int) -> set[int]:
+async def _hold_during_large_command(world: ServiceSimulation, ttl_s: int) -> set[int]:
     draw, scheduler = world.random, world.scheduler
     holders, others = [Holder(world, "root") for _ in range(3)], [Holder(world, "root") for _ in range(3)]
     await asyncio.gather(*(each.grant(SHORT_TTL_S) for each in others), *(each.grant(ttl_s) for each in holders))

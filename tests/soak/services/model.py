@@ -1,4 +1,9 @@
-"""The reference model of the key space, extended by users, prefix quotas and the NOSPACE alarm."""
+"""The reference model of the key space, extended by users, prefix quotas and the NOSPACE alarm.
+
+The simulation applies each committed command to this model, and compares the nodes' answers with the model's. The model
+consists of plain dictionaries, and runs none of the state machine's code. Its base class `Model` has the keys, leases
+and sessions.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,7 @@ COMMANDS = CALLS | {
 Login = tuple[int, int] | None
 """A user's id, and the auth revision at the login."""
 NODE: Login = (0, 0)
+"""The login of a command that a node has proposed by itself, which needs no permission."""
 
 
 class User(NamedTuple):
@@ -51,21 +57,30 @@ def operations(request: Any) -> Iterator[Any]:
 
 
 def usage(items: dict[bytes, Item], prefix: bytes, below: bytes = b"\xff") -> tuple[int, int]:
+    """Return the number of keys with `prefix` that sort before `below`, and the bytes of these keys and values."""
     sizes = [len(key) + len(item.value) for key, item in items.items() if key.startswith(prefix) and key < below]
     return len(sizes), sum(sizes)
 
 
 @dataclass
 class NodeModel(Model):
+    """The state that every node must have after the same log entries."""
+
     auth_revision: int = 1
     enabled_at: int = 0
+    """The auth revision at which authentication was enabled, or 0 while it is off."""
     users: dict[str, User] = field(default_factory=dict)
     roles: set[str] = field(default_factory=set)
     permissions: dict[tuple[str, bytes, bytes], int] = field(default_factory=dict)
+    """The type of each permission, by role, key and range end."""
     limits: dict[bytes, tuple[int, int]] = field(default_factory=dict)
-    uncounted: dict[bytes, bytes] = field(default_factory=dict)  # by prefix: the first key that is not counted yet
+    """The most keys and bytes of each prefix with a quota. 0 means no limit."""
+    uncounted: dict[bytes, bytes] = field(default_factory=dict)
+    """For each new quota, the first key that is not counted yet."""
     alarms: set[int] = field(default_factory=set)
-    owners: dict[int, int] = field(default_factory=dict)  # by session: the id of its user
+    """The members that have raised NOSPACE."""
+    owners: dict[int, int] = field(default_factory=dict)
+    """The id of the user who owns each session."""
 
     def frozen(self) -> NodeModel:
         """Return a copy that later commands do not change. It shares the history of the keys, which only grows."""
@@ -98,21 +113,30 @@ class NodeModel(Model):
             case QuotaDeleteRequest(prefix=prefix):
                 self.uncounted.pop(prefix, None)
                 return QuotaDeleteResponse(deleted=self.limits.pop(prefix, None) is not None)
-        quotas, before, revision, event_count = self.quotas(), dict(self.items), self.revision, len(self.events)
+        # Apply the request, and undo it if it has raised a prefix's usage beyond a limit.
+        quotas = self.quotas()
+        before = dict(self.items)
+        revision = self.revision
+        event_count = len(self.events)
         response = self.call(request)
         for quota in quotas:
-            (old_keys, old_bytes), (keys, size) = usage(before, quota.prefix), usage(self.items, quota.prefix)
+            (old_keys, old_bytes) = usage(before, quota.prefix)
+            (keys, size) = usage(self.items, quota.prefix)
             if (keys > old_keys and 0 < quota.max_keys < quota.used_keys + keys - old_keys) or (
                 size > old_bytes and 0 < quota.max_bytes < quota.used_bytes + size - old_bytes
             ):
-                self.items, self.revision = before, revision
+                self.items = before
+                self.revision = revision
                 del self.events[event_count:]
-                return RefusalCode.KEYS_QUOTA  # clients get the same error for both limits
+                # Clients get the same error for both limits.
+                return RefusalCode.KEYS_QUOTA
         return response
 
     def _use_session(self, login: Login, request: SessionCall | SessionOpen | SessionExpire) -> Any:
+        """Open, expire or use a session. While authentication is on, a session belongs to its first user."""
         if not getattr(request, "proposer_term", 0) and (code := self.denial(login, LeaseGrantRequest())):
-            return code  # like a grant, this needs only a valid login
+            # Like the grant of a lease, a session needs only a valid login.
+            return code
 
         def claim(session: int) -> bool:
             return not (self.enabled_at and login) or self.owners.setdefault(session, login[0]) == login[0]
@@ -128,9 +152,11 @@ class NodeModel(Model):
         return self.session_call(request, lambda command: self.execute(login, command))
 
     def read(self, login: Login, request: RangeRequest | TxnRequest) -> Any:
+        """Return the response to a read, or the code of its refusal."""
         return self.denial(login, request) or self.call(request)
 
     def end_entry(self) -> None:
+        """Count some more keys of one new quota, as the state machine does after each log entry."""
         if self.uncounted:
             prefix = min(self.uncounted)
             first = self.uncounted.pop(prefix)
@@ -139,6 +165,7 @@ class NodeModel(Model):
                 self.uncounted[prefix] = keys[prefix_quotas.STEP_KEYS]
 
     def quotas(self) -> list[PrefixQuota]:
+        """Return each quota with the usage that has been counted so far."""
         quotas = []
         for prefix, (max_keys, max_bytes) in sorted(self.limits.items()):
             keys, size = usage(self.items, prefix, self.uncounted.get(prefix, b"\xff"))
@@ -154,6 +181,7 @@ class NodeModel(Model):
         return items[min(queue)[1]].message(min(queue)[1]) if queue else None
 
     def denial(self, login: Login, request: Any) -> RefusalCode | None:
+        """Return the code with which authentication refuses a request, or None if the request is allowed."""
         if not self.enabled_at or login == NODE:
             return None
         if login is None:
@@ -167,7 +195,10 @@ class NodeModel(Model):
         return RefusalCode.PERMISSION_DENIED
 
     def _allows(self, user: User, op: Any) -> bool:
+        """Return whether the user's roles allow one comparison, read, write or lease request."""
+
         def covers(kind: int, key: bytes, end: bytes = b"") -> bool:
+            """Return whether the user's permissions of this kind together cover the range without a gap."""
             stop = b"\xff" if end == b"\0" else end or key + b"\0"
             for (role, first, last), granted in sorted(self.permissions.items(), key=lambda pair: pair[0][1]):
                 if role in user.roles and granted in (kind, Permission.READWRITE) and first <= key:
@@ -175,6 +206,7 @@ class NodeModel(Model):
             return key >= stop
 
         def owns(lease: int) -> bool:
+            """Return whether the user may write every key of the lease."""
             return all(covers(Permission.WRITE, key) for key, item in self.items.items() if item.lease == lease)
 
         match op:
@@ -193,7 +225,9 @@ class NodeModel(Model):
         return hasattr(op, "range_end") and covers(Permission.READ, op.key, op.range_end)
 
     def _change_auth(self, change: AuthChange) -> RefusalCode | None:
-        kind, revision = change.WhichOneof("change"), self.auth_revision + 1
+        """Change users or roles, and advance the auth revision if that succeeds. Otherwise return the refusal."""
+        kind = change.WhichOneof("change")
+        revision = self.auth_revision + 1
         if kind == ("enable" if self.enabled_at else "disable"):
             return None
         try:

@@ -21,7 +21,7 @@ from tests.soak.services.ledger import OwnedPayload
 from tests.support.virtual.network import served_call
 
 if TYPE_CHECKING:
-    from tests.soak.services.world import World
+    from tests.soak.services.world import ServiceSimulation
 
 LIMITS: tuple[tuple[tuple[ModuleType, ...], str, tuple[float, ...]], ...] = (
     ((hub,), "DELIVERY_COST_MAX", (1, 20)),
@@ -58,7 +58,7 @@ LIMITS: tuple[tuple[tuple[ModuleType, ...], str, tuple[float, ...]], ...] = (
 )
 
 
-def observe(patch: pytest.MonkeyPatch, world: World) -> None:
+def observe(patch: pytest.MonkeyPatch, world: ServiceSimulation) -> None:
     propose, take = Replica.propose, Proposals.take
 
     def propose_with_owner(
@@ -80,7 +80,7 @@ def observe(patch: pytest.MonkeyPatch, world: World) -> None:
     patch.setattr(Proposals, "take", take_and_record)
 
 
-def shrink(patch: pytest.MonkeyPatch, world: World) -> None:
+def shrink(patch: pytest.MonkeyPatch, world: ServiceSimulation) -> None:
     draw, share = world.random, world.random.choice((0.2, 0.5, 0.8))
     for modules, name, values in LIMITS:
         if draw.random() < share:

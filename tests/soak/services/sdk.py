@@ -16,11 +16,11 @@ from tests.support.virtual.loop import running
 from tests.support.virtual.network import Pipe
 
 if TYPE_CHECKING:
-    from tests.soak.services.world import World
+    from tests.soak.services.world import ServiceSimulation
 
 
 class SdkUser(KeyClient):
-    def __init__(self, world: World, user: str) -> None:
+    def __init__(self, world: ServiceSimulation, user: str) -> None:
         super().__init__(world, user)
         consistency = self.random.choice((None, "read-your-writes"))
         self.sdk = world.sdk(user, timeout=self.random.choice((0.3, 1, 5)), consistency=consistency)

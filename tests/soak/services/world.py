@@ -32,7 +32,9 @@ DRAIN_S = 40
 """How long after the last fault everything must have finished."""
 
 
-class World(CheckedCluster):
+class ServiceSimulation(CheckedCluster):
+    """Real nodes and their clients in virtual time, with simulated disks and network."""
+
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         draw = self.random

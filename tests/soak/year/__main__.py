@@ -17,7 +17,7 @@ from time import monotonic
 from raftkv import AsyncClient
 from tests.soak.year.calendar import QUOTA_BYTES, Calendar
 from tests.soak.year.judge import Judge
-from tests.soak.year.site import Site, machines
+from tests.soak.year.site import UnattendedMachines, machines
 from tests.soak.year.workload import Workload
 from tests.support.nodes import Nodes
 
@@ -29,7 +29,7 @@ async def live(nodes: Nodes, calendar: Calendar, judge: Judge, seed: int) -> Non
         await client.put("settings", "unchanged", timeout=120)
         calendar = replace(calendar, began=monotonic())
         workload = Workload(client, calendar, judge, Random(seed))
-        site = Site(nodes, client, calendar, judge, Random(seed))
+        site = UnattendedMachines(nodes, client, calendar, judge, Random(seed))
         routines = (site.restart_weekly(), site.fill_disks(), site.back_up(), site.compare_weekly())
         async with asyncio.TaskGroup() as group:
             routines += (site.monitor(lambda: workload.turns), site.measure_starvation(), *workload.activities())

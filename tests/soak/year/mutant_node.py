@@ -1,4 +1,8 @@
-"""A node with deliberate bugs: it leaks, loses a key, and has less room than it is told."""
+"""Runs a node of the year with deliberate bugs.
+
+Every node has only a third of the quota that the run expects. Node n1 leaks memory, disk space and file descriptors.
+Node n3 loses the key "settings" from its disk at its first restart.
+"""
 
 from __future__ import annotations
 

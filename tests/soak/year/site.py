@@ -80,7 +80,9 @@ def _waited_s(pid: int) -> float:
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
 
 
-class Site:
+class UnattendedMachines:
+    """Restarts, backs up and monitors three real node processes, fills their disks, and tells the judge about it."""
+
     def __init__(self, nodes: Nodes, client: AsyncClient, calendar: Calendar, judge: Judge, random: Random) -> None:
         self._nodes, self._client, self._calendar, self._judge, self._random = nodes, client, calendar, judge, random
         self._restarting = ""

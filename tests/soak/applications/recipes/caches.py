@@ -14,7 +14,7 @@ from tests.soak.applications.recipes.views import POLL_S, View
 from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 
 class CachedKey(View):
@@ -47,7 +47,7 @@ class CachedKey(View):
 class CachedSource(CachedKey):
     """A `Cache` in front of a slow database."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self._database = 0
 
@@ -71,7 +71,7 @@ class CachedSource(CachedKey):
 class BufferedWrites(Application):
     """Each worker counts a key of its own up through a write-behind cache."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self._serials = itertools.count()
         # A cache that has closed without an error must have stored the last value of its key.

@@ -11,7 +11,7 @@ from raftkv.recipes import ReadLock, ReadWriteLock, Semaphore
 from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 READERS_MAX = 1000
 
@@ -51,7 +51,7 @@ class Permits(Locks):
     workers_per_process = 3
     holders_max = 3
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         # A permit that has leaked would otherwise only slow the application down.
         self.done_at["work under all permits"] = -math.inf

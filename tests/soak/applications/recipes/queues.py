@@ -15,7 +15,7 @@ from tests.soak.applications.judge import Phase
 from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 BACKLOG_MAX = 2
 EMPTY_TEXTS = ("was empty: no item became available", "timed out waiting for an item")
@@ -26,7 +26,7 @@ class QueueEmpty(Exception):
 
 
 class Consumers(Application):
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self._options = self.draw.choice(({}, {"retry_delay": 1, "max_deliveries": 3}))
         self._timeout = self.draw.choice((None, 1, 1, 5))
@@ -106,7 +106,7 @@ class Removals(Consumers):
 
     errors = OUTAGE
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self._received: list[str] = []
         self._losses_max = 0

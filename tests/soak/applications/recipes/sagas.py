@@ -14,7 +14,7 @@ from tests.soak.applications.worker import OUTAGE, Application, Worker
 from tests.support.virtual.cluster import EPOCH_S
 
 if TYPE_CHECKING:
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 BACKLOG_MAX = 2
 EFFECTS = {"completed": [{"reserve", "charge"}], "compensated": [{"reserve", "release"}, set()]}
@@ -22,7 +22,7 @@ EFFECTS = {"completed": [{"reserve", "charge"}], "compensated": [{"reserve", "re
 
 
 class Orders(Application):
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self._workers_order = self.draw.random() < 0.3  # whether they also call `run`
         self._ids = map(str, itertools.count(1))

@@ -13,7 +13,7 @@ from tests.soak.applications.judge import Rule
 from tests.soak.applications.worker import Application, Worker
 
 if TYPE_CHECKING:
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 
 class Task(Application):
@@ -53,7 +53,7 @@ class Leader(Task):
 class Shards(Task):
     count = 5
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self.done_at = {f"shard {number}": -math.inf for number in range(self.count)}
 
@@ -67,7 +67,7 @@ class Shards(Task):
 
 
 class Schedule(Task):
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self._every = self.draw.choice((2, 4))
         self._at_least_once = self.draw.random() < 0.5

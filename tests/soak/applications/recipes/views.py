@@ -13,7 +13,7 @@ from raftkv.recipes import FollowedKeys, LiveSettings, Registry, follow
 from tests.soak.applications.worker import OUTAGE, Application, Worker
 
 if TYPE_CHECKING:
-    from tests.soak.applications.world import World
+    from tests.soak.applications.world import ApplicationSimulation
 
 POLL_S = 0.5
 
@@ -54,7 +54,7 @@ class View(Application):
 
     errors = OUTAGE
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: ApplicationSimulation, name: str) -> None:
         super().__init__(world, name)
         self.key = f"{name}/version"
         # This key exists only while the number is odd, so that a missed deletion shows.

@@ -33,7 +33,9 @@ def between(these: Collection[str], those: Collection[str]) -> list[Link]:
     return [link for a, b in itertools.product(these, those) if a != b for link in ((a, b), (b, a))]
 
 
-class SickWorld(Cluster):
+class SickNodeSimulation(Cluster):
+    """Plays the plan of a seed in virtual time. With `kills`, this is the twin, which kills each sick node instead."""
+
     member_class = SickMember
 
     def __init__(self, seed: int, *, kills: bool = False) -> None:
