@@ -1,4 +1,7 @@
-"""Requests to a server that speaks etcd's API, with its answers in plain words: code, text, every field of etcd's."""
+"""Sends requests to a real etcd or raftkv over plain gRPC, and returns the answers in a form that can be compared.
+
+An error becomes its code and text, and a response becomes a dictionary of etcd's fields.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ ANSWER_S = 10.0
 
 
 class Side:
-    """One server. Its revisions are told from where a story begins, so that two servers can be compared."""
+    """A connection to one server. Revisions count from the start of a story, so that two servers can be compared."""
 
     def __init__(self, endpoint: str) -> None:
         self._channel = grpc.insecure_channel(endpoint, options=[("grpc.max_receive_message_length", -1)])
@@ -33,7 +36,7 @@ class Side:
         self._channel.close()
 
     def tell(self, story: Callable[[Callable[[int], int]], Iterator[tuple[str, Any]]]) -> list[tuple[str, Any, Any]]:
-        """Method, request and answer, one after the other."""
+        """Send the requests of a story in order, and return the method, the request and the answers of each."""
         self._base = self._send("KV/Range", [RangeRequest(key=b"0")])[0].header.revision
         told = []
         for method, request in story(lambda revision: self._base + revision):
@@ -42,7 +45,7 @@ class Side:
         return told
 
     def _send(self, method: str, requests: list[Message]) -> list[Any]:
-        """As many responses as there were requests, or an error in the place of one."""
+        """Return as many responses as there were requests, or an error in the place of one."""
         service, _, name = method.partition("/")
         module = importlib.import_module(f"raftkv._pb.{service.lower()}_pb2")
         described = module.DESCRIPTOR.services_by_name[service].methods_by_name[name]
@@ -85,7 +88,7 @@ class Side:
 
 
 def _held_open(requests: Iterable[Message], enough: threading.Event) -> Iterator[Message]:
-    """The requests of a client that still listens: one that ends them may hear no answer any more."""
+    """Yield the requests, and keep the stream open. A client that ends its stream may get no further answer."""
     yield from requests
     enough.wait()
 

@@ -1,6 +1,6 @@
-"""Every test here runs against real etcd, 3.4 and 3.5, and against raftkv.
+"""The shared cluster of this folder. A test that uses it runs against raftkv, and against real etcd 3.4 and 3.5.
 
-So what we expect of raftkv was seen to hold of etcd.
+The runs on etcd show that the test expects the right behaviour.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from tests.support.kinds import ALL_KINDS
 
 
 @pytest.fixture(scope="package", params=ALL_KINDS)
-def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """The cluster under test, one for this folder: tests keep to keys of their own."""
+def raftkv_or_etcd(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Three real processes of raftkv or etcd. All tests of this folder share them, and keep to keys of their own."""
     with running_cluster(request.param, tmp_path_factory.mktemp(request.param)) as running:
         yield running
 
 
 @pytest.fixture
-def mortal(cluster: Cluster) -> Iterator[Cluster]:
-    """The same cluster, for a test that kills its members: all live again when it ends."""
-    yield cluster
-    cluster.heal()
+def killable_cluster(raftkv_or_etcd: Cluster) -> Iterator[Cluster]:
+    """The shared cluster, for a test that kills its members. All members run again after the test."""
+    yield raftkv_or_etcd
+    raftkv_or_etcd.heal()
 
 
 @pytest.fixture(scope="module")
-def etcdctl(cluster: Cluster) -> Etcdctl:
-    """etcdctl, given every endpoint."""
-    etcdctl = Etcdctl(cluster.endpoints)
+def etcdctl(raftkv_or_etcd: Cluster) -> Etcdctl:
+    """Debian's etcdctl with all endpoints of the shared cluster."""
+    etcdctl = Etcdctl(raftkv_or_etcd.endpoints)
     # A lease that another file's test has left behind would raise the revision whenever it expires.
     for lease in etcdctl("lease", "list").splitlines()[1:]:
         etcdctl.run("lease", "revoke", lease)
@@ -40,5 +40,5 @@ def etcdctl(cluster: Cluster) -> Etcdctl:
 
 @pytest.fixture
 def prefix(request: pytest.FixtureRequest) -> str:
-    """Where this test keeps its keys."""
+    """A key prefix that only this test uses. It is made from the test's name, and so begins with "test_"."""
     return re.sub(r"\W+", "-", request.node.name) + "/"

@@ -1,4 +1,4 @@
-"""Plain HTTP to a node, by the standard library."""
+"""Plain HTTP requests to a real node or etcd, with the standard library."""
 
 import base64
 import contextlib
@@ -12,7 +12,7 @@ def b64(text):
 
 @contextlib.contextmanager
 def opened(address, path, body=None, *, method=None, headers=None):
-    """The response, with its body still to be read."""
+    """Send a request, and yield the response with its body still unread. A request with a body is a POST."""
     if isinstance(body, dict):
         body = json.dumps(body)
     with contextlib.closing(http.client.HTTPConnection(address, timeout=60)) as connection:
@@ -22,18 +22,19 @@ def opened(address, path, body=None, *, method=None, headers=None):
 
 
 def ask(address, path, body=None, **options):
-    """The status and the body: parsed if it is JSON, else as text."""
+    """Return the status and the body of a response. A JSON object is parsed, and any other body is text."""
     with opened(address, path, body, **options) as response:
         text = response.read().decode()
         return response.status, json.loads(text) if text.startswith("{") else text
 
 
 def post(address, route, **fields):
-    """The answer of a route of the gateway, which must succeed."""
+    """Call a route of the JSON gateway, which must succeed, and return the parsed answer."""
     status, answer = ask(address, f"/v3/{route}", fields)
     assert status == 200, answer
     return answer
 
 
 def result(stream):
+    """Read the next message of a streaming response."""
     return json.loads(stream.readline())["result"]

@@ -1,4 +1,4 @@
-"""Calls by name and with a token, to etcd or raftkv, without a client library that would log in or retry by itself."""
+"""Calls a real etcd or raftkv by method name and with a token, without a library that logs in or retries by itself."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class Login:
         return begin(None if known.client_streaming else fields, metadata=metadata, timeout=TIMEOUT_S)
 
     async def outcome(self, method: str, /, **fields: Any) -> str:
-        """`OK`, or the text of the error; for a stream, by its first response."""
+        """Make a call, and return `OK` or the text of the error. The first response of a stream decides."""
         call = self(method, **fields)
         try:
             if METHODS[method].client_streaming:

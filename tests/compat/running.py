@@ -1,4 +1,4 @@
-"""An etcdctl that goes on running: a watch, a lock, an election, a mirror."""
+"""Runs a real etcdctl in the background, for a watch, a lock, an election or a mirror."""
 
 from __future__ import annotations
 
@@ -40,17 +40,19 @@ class Running:
         return self.process.stdin
 
     def say(self, line: str) -> None:
+        """Type a line into an interactive etcdctl."""
         self.stdin.write(line + "\n")
         self.stdin.flush()
 
     def wait(self, condition: Callable[[list[str]], object]) -> list[str]:
+        """Wait until `condition` holds for the lines printed so far, and return them."""
         until(lambda: condition(self.lines), self.lines)
         return self.lines
 
     def settled(self) -> None:
-        """In interactive mode: wait until what was said before is done.
+        """Wait until an interactive etcdctl has carried out all earlier commands.
 
-        It does one thing after the other, and does not say when it watches; but what it does not understand it says.
+        etcdctl does not confirm a watch. But it handles commands in order, and complains about an unknown one.
         """
         word = f"nothing-{len(self.lines)}"
         self.say(word)
@@ -72,7 +74,7 @@ class Running:
 
 @contextlib.contextmanager
 def running(cluster: Cluster, *arguments: str) -> Iterator[Running]:
-    """Run it against the whole cluster."""
+    """Run etcdctl with all endpoints of the cluster during the block."""
     process = Running(cluster.endpoints, *arguments)
     try:
         yield process
@@ -81,6 +83,7 @@ def running(cluster: Cluster, *arguments: str) -> Iterator[Running]:
 
 
 def grant(etcdctl: Etcdctl, ttl_s: int) -> str:
+    """Grant a lease, and return its ID in hexadecimal."""
     found = re.fullmatch(
         rf"lease ([0-9a-f]{{1,16}}) granted with TTL\({ttl_s}s\)\n", etcdctl("lease", "grant", str(ttl_s))
     )

@@ -1,4 +1,7 @@
-"""Runs the programs in clients/. Each tells a story with one foreign client: see clients/telling.py."""
+"""Runs the programs in clients/, each of which uses one real third-party client library in a process of its own.
+
+A *story* is a function of such a program, with its own assertions. See clients/telling.py.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,19 @@ PROGRAMS = Path(__file__).parent / "clients"
 
 
 def tell(client: str, story: str, prefix: str, endpoints: Sequence[str], **variables: str) -> None:
-    """Let a client tell a story to its end."""
+    """Run one story of a client to its end, and fail with its output if it fails."""
     _finish(_start(client, story, prefix, endpoints, variables))
 
 
 def tell_while_leaders_die(client: str, prefix: str, cluster: Cluster, endpoints: Sequence[str], times: int) -> None:
-    """The story `kills`, in which the client does all it can while that happens."""
+    """Run the client's story `kills`, which keeps working while the leader is killed and restarted `times` times."""
     with telling(client, "kills", prefix, endpoints):
         cluster.kill_leaders(times)
 
 
 @contextlib.contextmanager
 def telling(client: str, story: str, prefix: str, endpoints: Sequence[str], **variables: str) -> Iterator[None]:
-    """A story that lasts: the block begins when the client is ready, and the client finishes after the block."""
+    """Run a story that waits for the test. The block begins when the client is ready, and the story ends after it."""
     process = _start(client, story, prefix, endpoints, variables)
     assert process.stdout is not None
     try:

@@ -1,10 +1,23 @@
-"""Real nodes enter each condition, and promtool runs the shipped rules on their real /metrics.
+"""Real nodes enter each condition, its alert fires, and the remedy that `raftkv doctor` prints clears it.
 
-Then an operator does what `raftkv doctor` prints, and the condition must clear with no data lost. The remedies for a
-disk are followed on real file systems, in tests/integration/node/test_small_disks.py, and `raftkv recover` in
-tests/integration/recovery/test_remedies.py.
+A *condition* is a named problem that a node reports, such as `no_leader`. Each test runs once for each `name` in its
+`@tries`, and has the same steps:
 
-Most nodes run in virtual time, with disks in memory. Quotas, certificates and open files need processes.
+1. It causes the condition. `fires(cause())` waits until a node reports `name`, and has promtool run the shipped alert
+   rules on the nodes' real /metrics.
+2. `operator.find(name)` runs doctor until it reports the condition, with a remedy.
+3. The test follows that remedy. `operator.run(WORDS)` runs the remedy's command that begins with `raftkv WORDS`, and
+   returns its output. `operator.is_told(TEXT)` asserts that the remedy has this text, for a step that is done by hand.
+4. `operator.sees_it_clear(*remaining)` waits until doctor finds no problem but the `remaining` ones. In virtual time,
+   it also checks that no data is lost, and returns the keys and values.
+
+Most tests use `virtual`, a cluster of real nodes in virtual time, with a simulated network and disks in memory. A
+member's `crash` kills its process, its `disk` can be swapped while it is down, and its `node` has the running parts,
+into which a test patches faults. `network.cut(a, b, seconds)` drops the traffic from a to b. The tests with `Nodes` or
+`nodes` run real processes, which quotas, certificates and open files need.
+
+The remedies for a disk are followed on real file systems, in tests/integration/node/test_small_disks.py, and
+`raftkv recover` in tests/integration/recovery/test_remedies.py.
 """
 
 from __future__ import annotations
@@ -39,7 +52,9 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.failover]
 
 LONG_S = 100_000
+"""Longer than any test."""
 KEPT = ("precious", b"written before the fault")
+"""A key and a value that must survive each fault."""
 
 
 def tries(*names):
@@ -48,7 +63,10 @@ def tries(*names):
 
 
 def check_rules(folder, scrapes, interval_s, expression, expected):
-    """Each scrape is {instance: page}, with "" for a node that is down."""
+    """Have promtool evaluate the alert rules on a series of scrapes, and assert the final result of `expression`.
+
+    The scrapes are `interval_s` apart. Each is {instance: page}, with "" for a node that is down.
+    """
     series = {}
     for number, scrape in enumerate(scrapes):
         for instance, page in scrape.items():
@@ -74,7 +92,7 @@ def check_rules(folder, scrapes, interval_s, expression, expected):
 
 
 def assert_fires(folder, name, scrape):
-    """The condition's alert fires if the nodes stay as they are for the condition's patience."""
+    """Assert that the condition's alert fires if the nodes stay as in `scrape` for as long as the alert's delay."""
     assert any(f'raftkv_condition{{condition="{name}"}} 1' in page for page in scrape.values())
     interval_s = max(5, CONDITIONS[name].alert_delay_s // 2)
     firing = f'group(ALERTS{{alertname="{ALERT_OF[name]}", alertstate="firing"}})'
@@ -82,6 +100,7 @@ def assert_fires(folder, name, scrape):
 
 
 async def page_of(member):
+    """Return the /metrics of a virtual member, or "" if it is down."""
     try:
         reader, writer = await asyncio.open_connection(member.config.listen_client.split(":")[0], 2379)
         writer.write(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
@@ -98,7 +117,7 @@ async def scrape_of(virtual):
 
 @pytest.fixture
 def fires(virtual, tmp_path, name):
-    """Runs a coroutine, waits until a node reports the condition `name`, and expects the alert."""
+    """Return a function that runs a coroutine, waits until a node reports the condition, and expects its alert."""
 
     async def reach(cause):
         await cause
@@ -154,7 +173,7 @@ class VirtualOperator(Operator):
         self.restart(*(member for member in self._virtual.members if not member.is_up))
 
     def sees_it_clear(self, *remaining):
-        """Also check that every running member has the same data, with what was written, and takes a write."""
+        """Also check that each running member takes a write, and has the same data with `KEPT`. Return that data."""
         super().sees_it_clear("even_voters", *remaining)
 
         async def contents():
@@ -168,18 +187,21 @@ class VirtualOperator(Operator):
 
         found = []
         self._virtual.run(contents())
-        assert all(each == found[0] and KEPT in each.items() for each in found)
+        for data in found:
+            assert data == found[0]
+            assert KEPT in data.items()
         return found[0]
 
 
 @pytest.fixture
 def operator(virtual, monkeypatch):
+    """An operator whose commands run on the event loop of the virtual cluster."""
     monkeypatch.setattr(calls, "_runner", lambda: virtual)
     return VirtualOperator(virtual)
 
 
 async def start(virtual, count=3, **settings):
-    """Return the members of a new cluster, the leader first."""
+    """Start a new cluster, write `KEPT`, and return the members with the leader first."""
     members = await virtual.start(count, **settings)
     async with virtual.client() as client:
         await client.put(*KEPT)
@@ -188,25 +210,36 @@ async def start(virtual, count=3, **settings):
 
 
 async def write(virtual, *members, count=20):
+    """Write the keys k0, k1 and so on through these members, or through any. By default, the last key is k19."""
     async with virtual.client(*members) as client:
         for number in range(count):
             await client.put(f"k{number}", "v")
 
 
 def lose_entries(member):
-    """As on a path that drops large packets."""
+    """Make a member drop all messages with log entries, as a path that loses large packets does.
+
+    Heartbeats and votes still arrive. Deleting the attribute `raft.step` ends the fault.
+    """
     step = member.node.raft.step
     member.node.raft.step = lambda sender, message, *rest: isinstance(message, Append) or step(sender, message, *rest)
 
 
 def stall_disk(member):
-    writer = member.node.log_writer  # in virtual time, its `close` does the work of the log thread
+    """Make the next write of the member's log take forever."""
+    # In virtual time, the writer's `close` does the work of the log thread.
+    writer = member.node.log_writer
     writer.close = lambda: setattr(writer, "busy_since", writer.busy_since or member.loop.time())
 
 
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("ending", ["", "crash", "stop"])
 def test_no_alert_on_a_healthy_cluster_or_through_a_failover(virtual, tmp_path, ending):
+    """The nodes are scraped every 5 s, and no alert ever fires.
+
+    With an `ending`, the leader crashes or stops in that way, and starts again after 30 s.
+    """
+
     async def record():
         leader, *_ = await start(virtual)
         scrapes = []
@@ -224,11 +257,14 @@ def test_no_alert_on_a_healthy_cluster_or_through_a_failover(virtual, tmp_path, 
     assert all(scrapes[-1].values())
     ever_fired = 'count_over_time(ALERTS{alertstate="firing"}[2h])'
     check_rules(tmp_path, scrapes, 5, ever_fired, [])
+    # The alerts with long delays stay silent too, if the last state lasts for two hours.
     check_rules(tmp_path, scrapes[-1:] * 31, 240, ever_fired, [])
 
 
 @tries("starting", "stopping")
 def test_a_node_hangs_as_it_starts_or_stops(virtual, fires, name, operator):
+    """A follower hangs in the first step of its shutdown, or never starts its runtime. A restart clears that."""
+
     async def cause():
         *_, member = await start(virtual)
         if name == "stopping":
@@ -250,6 +286,11 @@ def test_a_node_hangs_as_it_starts_or_stops(virtual, fires, name, operator):
 
 @tries("no_leader", "election_withheld")
 def test_the_majority_is_lost(virtual, fires, name, operator):
+    """Two of five members run, so there is no leader. Starting the others brings back all writes.
+
+    `last` has missed committed entries, and learns that from the other survivor. So it also withholds its vote.
+    """
+
     async def cause():
         leader, second, third, _, last = await start(virtual, 5)
         await last.crash()
@@ -271,6 +312,8 @@ def test_the_majority_is_lost(virtual, fires, name, operator):
 
 @tries("no_quorum")
 def test_only_heartbeats_reach_the_followers_of_a_new_leader(virtual, fires, name, operator):
+    """One follower wins the election, but cannot commit its first entry because the other drops it."""
+
     async def cause():
         leader, *followers = await start(virtual)
         for follower in followers:
@@ -281,6 +324,7 @@ def test_only_heartbeats_reach_the_followers_of_a_new_leader(virtual, fires, nam
     operator.find(name)
     operator.run("status")
     operator.is_told("start or reconnect the members")
+    # This repairs the network.
     for member in virtual.members:
         vars(member.node.raft).pop("step", None)
     operator.start_the_others()
@@ -289,6 +333,8 @@ def test_only_heartbeats_reach_the_followers_of_a_new_leader(virtual, fires, nam
 
 @tries("writes_stopped")
 def test_only_heartbeats_reach_the_followers_of_an_established_leader(virtual, fires, name, operator):
+    """The leader stays in office, but a put cannot commit because both followers drop it."""
+
     async def cause():
         leader, *followers = await start(virtual)
         for follower in followers:
@@ -300,6 +346,7 @@ def test_only_heartbeats_reach_the_followers_of_an_established_leader(virtual, f
     operator.find(name)
     operator.run("status")
     operator.is_told("check the disks and network")
+    # This repairs the network.
     for member in virtual.members:
         vars(member.node.raft).pop("step", None)
     operator.sees_it_clear()
@@ -307,6 +354,8 @@ def test_only_heartbeats_reach_the_followers_of_an_established_leader(virtual, f
 
 @tries("not_catching_up", "follower_behind")
 def test_only_heartbeats_reach_one_follower(virtual, fires, name, operator):
+    """A follower misses 20 writes, where a lag of 5 is allowed. It catches up once entries arrive again."""
+
     async def cause():
         leader, _, follower = await start(virtual, apply_lag_max=5)
         lose_entries(follower)
@@ -321,6 +370,7 @@ def test_only_heartbeats_reach_one_follower(virtual, fires, name, operator):
 
 @tries("rejoined_after_damage")
 def test_a_node_has_rejoined_after_damage(tmp_path, name):
+    """n3 finds its log damaged, sets its files aside and rejoins. The condition lasts until they are moved away."""
     with Nodes(tmp_path, 3) as nodes:
         for each in nodes.names:
             nodes.start(each, "--rejoin")
@@ -339,6 +389,8 @@ def test_a_node_has_rejoined_after_damage(tmp_path, name):
 
 @tries("restoring")
 def test_a_follower_stops_applying(virtual, fires, name, operator):
+    """A follower stores 20 writes without applying them, where a lag of 2 is allowed. Then it resumes."""
+
     async def cause():
         leader, _, follower = await start(virtual, apply_lag_max=2)
         follower.node.runtime.driver.run = lambda **_: None
@@ -353,6 +405,8 @@ def test_a_follower_stops_applying(virtual, fires, name, operator):
 
 @tries("disk_stalled")
 def test_a_disk_stalls(virtual, fires, name, operator):
+    """A follower's disk hangs while it writes the entries that it has missed. The member gets a new disk."""
+
     async def cause():
         leader, _, follower = await start(virtual)
         await follower.crash()
@@ -370,6 +424,11 @@ def test_a_disk_stalls(virtual, fires, name, operator):
 
 @tries("leader_unreachable", "member_unreachable")
 def test_a_link_works_in_one_direction(virtual, fires, name, operator):
+    """A follower hears the leader, but the leader does not hear it. Each of them reports its own condition.
+
+    The follower's remedy is to repair the network, and the leader's is to remove the member.
+    """
+
     async def cause():
         leader, follower, _ = await start(virtual)
         virtual.network.cut(follower.name, leader.name, LONG_S)
@@ -387,6 +446,8 @@ def test_a_link_works_in_one_direction(virtual, fires, name, operator):
 
 @tries("no_state_yet", "learner")
 def test_a_new_member_does_not_catch_up(virtual, fires, name, operator):
+    """A fourth node joins. It is cut off before it gets any data, or it was added as a learner and stays one."""
+
     async def cause():
         leader, *_ = await start(virtual)
         joiner = virtual.add(4, join=leader.config.listen_client)
@@ -412,6 +473,8 @@ def test_a_new_member_does_not_catch_up(virtual, fires, name, operator):
 
 @tries("store_not_on_record")
 def test_a_disk_is_replaced(virtual, fires, name, operator):
+    """A member starts with an empty disk, which is not the data directory that the cluster has on record for it."""
+
     async def cause():
         *_, member = await start(virtual)
         await member.crash()
@@ -427,6 +490,8 @@ def test_a_disk_is_replaced(virtual, fires, name, operator):
 
 @tries("not_a_member")
 def test_a_removed_node_keeps_running(virtual, fires, name, operator):
+    """A follower is removed while it runs. It becomes a member again by joining with an empty disk."""
+
     async def cause():
         leader, _, member = await start(virtual)
         async with virtual.client(leader) as client:
@@ -443,6 +508,8 @@ def test_a_removed_node_keeps_running(virtual, fires, name, operator):
 
 @tries("another_history")
 def test_a_disk_of_an_earlier_cluster_returns(virtual, fires, name, operator):
+    """All members form a new cluster on new disks. Then one of them starts with its disk of the old cluster."""
+
     async def cause():
         members = await start(virtual)
         await write(virtual)
@@ -468,6 +535,12 @@ def test_a_disk_of_an_earlier_cluster_returns(virtual, fires, name, operator):
 
 @tries("ahead_of_cluster", "lost_writes")
 def test_a_disk_is_rolled_back(virtual, fires, name, operator):
+    """Writes are committed on the leader and `second`, whose disk is then rolled back to before these writes.
+
+    `second` and `third` go on without the writes. If the old leader returns, it is ahead of the cluster. The condition
+    `lost_writes` is the alarm with which such a node reports the loss.
+    """
+
     async def cause():
         leader, second, third = await start(virtual)
         await third.crash()
@@ -479,7 +552,8 @@ def test_a_disk_is_rolled_back(virtual, fires, name, operator):
         second.start()
         third.start()
         await write(virtual, second, third)
-        if name == "lost_writes":  # a member would raise the alarm from its preserved files, which are not in memory
+        if name == "lost_writes":
+            # A member would raise the alarm from its preserved files, which a disk in memory does not have.
             [successor] = virtual.leaders()
 
             async def report():
@@ -493,7 +567,8 @@ def test_a_disk_is_rolled_back(virtual, fires, name, operator):
 
     fires(cause())
     operator.find(name)
-    if name == "lost_writes":  # the export needs files: see tests/integration/recovery/test_lost_writes.py
+    if name == "lost_writes":
+        # The remedy's export needs files. It is in tests/integration/recovery/test_lost_writes.py.
         assert "LOST_WRITES" in operator.run("alarm list")
         operator.run("alarm disarm")
     else:
@@ -503,6 +578,8 @@ def test_a_disk_is_rolled_back(virtual, fires, name, operator):
 
 @tries("replica_differs", "corrupt")
 def test_a_replica_diverges(virtual, fires, name, operator):
+    """One bit of a follower's hash of its data is flipped. The majority outvotes it, and the node repairs itself."""
+
     async def cause():
         leader, _, member = await start(virtual)
         member.node.api.machine.rolling_hash ^= 1
@@ -520,6 +597,8 @@ def test_a_replica_diverges(virtual, fires, name, operator):
 
 @tries("replicas_disagree")
 def test_replicas_disagree_without_a_majority(virtual, fires, name, operator):
+    """The hashes of the two running members differ, and only the third member can decide which is right."""
+
     async def cause():
         leader, member, third = await start(virtual)
         await third.crash()
@@ -536,6 +615,8 @@ def test_replicas_disagree_without_a_majority(virtual, fires, name, operator):
 
 @tries("replica_damaged")
 def test_a_replica_loses_an_entry(virtual, fires, name, operator):
+    """The database entry of `KEPT` is deleted from a stopped follower's disk. The node notices, and repairs itself."""
+
     async def cause():
         _, _, member = await start(virtual)
         await asyncio.sleep(1)
@@ -551,12 +632,16 @@ def test_a_replica_loses_an_entry(virtual, fires, name, operator):
 
 @tries("scrub_overdue")
 def test_the_scrub_finds_no_room(virtual, fires, monkeypatch, name, operator):
+    """A node postpones the check of its stored data, the *scrub*, while its disk is short of space."""
+
     async def cause():
         [member] = await start(virtual, 1)
         await write(virtual, member)
+        # 100 MiB of 1 TiB are free, and a running scrub would keep 80 MiB of replaced data from being freed.
         member.node.storage.disk_space = lambda: (100 << 20, 1 << 40)
         member.node.storage.state.replaced_bytes = lambda: 80 << 20
 
+    # The scrub takes many small steps, and is overdue after 30 s instead of three hours.
     monkeypatch.setattr(scrub, "STEP_COST", 1)
     monkeypatch.setattr(scrub, "OVERDUE_S", 30)
     fires(cause())
@@ -568,6 +653,8 @@ def test_the_scrub_finds_no_room(virtual, fires, monkeypatch, name, operator):
 
 @tries("disk_low", "disk_full")
 def test_a_disk_fills(virtual, fires, name):
+    """On a disk of 1 TiB, 500 MiB of free space are low, and 100 MiB are less than the node's reserve of 128 MiB."""
+
     async def cause():
         [member] = await start(virtual, 1)
         member.node.storage.disk_space = lambda: ((500 if name == "disk_low" else 100) << 20, 1 << 40)
@@ -577,6 +664,8 @@ def test_a_disk_fills(virtual, fires, name):
 
 @tries("mixed_versions")
 def test_one_member_is_not_upgraded(virtual, fires, monkeypatch, name, operator):
+    """n3 greets its peers with the previous feature level, until it is "upgraded" and restarted."""
+
     def greeting(admission_check, *arguments, original=AdmissionCheck.greeting, **options):
         own = original(admission_check, *arguments, **options)
         return replace(own, level=own.level - 1) if own.address in outdated else own
@@ -594,17 +683,25 @@ def test_one_member_is_not_upgraded(virtual, fires, monkeypatch, name, operator)
 
 @pytest.fixture
 def nodes(tmp_path):
+    """The addresses and the directory for one real node, n1. `nodes.running` starts it, and gives a client."""
     with Nodes(tmp_path, 1) as nodes:
         yield nodes
 
 
 def assert_process_fires(nodes, name, address):
+    """Wait until the real node at `address` reports the condition, and expect its alert."""
     until(lambda: metric(address, "raftkv_condition", condition=name), name)
     assert_fires(nodes.directory, name, {"n1": http(address, "/metrics")[1]})
 
 
 @tries("quota_filling")
 def test_the_data_keeps_growing(virtual, fires, operator, monkeypatch, name):
+    """Steady growth makes the node forecast when the quota is full, and name the prefix that grows.
+
+    A day lasts 10 s here, so the data grows by about 2 MB a day. After 3 MB, the rest of the 20 MB lasts about nine
+    days. The virtual clock starts on 2027-01-15.
+    """
+
     async def grow():
         await start(virtual, quota_backend_bytes=20_000_000)
         async with virtual.client() as client:
@@ -627,11 +724,14 @@ def test_the_data_keeps_growing(virtual, fires, operator, monkeypatch, name):
 
 @tries("database_full", "nospace")
 def test_the_quota_is_reached(nodes, name):
+    """Values of 400 kB fill a quota of 20 MB. Deleting them, compacting and disarming the alarm allows writes again."""
     with nodes.running("n1", "--quota-backend-bytes=20000000") as client:
         client.put(*KEPT)
-        with pytest.raises(raftkv.RaftkvError, match="space exceeded"):
-            [client.put(f"k{number}", bytes(400_000)) for number in range(100)]
-        if name == "nospace":  # the alarm outlasts its cause
+        with pytest.raises(raftkv.RaftkvError, match="space exceeded"):  # noqa: PT012 - any of the puts may fail
+            for number in range(100):
+                client.put(f"k{number}", bytes(400_000))
+        if name == "nospace":
+            # The alarm outlasts its cause.
             client.delete("k", prefix=True)
         assert_process_fires(nodes, name, nodes.client["n1"])
         status = json.loads(http(nodes.client["n1"], "/v3/maintenance/status", {})[1])
@@ -652,13 +752,21 @@ def test_the_quota_is_reached(nodes, name):
 
 @tries("certificate_expiring", "certificate_expired", "certificate_unusable")
 def test_a_certificate_goes_bad(nodes, tmp_path, name):
-    key, subject = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=n1")
-    pem, certificate, address = serialization.Encoding.PEM, tmp_path / "cert.pem", nodes.client["n1"]
+    """The running node's certificate file is replaced by a bad one, and then by one that has 31 days left.
+
+    An old certificate counts as expiring in its last 30 days. The first one here lasts only a week, but it is new.
+    """
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name.from_rfc4514_string("CN=n1")
+    pem = serialization.Encoding.PEM
+    certificate = tmp_path / "cert.pem"
+    address = nodes.client["n1"]
     (tmp_path / "key.pem").write_bytes(
         key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     )
 
     def issue(age_days=365, **life):
+        """Replace the node's certificate by one that is `age_days` old, and expires after the time `life`."""
         now = datetime.now(UTC)
         builder = x509.CertificateBuilder(
             subject, subject, key.public_key(), 1, now - timedelta(age_days), now + timedelta(**life)
@@ -676,7 +784,8 @@ def test_a_certificate_goes_bad(nodes, tmp_path, name):
         assert not holds(name)
         if name == "certificate_expiring":
             issue(days=29)
-        elif name == "certificate_expired":  # a node loads only a certificate that is still valid
+        elif name == "certificate_expired":
+            # A node loads only a certificate that is still valid. So issue one with 4 s left, until one is loaded.
             until(lambda: holds("certificate_expiring") or holds(name) or issue(seconds=4))
         else:
             certificate.write_text("not a certificate")
@@ -690,7 +799,9 @@ def test_a_certificate_goes_bad(nodes, tmp_path, name):
 
 @tries("client_certificate_expiring", "client_certificate_expired")
 def test_the_certificate_of_a_client_ends(nodes, tmp_path, name):
-    authority, address = Authority(tmp_path / "certificates"), nodes.client["n1"]
+    """A client connects with a certificate that has 29 days left or has expired, and then with one that has 31."""
+    authority = Authority(tmp_path / "certificates")
+    address = nodes.client["n1"]
     own = authority.issue("n1")
 
     def connect(**life):
@@ -711,7 +822,8 @@ def test_the_certificate_of_a_client_ends(nodes, tmp_path, name):
         operator.is_told("Renew it")
         with connect(days=31) as client:
             client.put("k", "v")
-        if name.endswith("expired"):  # a refusal has no name, so this may have been another client
+        if name.endswith("expired"):
+            # The warning stays, because the node cannot tell that the refused client was this one.
             operator.find(name)
         else:
             operator.sees_it_clear()
@@ -719,6 +831,10 @@ def test_the_certificate_of_a_client_ends(nodes, tmp_path, name):
 
 @tries("connections_full")
 def test_clients_use_up_the_open_files(nodes, name):
+    """Idle connections use up a node's limit of 400 open files. Without that limit, it takes 400 connections.
+
+    The metrics have a port of their own, so that they can be scraped while the client port is full.
+    """
     unlimited_command = nodes.command
     nodes.command = ("sh", "-c", 'ulimit -n 400 && exec "$@"', "sh", *nodes.command)
     host, port = nodes.client["n1"].split(":")
@@ -727,13 +843,16 @@ def test_clients_use_up_the_open_files(nodes, name):
         client.put(*KEPT)
 
         def connect_until_full():
+            """Open eight more connections, and return the metrics if they show the condition."""
             for _ in range(8):
                 stack.enter_context(socket.create_connection((host, int(port))))
             page = http(nodes.spare, "/metrics")[1]
             return f'condition="{name}"}} 1' in page and page
 
         assert_fires(nodes.directory, name, {"n1": until(connect_until_full)})
-        until(lambda: connect_until_full() and name in operator.examine())  # the node drops silent connections
+        # The node drops silent connections, so more are opened until doctor has seen the condition.
+        until(lambda: connect_until_full() and name in operator.examine())
+    # This does what `operator.find` would do, with the findings of that run of doctor.
     operator.finding = operator.findings[name]
     operator.is_told("Raise the hard limit")
     nodes.command = unlimited_command
@@ -746,6 +865,7 @@ def test_clients_use_up_the_open_files(nodes, name):
 
 @tries("backup_overdue")
 def test_backups_stop(nodes, name):
+    """The node's last backup was in 2001, where one hour is allowed. The remedy's command takes a new one."""
     (nodes.directory / "n1").mkdir()
     (nodes.directory / "n1/last-backup").write_text("1000000000\n")
     operator = Operator(nodes.endpoints)

@@ -1,6 +1,11 @@
-"""The same requests, odd ones too, to a real etcd and to raftkv: code, text and fields of every answer are equal.
+"""Sends the same requests, including invalid ones, to a real etcd and a real raftkv node, and compares the answers.
 
-What is left out here, because raftkv answers otherwise on purpose, stands in docs/start/etcd.md.
+A *story* is a generator of requests. `Side.tell` sends them to one server, and returns the method, the request and the
+answers of each. An answer is the code and text of an error, or a dictionary of the response's fields. The IDs of the
+cluster and the member, the term and raftkv's own fields are removed, and revisions count from the start of the story.
+The stories state no expected answers, because etcd's answer is the expected one.
+
+Requests to which raftkv answers differently on purpose are left out. They are listed in docs/start/etcd.md.
 """
 
 from __future__ import annotations
@@ -20,20 +25,26 @@ from tests.support.kinds import ETCDS
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
 Revision = Callable[[int], int]
-"""A revision counted from where the story began, as the cluster has it."""
+"""`at(n)` is the revision of the story's nth write, on the server that gets the request."""
 Request = tuple[str, Message | list[Message]]
-"""Method and request; of a stream with as many requests as there are answers, all of them."""
+"""A method and its request. For a stream, it is a list of requests, and one answer is read for each."""
 Story = Callable[[Revision], Iterator[Request]]
 
 NOTHING = watch_pb2.WatchRequest(cancel_request=watch_pb2.WatchCancelRequest(watch_id=99))
-"""There is no such watch, so there is no answer, and another one is waited for."""
-LEAST, MOST = -(1 << 63), (1 << 63) - 1
-Range, Put, Delete, Txn = kv_pb2.RangeRequest, kv_pb2.PutRequest, kv_pb2.DeleteRangeRequest, kv_pb2.TxnRequest
-Compare, Op = kv_pb2.Compare, kv_pb2.RequestOp
+"""Cancels a watch that does not exist. That gets no answer, so it makes the story read one more response of a watch."""
+LEAST = -(1 << 63)
+MOST = (1 << 63) - 1
+Range = kv_pb2.RangeRequest
+Put = kv_pb2.PutRequest
+Delete = kv_pb2.DeleteRangeRequest
+Txn = kv_pb2.TxnRequest
+Compare = kv_pb2.Compare
+Op = kv_pb2.RequestOp
 
 
 @pytest.fixture(scope="module", params=ETCDS)
 def sides(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Side, Side]]:
+    """Connections to one etcd (3.4 or 3.5) and to one raftkv node, in that order."""
     with (
         running_cluster(request.param, tmp_path_factory.mktemp("etcd"), 1) as etcd,
         running_cluster("raftkv", tmp_path_factory.mktemp("raftkv"), 1) as ours,
@@ -61,6 +72,7 @@ def inner(**fields: Any) -> kv_pb2.RequestOp:
 
 
 def puts(at: Revision) -> Iterator[Request]:
+    """Puts with a missing key, unknown leases, each mix of `ignore_value` and `ignore_lease`, and extreme keys."""
     a = b"kv/a"
     for fields in (
         {}, {"value": b"x"}, {"key": a}, {"key": a, "value": b"1", "prev_kv": True}, {"key": b"kv/b", "prev_kv": True},
@@ -78,6 +90,10 @@ def puts(at: Revision) -> Iterator[Request]:
 
 
 def ranges(at: Revision) -> Iterator[Request]:
+    """Reads and deletes with empty and reversed ranges, and reads with limits, revisions, orders and filters.
+
+    `sort_order` 1 is ascending and 2 is descending. `sort_target` 1 to 4 are version, creation, modification and value.
+    """
     for key in (b"a", b"b", b"c", b"a"):
         yield "KV/Put", Put(key=b"r/" + key, value=b"%d" % key[0])
     for fields in ({}, {"range_end": b"z"}, {"key": b"r/none"}, {"key": b"r0", "range_end": b"r/"},
@@ -103,6 +119,7 @@ def ranges(at: Revision) -> Iterator[Request]:
 
 
 def compares(at: Revision) -> Iterator[Request]:
+    """Comparisons of each target and each kind, on an existing key, a missing key and ranges. Target 3 is the value."""
     k = b"c/a"
     yield "KV/Put", Put(key=k, value=b"1")
     for fields in (
@@ -118,8 +135,10 @@ def compares(at: Revision) -> Iterator[Request]:
 
 
 def transactions(at: Revision) -> Iterator[Request]:
+    """Transactions with invalid operations, two writes of one key, nesting, and sizes around the limit of 128."""
     k = b"t/a"
-    everything, from_there = {"key": b"t/", "range_end": b"t0"}, {"key": b"t/", "range_end": b"\0"}
+    everything = {"key": b"t/", "range_end": b"t0"}
+    from_there = {"key": b"t/", "range_end": b"\0"}
     yield "KV/Txn", Txn()
     yield "KV/Txn", Txn(failure=[Op()])
     for operations in (
@@ -140,6 +159,7 @@ def transactions(at: Revision) -> Iterator[Request]:
 
 
 def long_keys(at: Revision) -> Iterator[Request]:
+    """A key of 1 MB in each kind of request, and then puts just below and above the limit of 1.5 MiB."""
     long = b"l" * 1_000_000
     lease = lease_pb2.LeaseGrantRequest(ID=1234, TTL=100)
     yield "Lease/LeaseGrant", lease
@@ -160,6 +180,7 @@ def long_keys(at: Revision) -> Iterator[Request]:
 
 
 def compactions(at: Revision) -> Iterator[Request]:
+    """Compactions at invalid, future and repeated revisions, and then reads and hashes around the compact revision."""
     for _ in range(5):
         yield "KV/Put", Put(key=b"co")
     for revision in (-1, at(1000), MOST, LEAST, at(2), at(2), at(1), 0):
@@ -168,13 +189,17 @@ def compactions(at: Revision) -> Iterator[Request]:
     for revision in (at(1), at(3)):
         yield "KV/Range", Range(key=b"co", revision=revision)
         yield "KV/Txn", Txn(success=[get(key=b"co", revision=revision)])
-    for revision in (0, at(1), at(4), at(5), at(1000), MOST):  # at(2) and at(3): docs/start/etcd.md
+    # At the compacted revisions at(2) and at(3), the hashes differ on purpose; see docs/start/etcd.md.
+    for revision in (0, at(1), at(4), at(5), at(1000), MOST):
         yield "Maintenance/HashKV", maintenance_pb2.HashKVRequest(revision=revision)
     yield "KV/DeleteRange", Delete(key=b"co")
 
 
 def leases(at: Revision) -> Iterator[Request]:
-    grant, look, keep = lease_pb2.LeaseGrantRequest, lease_pb2.LeaseTimeToLiveRequest, lease_pb2.LeaseKeepAliveRequest
+    """Leases with negative, extreme, repeated and unknown IDs, and with extreme TTLs."""
+    grant = lease_pb2.LeaseGrantRequest
+    look = lease_pb2.LeaseTimeToLiveRequest
+    keep = lease_pb2.LeaseKeepAliveRequest
     some = (5, -5, -1, LEAST, MOST)
     for lease in (*some, 5, -5):
         yield "Lease/LeaseGrant", grant(ID=lease, TTL=100)
@@ -198,7 +223,9 @@ def leases(at: Revision) -> Iterator[Request]:
 
 
 def alarms(at: Revision) -> Iterator[Request]:
-    on, off = {"action": 1}, {"action": 2}
+    """Raises, lists and clears alarms, and tries writes while one is active. Alarm 1 is NOSPACE, and 2 is CORRUPT."""
+    on = {"action": 1}
+    off = {"action": 2}
     for fields in (
         {}, off, {**off, "alarm": 1}, {**off, "alarm": 1, "memberID": 5}, {**on, "alarm": 1, "memberID": 5},
         {**on, "alarm": 1, "memberID": 5}, {**on, "alarm": 1, "memberID": 6}, {**on, "alarm": 1, "memberID": MOST}, {},
@@ -224,6 +251,7 @@ def alarms(at: Revision) -> Iterator[Request]:
 
 
 def operators(at: Revision) -> Iterator[Request]:
+    """Maintenance and membership requests, with unknown members and malformed URLs."""
     for target in (0, 55):
         yield "Maintenance/MoveLeader", maintenance_pb2.MoveLeaderRequest(targetID=target)
     yield "Maintenance/Defragment", maintenance_pb2.DefragmentRequest()
@@ -236,6 +264,7 @@ def operators(at: Revision) -> Iterator[Request]:
 
 
 def users(at: Revision) -> Iterator[Request]:
+    """Requests about users and roles that do not exist or have no name, while authentication is off."""
     yield "Auth/Authenticate", auth_pb2.AuthenticateRequest()
     yield "Auth/Authenticate", auth_pb2.AuthenticateRequest(name="u", password="p")
     yield "Auth/AuthDisable", auth_pb2.AuthDisableRequest()
@@ -257,7 +286,10 @@ def users(at: Revision) -> Iterator[Request]:
 
 
 def locks(at: Revision) -> Iterator[Request]:
-    lock, campaign, key = lock_pb2.LockRequest, election_pb2.CampaignRequest, election_pb2.LeaderKey
+    """Locks and elections with unknown leases, with a negative lease ID, and with keys that do not exist."""
+    lock = lock_pb2.LockRequest
+    campaign = election_pb2.CampaignRequest
+    key = election_pb2.LeaderKey
     for lease in (5, -5):
         yield "Lock/Lock", lock(name=b"lo", lease=lease)
         yield "Election/Campaign", campaign(name=b"el", lease=lease)
@@ -281,6 +313,7 @@ def watch(**fields: Any) -> watch_pb2.WatchRequest:
 
 
 def watches(at: Revision) -> Iterator[Request]:
+    """Watches with repeated and negative IDs, empty ranges, past and future revisions, and filters."""
     progress = watch_pb2.WatchRequest(progress_request=watch_pb2.WatchProgressRequest())
     cancel = watch_pb2.WatchRequest(cancel_request=watch_pb2.WatchCancelRequest(watch_id=-5))
     yield "KV/Put", Put(key=b"w", value=b"1")
@@ -311,10 +344,12 @@ def test_answers_are_etcds(sides: tuple[Side, Side], story: Story) -> None:
 
 @pytest.mark.parametrize("sides", ["etcd"], indirect=True)
 def test_a_progress_request_without_a_watch_is_answered_as_by_3_4(sides: tuple[Side, Side]) -> None:
+    """This story is compared only with etcd 3.4, whose answer raftkv follows."""
     compare(sides, progress_without_a_watch)
 
 
 def compare(sides: tuple[Side, Side], story: Story) -> None:
+    """Send a story to both servers, and fail with a list of the requests whose answers differ."""
     told = [side.tell(story) for side in sides]
     different = [
         f"{method} {str(request)[:300]}\n  etcd: {str(theirs)[:600]}\n  ours: {str(ours)[:600]}"
@@ -325,19 +360,22 @@ def compare(sides: tuple[Side, Side], story: Story) -> None:
 
 
 def is_same(method: str, theirs: list[Any], ours: list[Any]) -> bool:
-    """But for what etcd does by accident: an error without its code; the keys of a lease in any order; in 3.4 alarms
-    too, and without a header. Each server has a checksum of its own."""
+    """Return whether etcd's answers and raftkv's are equal, apart from the differences that do not matter."""
+    # etcd 3.4 lists alarms in any order, and without a header.
     if method == "Maintenance/Alarm" and isinstance(ours[0], dict):
         if "header" not in theirs[0]:
             ours[0].pop("header")
         theirs[0].get("alarms", []).sort(key=lambda alarm: int(alarm.get("memberID", 0)))
+    # The remaining TTL depends on the clock, and etcd lists the keys of a lease in any order.
     if method == "Lease/LeaseTimeToLive" and "grantedTTL" in theirs[0]:
         assert abs(int(theirs[0].pop("TTL")) - int(ours[0].pop("TTL"))) < 60
         theirs[0].get("keys", []).sort(key=base64.b64decode)
+    # Each server has a hash function of its own, and etcd has `hash_revision` only since 3.6.
     if method == "Maintenance/HashKV" and isinstance(ours[0], dict):
-        ours[0].pop("hash_revision")  # etcd has it since 3.6
+        ours[0].pop("hash_revision")
         for answer in (theirs[0], ours[0]):
             assert answer.pop("hash")
+    # Where etcd has forgotten to give an error a code, only the texts must be equal.
     if isinstance(theirs[0], tuple) and theirs[0][0] == "UNKNOWN":
         return isinstance(ours[0], tuple) and theirs[0][1] == ours[0][1]
     return theirs == ours

@@ -1,4 +1,7 @@
-"""CoreDNS answers from the records in the store."""
+"""A real CoreDNS answers from the records in the store, which is a cluster of raftkv or of etcd.
+
+CoreDNS reads the addresses of web.shop.test from the keys under /skydns/test/shop/web/.
+"""
 
 from __future__ import annotations
 
@@ -38,9 +41,9 @@ def look_up(name: str, port: int) -> set[str]:
     return {str(record) for records in response.answer for record in records} or {dns.rcode.to_text(response.rcode())}
 
 
-def test_records_are_answered_until_they_are_deleted(cluster: Cluster, etcdctl: Etcdctl, tmp_path: Path) -> None:
+def test_records_are_answered_until_they_are_deleted(raftkv_or_etcd: Cluster, etcdctl: Etcdctl, tmp_path: Path) -> None:
     port = own_port()
-    endpoints = " ".join(f"http://{endpoint}" for endpoint in cluster.endpoints)
+    endpoints = " ".join(f"http://{endpoint}" for endpoint in raftkv_or_etcd.endpoints)
     (tmp_path / "Corefile").write_text(COREFILE.format(port=port, endpoints=endpoints))
     etcdctl("put", "/skydns/test/shop/web/one", json.dumps({"host": "192.0.2.1"}))
     with running_server("coredns", tmp_path):

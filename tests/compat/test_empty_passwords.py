@@ -1,4 +1,7 @@
-"""Which passwords are valid after a request without one. etcd 3.4 differs, and raftkv follows 3.5."""
+"""Tests which passwords are valid after a request without a password. raftkv follows etcd 3.5, and 3.4 differs.
+
+The requests go to the JSON gateway. `http` returns the status and the text of a response.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +23,13 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module", params=["raftkv", ETCD_3_5])
 def protected(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """One real node of raftkv or etcd 3.5, with authentication on and the user root."""
     with cluster_with_auth(request.param, tmp_path_factory.mktemp(request.param), 1) as cluster:
         yield cluster
 
 
 def hashed(password: bytes) -> str:
+    """Return a bcrypt hash in the form that the field `hashedPassword` takes."""
     return base64.b64encode(bcrypt.hashpw(password, bcrypt.gensalt(4))).decode()
 
 
@@ -36,10 +41,12 @@ def log_in(cluster: Cluster, name: str, password: str) -> str:
 
 
 def valid_passwords(cluster: Cluster, name: str) -> list[str]:
+    """Return those of "", "old" and "new" with which the user can log in."""
     return [password for password in ("", "old", "new") if log_in(cluster, name, password)]
 
 
 def as_root(cluster: Cluster, path: str, **fields: Any) -> None:
+    """Send a request to /v3/auth/user/PATH as root, and assert that it succeeds."""
     token = log_in(cluster, ROOT["user"], PASSWORD)
     status, text = http(cluster.endpoints[0], f"/v3/auth/user/{path}", fields, token=token)
     assert status == 200, text
@@ -56,6 +63,10 @@ def as_root(cluster: Cluster, path: str, **fields: Any) -> None:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_changes(protected: Cluster, name: str, changes: list[dict[str, str]], valid: list[str]) -> None:
+    """A user begins with the password "old", and each of `changes` is a request to change it.
+
+    A change to the empty password leaves the user without any valid password. Only a hash can set the empty one.
+    """
     as_root(protected, "add", name=name, password="old")
     for fields in changes:
         as_root(protected, "changepw", name=name, **fields)
@@ -63,6 +74,7 @@ def test_changes(protected: Cluster, name: str, changes: list[dict[str, str]], v
 
 
 def test_a_user_who_is_added_with_the_empty_password_has_it_until_a_change(protected: Cluster) -> None:
+    """A change without a password removes the empty password, and ends the user's tokens."""
     as_root(protected, "add", name="open")
     token = log_in(protected, "open", "")
     assert http(protected.endpoints[0], "/v3/auth/user/get", {"name": "open"}, token=token)[0] == 200
@@ -78,6 +90,7 @@ def test_a_user_without_a_password_has_no_empty_one(protected: Cluster) -> None:
 
 @pytest.mark.system
 def test_etcdctl_with_an_unset_variable(protected: Cluster) -> None:
+    """`echo "$UNSET" | etcdctl user passwd` sends an empty password. That must not open the account to anybody."""
     etcdctl = Etcdctl(protected.endpoints, (f"--user=root:{PASSWORD}",))
     etcdctl("user", "add", "script:old")
     etcdctl("user", "passwd", "script", "--interactive=false", stdin="\n")

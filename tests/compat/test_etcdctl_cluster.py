@@ -1,4 +1,10 @@
-"""Debian's etcdctl looks after the cluster."""
+"""Tests the commands of Debian's etcdctl that inspect and maintain a cluster.
+
+The tests run on three real raftkv nodes, and again on etcd 3.4 and 3.5. They share that cluster, and each test keeps
+its keys under its own `prefix`. The members are called n1 to n3. `etcdctl(...)` runs a command that must succeed, and
+returns its output. `etcdctl.json(...)` parses the output of `-w json`, and `etcdctl.refused(...)` returns the error of
+a command that must fail. `Etcdctl(endpoints)` is an etcdctl that knows only those members.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +24,10 @@ pytestmark = [pytest.mark.system, pytest.mark.integration]
 
 
 def statuses(etcdctl: Etcdctl) -> dict[str, dict[str, Any]]:
-    """Each endpoint's Status, once all follow one leader: a machine that stood still has cost them theirs."""
+    """Wait until all members follow one leader, and return the status of each endpoint.
+
+    A stall of the machine can cause an election at any time.
+    """
     seen: dict[str, dict[str, Any]] = {}
 
     def agree() -> bool:
@@ -80,10 +89,12 @@ def test_members_are_found_from_one_endpoint(etcdctl: Etcdctl) -> None:
 def test_hash_of_the_keys_is_the_same_everywhere(etcdctl: Etcdctl, prefix: str) -> None:
     at = etcdctl.json("put", f"{prefix}k", "v")["header"]["revision"]
     for endpoint in etcdctl.endpoints:
-        Etcdctl((endpoint,))("get", f"{prefix}k")  # linearizable: this member has applied the put now
+        # After a linearizable read, this member has applied the put.
+        Etcdctl((endpoint,))("get", f"{prefix}k")
     seen = etcdctl.json("endpoint", "hashkv", f"--rev={at}")
     assert {line["Endpoint"] for line in seen} == set(etcdctl.endpoints)
     assert len({line["HashKV"]["hash"] for line in seen}) == 1
+    # A later write does not change the hash at that revision.
     etcdctl("put", f"{prefix}k", "w")
     later = etcdctl.json("endpoint", "hashkv", f"--rev={at}")
     assert {line["HashKV"]["hash"] for line in later} == {line["HashKV"]["hash"] for line in seen}
@@ -109,7 +120,8 @@ def test_member_list(etcdctl: Etcdctl) -> None:
 def test_member_list_in_other_forms(etcdctl: Etcdctl) -> None:
     simple = sorted(line.split(", ") for line in etcdctl("member", "list").splitlines())
     assert [line[1] for line in simple] == ["started"] * len(etcdctl.endpoints)
-    assert all(line[5] == "false" for line in simple)  # no learner
+    # The sixth column says whether the member is a learner.
+    assert all(line[5] == "false" for line in simple)
     table = etcdctl("member", "list", "-w", "table")
     assert all(line[0] in table for line in simple)
     fields = etcdctl("member", "list", "-w", "fields")
@@ -133,6 +145,7 @@ def test_move_leader_to_somebody_unknown(etcdctl: Etcdctl) -> None:
 
 
 def test_move_leader_asks_the_leader(etcdctl: Etcdctl) -> None:
+    """etcdctl sends the request only to the leader, so it refuses if a follower's status says that it does not lead."""
     leader = leader_endpoint(etcdctl)
     follower = next(name for name in etcdctl.endpoints if name != leader)
     target = statuses(etcdctl)[follower]["header"]["member_id"]
@@ -150,7 +163,7 @@ def test_no_alarms(etcdctl: Etcdctl) -> None:
 
 
 def test_snapshot_arrives_whole(etcdctl: Etcdctl, tmp_path: Path, prefix: str) -> None:
-    """What etcdctl checks of a snapshot: blocks of 512 bytes, then the SHA-256 of all of them."""
+    """The snapshot has the form that etcdctl checks: blocks of 512 bytes, and then their SHA-256 of 32 bytes."""
     etcdctl("put", f"{prefix}k", "v")
     target = tmp_path / "saved"
     Etcdctl(etcdctl.endpoints[:1])("snapshot", "save", str(target))
@@ -159,20 +172,27 @@ def test_snapshot_arrives_whole(etcdctl: Etcdctl, tmp_path: Path, prefix: str) -
     assert hashlib.sha256(saved[:-32]).digest() == saved[-32:]
 
 
-def test_a_new_cluster_can_begin_with_what_etcdctl_saved(
-    cluster: Cluster, etcdctl: Etcdctl, tmp_path: Path, prefix: str
+def test_raftkv_restores_what_etcdctl_saved(
+    raftkv_or_etcd: Cluster, etcdctl: Etcdctl, tmp_path: Path, prefix: str
 ) -> None:
+    """`raftkv snapshot restore` accepts the snapshot of either server, and finds the latest write's revision in it."""
     at = etcdctl.json("put", f"{prefix}k", "v")["header"]["revision"]
-    Etcdctl(etcdctl.endpoints[:1])("get", f"{prefix}k")  # linearizable: this member has applied the put now
+    # After a linearizable read, this member has applied the put.
+    Etcdctl(etcdctl.endpoints[:1])("get", f"{prefix}k")
     Etcdctl(etcdctl.endpoints[:1])("snapshot", "save", str(tmp_path / "saved"))
     options = ["--name", "n1", "--data-dir", str(tmp_path / "data"), "--initial-cluster", "n1=127.0.0.1:1"]
     done = run_raftkv("snapshot", "restore", tmp_path / "saved", *options)
     assert done.returncode == 0, done.stderr
-    assert "--bump-revision" in done.stderr if cluster.kind != "raftkv" else not done.stderr
+    if raftkv_or_etcd.kind == "raftkv":
+        assert not done.stderr
+    else:
+        # The import of etcd's snapshot comes with advice about its revisions.
+        assert "--bump-revision" in done.stderr
     assert int(re.search(r"of the backup: (\d+)", done.stdout)[1]) >= at
 
 
 def test_every_member_takes_writes(etcdctl: Etcdctl, prefix: str) -> None:
+    """Each member takes a write, and the next member returns it."""
     for number, endpoint in enumerate(etcdctl.endpoints):
         Etcdctl((endpoint,))("put", f"{prefix}k", str(number))
         following = etcdctl.endpoints[(number + 1) % len(etcdctl.endpoints)]
@@ -195,6 +215,10 @@ def test_check_perf(tmp_path: Path) -> None:
 
 
 def test_writes_pass_by_a_node_that_is_out_of_service(tmp_path: Path) -> None:
+    """etcdctl still knows a removed raftkv node. That node answers Unavailable, so etcdctl retries at another one.
+
+    Every put succeeds, and is applied exactly once.
+    """
     with Nodes(tmp_path, 3) as nodes:
         for name in nodes.names:
             nodes.start(name)
@@ -208,6 +232,7 @@ def test_writes_pass_by_a_node_that_is_out_of_service(tmp_path: Path) -> None:
         puts = []
 
         def has_met_the_node() -> bool:
+            """Put the key once more, and return whether etcdctl has logged a refusal by the removed node."""
             puts.append(etcdctl.run("put", "k", "v"))
             return "code = Unavailable" in puts[-1].stderr
 

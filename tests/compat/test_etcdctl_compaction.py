@@ -1,4 +1,7 @@
-"""`etcdctl compaction --physical`, on a node of its own, whose size no other test changes."""
+"""Tests `etcdctl compaction --physical` on raftkv and on etcd, with a real node whose size no other test changes.
+
+`etcdctl(...)` returns the output of a command that must succeed, and `etcdctl.json(...)` parses it.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +35,7 @@ def test_a_physical_compaction_returns_only_when_the_history_is_removed(kind: st
             for _ in range(rounds):
                 client.txn().then(*(raftkv.Put(key, value) for key, value in values.items())).commit()
         last = etcdctl.json("put", "last", "kept")["header"]["revision"]
+        # The database holds about the whole history before the compaction, and little of it right afterwards.
         assert bytes_in_use(etcdctl) > 0.9 * history_bytes
         assert etcdctl("compaction", str(last), "--physical") == f"compacted revision {last}\n"
         assert bytes_in_use(etcdctl) < 0.2 * history_bytes

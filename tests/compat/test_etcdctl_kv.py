@@ -1,4 +1,10 @@
-"""Debian's etcdctl reads and writes keys, with every flag it has for that."""
+"""Debian's etcdctl reads and writes keys, with every flag that it has for that.
+
+The tests run on three real raftkv nodes, and again on etcd 3.4 and 3.5. They share that cluster, and each test keeps
+its keys under its own `prefix`. `etcdctl(...)` runs a command that must succeed, and returns its output.
+`etcdctl.json(...)` parses the output of `-w json`, and `etcdctl.refused(...)` returns the error of a command that must
+fail.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +30,7 @@ def revision(etcdctl: Etcdctl) -> int:
 
 @pytest.fixture
 def abc(etcdctl: Etcdctl, prefix: str) -> str:
-    """Keys a, b, c under the test's prefix, with values 3, 1, 2; b written three times. The prefix."""
+    """Write the keys a, b and c with the values 3, 1 and 2, and return their prefix. Only b is written three times."""
     for key, value in (("b", "x"), ("b", "y"), ("b", "1"), ("c", "2"), ("a", "3")):
         assert etcdctl("put", f"{prefix}{key}", value) == "OK\n"
     return prefix
@@ -66,7 +72,8 @@ def test_put_keeps_the_value(etcdctl: Etcdctl, prefix: str) -> None:
     etcdctl("put", f"{prefix}k", "kept")
     etcdctl("put", f"{prefix}k", "--ignore-value")
     pair = etcdctl.json("get", f"{prefix}k")["kvs"][0]
-    assert (pair["value"], pair["version"]) == (b64("kept"), 2)
+    assert pair["value"] == b64("kept")
+    assert pair["version"] == 2
 
 
 @pytest.mark.parametrize("flag", ["--ignore-value", "--ignore-lease"])
@@ -95,6 +102,7 @@ def test_put_counts_one_revision(etcdctl: Etcdctl, prefix: str) -> None:
 
 def test_put_of_a_value_that_is_too_large(etcdctl: Etcdctl, prefix: str) -> None:
     before = revision(etcdctl)
+    # The limit for a request is 1.5 MiB.
     refusal = etcdctl.refused("put", f"{prefix}k", stdin="x" * (1536 * 1024 + 1))
     assert "etcdserver: request is too large" in refusal
     assert revision(etcdctl) == before
@@ -218,7 +226,8 @@ def test_get_as_json(etcdctl: Etcdctl, prefix: str) -> None:
     assert header["cluster_id"] == put["cluster_id"]
     assert header["member_id"]
     later_put = etcdctl.json("put", f"{prefix}k", "w")["header"]
-    assert put["raft_term"] <= header["raft_term"] <= later_put["raft_term"]  # all equal, unless there was an election
+    # The three terms are equal, unless there was an election.
+    assert put["raft_term"] <= header["raft_term"] <= later_put["raft_term"]
 
 
 def test_get_as_fields(etcdctl: Etcdctl, prefix: str) -> None:
@@ -226,8 +235,12 @@ def test_get_as_fields(etcdctl: Etcdctl, prefix: str) -> None:
     fields = dict(line.split(" : ", 1) for line in etcdctl("get", f"{prefix}k", "-w", "fields").splitlines() if line)
     assert fields['"Key"'] == json.dumps(f"{prefix}k")
     assert fields['"Value"'] == '"v"'
-    assert (fields['"CreateRevision"'], fields['"ModRevision"'], fields['"Version"']) == (str(at), str(at), "1")
-    assert (fields['"Lease"'], fields['"More"'], fields['"Count"']) == ("0", "false", "1")
+    assert fields['"CreateRevision"'] == str(at)
+    assert fields['"ModRevision"'] == str(at)
+    assert fields['"Version"'] == "1"
+    assert fields['"Lease"'] == "0"
+    assert fields['"More"'] == "false"
+    assert fields['"Count"'] == "1"
 
 
 def test_get_as_protobuf_is_readable_with_our_messages(etcdctl: Etcdctl, prefix: str) -> None:
@@ -255,7 +268,8 @@ def test_del_gives_the_previous_pairs(etcdctl: Etcdctl, abc: str) -> None:
 
 
 def test_del_from_a_key_on(etcdctl: Etcdctl) -> None:
-    for key in ("\U0010fffe", "\U0010ffff"):  # nothing sorts after these
+    # No key of another test sorts after these.
+    for key in ("\U0010fffe", "\U0010ffff"):
         etcdctl("put", key, "v")
     assert etcdctl("del", "\U0010fffe", "--from-key") == "2\n"
 
@@ -278,6 +292,7 @@ def test_a_key_begins_anew_after_a_delete(etcdctl: Etcdctl, prefix: str) -> None
 
 
 def txn(compare: str, success: str, failure: str = "") -> str:
+    """Return the input of `etcdctl txn`: the comparisons, the success branch and the failure branch."""
     return f"{compare}\n\n{success}\n\n{failure}\n\n"
 
 
@@ -331,6 +346,7 @@ def test_txn_sees_its_own_writes_at_one_revision(etcdctl: Etcdctl, abc: str) -> 
     out = etcdctl("txn", stdin=txn(f'ver("{abc}d") = "0"', operations))
     assert out.split() == ["SUCCESS", "OK", *(abc + key for key in "abcd"), "1", *(abc + key for key in "bcd")]
     at = etcdctl.json("get", f"{abc}d")["kvs"][0]["mod_revision"]
+    # One revision has added d and removed a, so there are three keys both at that revision and before it.
     assert etcdctl.json("get", abc, "--prefix", f"--rev={at}")["count"] == 3
     assert etcdctl.json("get", abc, "--prefix", f"--rev={at - 1}")["count"] == 3
 

@@ -1,4 +1,14 @@
-"""Kubernetes' control plane moves from etcd to raftkv and back, and keeps running all the while."""
+"""Kubernetes' control plane moves from etcd to raftkv and back, and keeps running all the while.
+
+kube-apiserver, the controller manager, the scheduler and the three members of the store are real processes. There is no
+kubelet, so Pods are scheduled but never run. `api.call` makes a request to kube-apiserver, and `version` is an object's
+resource version, which is a revision of the store. `first_answer` repeats a function until it returns something true
+without an error.
+
+`traffic` is three clients that write ConfigMaps all the time, and one that watches them. `traffic.check` asserts that
+no acknowledged write is lost, that no version went back, and that the watcher has missed no event without being told.
+`move` stops the store, and restores its snapshot into the other kind of store at the same addresses.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +53,10 @@ def create(api: Api, path: str, name: str, **fields: object) -> Any:
 
 
 def create_deployment(api: Api) -> None:
+    """Create a Node with room for Pods, and the Deployment "web" with no replicas."""
     room = {"cpu": "8", "memory": "8Gi", "pods": "110"}
-    create(api, "/api/v1/nodes", "paper", status={"capacity": room, "allocatable": room})  # it has no kubelet
+    # The Node exists only as an object, without a kubelet.
+    create(api, "/api/v1/nodes", "paper", status={"capacity": room, "allocatable": room})
     labels = {"app": "web"}
     template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "web", "image": "none"}]}}
     create(api, DEPLOYMENTS, "web", spec={"replicas": 0, "selector": {"matchLabels": labels}, "template": template})
@@ -66,14 +78,17 @@ def add_pods(api: Api, old_pods: set[str]) -> set[str]:
 
 
 def lease_of_event(etcdctl: Etcdctl) -> tuple[str, int]:
-    """The ID and the granted TTL."""
+    """Return the ID and the granted TTL of the lease with which kube-apiserver makes the Event expire."""
     [key] = etcdctl.json("get", EVENT_KEY)["kvs"]
     lease = f"{key['lease']:x}"
     return lease, etcdctl.json("lease", "timetolive", lease)["granted-ttl"]
 
 
 def check_lists_from_the_cache(store: Cluster, folder: Path) -> None:
-    """These need progress requests. The first kube-apiserver makes none if it began on etcd 3.4."""
+    """Wait until a second kube-apiserver has served a consistent list from its cache, as its metric shows.
+
+    That needs the store to answer progress requests. The first kube-apiserver makes none if it began on etcd 3.4.
+    """
     with running_apiserver(store.local.layout, folder, "--etcd-compaction-interval=0") as api:
 
         def list_from_cache() -> float:
@@ -100,10 +115,12 @@ def test_from_etcd_to_raftkv_through_a_failover_and_back(etcd: str, tmp_path: Pa
         create_deployment(api)
         event = create(api, f"{NAMESPACE}/events", "opened", involvedObject={"kind": "Shop", "namespace": "default"})
         lease, ttl = lease_of_event(etcdctl)
+        # kube-apiserver keeps an Event for an hour.
         assert ttl >= 3600
         pods: set[str] = set()
 
         def check_that_all_works() -> None:
+            """Check that writes and scheduling go on, that the Event keeps its lease, and that nothing is lost."""
             nonlocal pods
             traffic.wait_for_more(20)
             pods = add_pods(api, pods)
@@ -119,18 +136,20 @@ def test_from_etcd_to_raftkv_through_a_failover_and_back(etcd: str, tmp_path: Pa
         check_that_all_works()
         before_failover = version(first_answer(lambda: api.call("GET", CONFIG_MAPS)))
 
+        # The leader of raftkv is killed under the traffic.
         leader = store.leader()
         store.kill(leader)
         traffic.wait_for_more(10)
         store.restart(leader)
         check_that_all_works()
         check_lists_from_the_cache(store, tmp_path / "second")
-        # kube-apiserver has compacted raftkv.
+        # kube-apiserver compacts raftkv every 5 s, so the old revision goes, and a list at it gets 410 Gone.
         first_answer(lambda: b"compacted" in etcdctl.run_bytes("get", EVENT_KEY, f"--rev={before_failover}").stderr)
         old_list = f"{CONFIG_MAPS}?resourceVersion={before_failover}&resourceVersionMatch=Exact"
         first_answer(lambda: api.status(old_list) == 410)
 
         store = move(store, etcd, STORE_COMMANDS[etcd], tmp_path / "out")
         check_that_all_works()
+        # The Event is still attached to its lease after both moves, so it goes when the lease is revoked.
         first_answer(lambda: "lease not found" in etcdctl.run("lease", "revoke", lease).stderr)
         first_answer(lambda: api.status(EVENT) == 404)

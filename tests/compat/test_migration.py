@@ -1,4 +1,8 @@
-"""Random histories move from a real etcd to raftkv and back, with the commands of docs/operate/migrating.md."""
+"""Moves data from a real etcd (3.4 or 3.5) to a real raftkv node and back, as docs/operate/migrating.md describes.
+
+`store.serving(program, data_dir)` runs one server during a block, where `store.etcd` is etcd and `NODE` is raftkv. Each
+data directory has a name under the test's folder.
+"""
 
 from __future__ import annotations
 
@@ -28,15 +32,20 @@ PASSWORDS = {"root": "secret", "anna": "pässwort", "long": "x" * 72 + "etcd ign
 
 
 class Store:
-    """One address, at which etcd and raftkv serve by turns."""
+    """One address, at which etcd and raftkv serve in turn. `kind` is the version of etcd, where "etcd" is 3.4."""
 
     def __init__(self, folder, kind):
-        self.etcd, self.etcdctl = [etcd_program(kind, "etcd")], etcd_program(kind, "etcdctl")
+        self.etcd = [etcd_program(kind, "etcd")]
+        self.etcdctl = etcd_program(kind, "etcdctl")
         self.etcdutl = Etcdctl((), program=etcd_program(kind, "etcdutl"))
-        self.folder, self.address, self.peer = folder, f"127.0.0.1:{own_port()}", f"http://127.0.0.1:{own_port()}"
-        self.kind, self.metadata = kind, ()
+        self.folder = folder
+        self.address = f"127.0.0.1:{own_port()}"
+        self.peer = f"http://127.0.0.1:{own_port()}"
+        self.kind = kind
+        self.metadata = ()
 
     def flags(self, data_dir):
+        """Return the flags that name the only member and its data directory, for a server or for a restore."""
         return ["--name=a", f"--data-dir={self.folder / data_dir}", f"--initial-cluster=a={self.peer}"]
 
     @contextlib.contextmanager
@@ -56,6 +65,7 @@ class Store:
             process.wait()
 
     def call(self, service, name, /, **fields):
+        """Make a gRPC call as the user who has logged in, and return the response."""
         module = {"KV": kv_pb2, "Lease": lease_pb2, "Auth": auth_pb2}[service]
         method = module.DESCRIPTOR.services_by_name[service].methods_by_name[name]
         request = getattr(module, method.input_type.name)(**fields)
@@ -81,7 +91,8 @@ class Store:
 
     def events(self, first):
         """Return all events from a revision on, or the compact revision."""
-        last, events = self.revision(), []
+        last = self.revision()
+        events = []
         create = dict(key=b"\0", range_end=b"\0", start_revision=first, prev_kv=True)  # noqa: C408
         request = watch_pb2.WatchRequest(create_request=create).SerializeToString()
         stream = self.channel.stream_stream("/etcdserverpb.Watch/Watch")(iter([request]), 30, self.metadata)
@@ -93,6 +104,7 @@ class Store:
         raise AssertionError("the watch has ended")
 
     def save(self, name):
+        """Save a snapshot with etcdctl, and return its path."""
         Etcdctl((self.address,), ("--user=root:secret",) if self.metadata else (), self.etcdctl)(
             "snapshot", "save", str(self.folder / name)
         )
@@ -112,10 +124,12 @@ def store(request, tmp_path):
 
 
 def raftkv(*arguments):
+    """Run a command of raftkv, which must succeed."""
     return run_raftkv(*arguments, code=0)
 
 
 def add_users(store):
+    """Add the users of `PASSWORDS` and the user "machine", who has no password. Then enable authentication."""
     for name, password in PASSWORDS.items():
         # Debian's 3.5.30 refuses to set more than 72 bytes, but ignores the rest in a login too.
         store.call("Auth", "UserAdd", name=name, password=password if store.kind == "etcd" else password[:72])
@@ -128,7 +142,9 @@ def random_history(store, choose, steps):
     """Change keys, leases and permissions, and compact. Return the compact revision."""
     compact_revision = 0
     for step in range(steps):
-        key, lease, role = choose.choice(KEYS), choose.choice((1, 2, -3, 2**63 - 1)), choose.choice("rstu")
+        key = choose.choice(KEYS)
+        lease = choose.choice((1, 2, -3, 2**63 - 1))
+        role = choose.choice("rstu")
         put = {
             "key": key,
             "value": choose.randbytes(choose.choice((0, 9, 900, 9000))),
@@ -162,7 +178,11 @@ def random_history(store, choose, steps):
 
 
 def everything(store, compact_revision):
-    """Return all that a client can find out, except remaining TTLs."""
+    """Return all that a client can find out, except remaining TTLs.
+
+    That is the events, the keys at each revision (under that revision's number), the leases, the users and roles, and
+    what each kind of caller may read.
+    """
     store.log_in("root")
     seen = {"revision": store.revision(), "too old": store.events(1), "events": store.events(compact_revision + 1)}
     for revision in range(compact_revision - 1, seen["revision"] + 2):
@@ -186,28 +206,40 @@ def everything(store, compact_revision):
 
 @pytest.mark.parametrize("seed", range(2))
 def test_a_round_trip_changes_nothing(store, tmp_path, seed):
+    """After 300 random steps on either server, clients see exactly the same on the other server."""
     choose = random.Random(seed)
     with store.serving(store.etcd, "etcd"):
         add_users(store)
         store.log_in("root")
         compact_revision = random_history(store, choose, 300)
-        before, snapshot = everything(store, compact_revision), store.save("from-etcd")
+        before = everything(store, compact_revision)
+        snapshot = store.save("from-etcd")
     key_count = before[before["revision"]].count
     assert f", {before['revision']}, {key_count}, " in raftkv("snapshot", "status", snapshot).stdout
     assert f"{key_count} keys" in raftkv("snapshot", "restore", snapshot, *store.flags("raftkv")).stdout
     with store.serving(NODE, "raftkv"):
         assert everything(store, compact_revision) == before
         compact_revision = random_history(store, choose, 300)
-        before, backup = everything(store, compact_revision), store.save("backup")
+        before = everything(store, compact_revision)
+        backup = store.save("backup")
     assert raftkv("snapshot", "export", backup, tmp_path / "to-etcd").stderr == ""
+    # etcd can restore both the exported file and the backup that etcdctl has saved from raftkv. Each seed tries one.
     assert store.restore_for_etcd(backup if seed else tmp_path / "to-etcd") == before["revision"]
     with store.serving(store.etcd, "back"):
         assert everything(store, compact_revision) == before
-        random_history(store, choose, 50)  # etcd can also change and compact the tree that we wrote
+        # etcd can also change and compact the database that raftkv has written.
+        random_history(store, choose, 50)
 
 
 def test_a_change_to_the_empty_password_keeps_its_meaning(store, tmp_path):
+    """A change to the empty password opens the account on etcd 3.4, but locks it on 3.5 and on raftkv.
+
+    anna's password is emptied on etcd, and that of the user "long" on raftkv. Each account stays as it is through the
+    moves.
+    """
+
     def empty(name):
+        """Change a user's password to the empty one, and return a snapshot."""
         store.log_in("root")
         store.call("Auth", "UserChangePassword", name=name)
         return store.save(name)
@@ -216,7 +248,7 @@ def test_a_change_to_the_empty_password_keeps_its_meaning(store, tmp_path):
         store.metadata = ()
         return not isinstance(store.attempt("Auth", "Authenticate", name=name, password=password), str)
 
-    is_open = store.kind == "etcd"  # 3.4 stores the hash of the empty password
+    is_open = store.kind == "etcd"
     with store.serving(store.etcd, "etcd"):
         add_users(store)
         snapshot = empty("anna")
@@ -226,20 +258,27 @@ def test_a_change_to_the_empty_password_keeps_its_meaning(store, tmp_path):
         backup = empty("long")
     store.restore_for_etcd(backup)
     with store.serving(store.etcd, "back"):
-        assert (can_log_in("anna"), can_log_in("long")) == (is_open, False)
+        assert can_log_in("anna") == is_open
+        assert can_log_in("long") is False
         store.log_in("root")
         store.call("Auth", "UserChangePassword", name="long", password="new")
         assert can_log_in("long", "new")
 
 
 def test_etcdctls_backup_keeps_quotas_until_etcd_has_written_to_it(store, tmp_path):
+    """A snapshot that etcdctl saves from raftkv can be restored by both, and has raftkv's prefix quotas too.
+
+    Once etcd has written to that database, raftkv must import etcd's data from it, instead of its own older state.
+    """
     with store.serving(NODE, "raftkv"), Client(store.address) as client:
         client.put("team/a", "old")
         client.quotas.set("team/", max_keys=5)
         backup = store.save("backup")
     raftkv("snapshot", "restore", backup, *store.flags("direct"))
     with store.serving(NODE, "direct"), Client(store.address) as client:
-        assert (len(client.quotas.list()), client.get("team/a").value) == (1, b"old")
+        assert len(client.quotas.list()) == 1
+        assert client.get("team/a").value == b"old"
+        # The restore of raftkv's own backup raises the revision by a billion.
         assert store.revision() > 10**9
     store.restore_for_etcd(backup)
     with store.serving(store.etcd, "back"):
@@ -252,29 +291,41 @@ def test_etcdctls_backup_keeps_quotas_until_etcd_has_written_to_it(store, tmp_pa
 
 
 def test_a_revision_without_a_change_reaches_etcd(store, tmp_path):
+    """A restore makes raftkv's revision jump without a write. etcd must go on from that revision after an export.
+
+    `Driver` is a state machine in memory, from which the test writes such a backup.
+    """
     revision = 10**9
     state = Driver()
     state.put(b"k", b"v")
-    state.store.write([(STATE_KEY, StateHeader(9, 2, revision, revision, 0).encode())], ())  # as after a restore
+    # As after a restore, the header has the log index 9, the term 2, and both the revision and the compact revision
+    # raised.
+    state.store.write([(STATE_KEY, StateHeader(9, 2, revision, revision, 0).encode())], ())
     backup = write_backup(tmp_path / "backup", state.store, SnapshotMeta(9, 2, ConfState((7,))))
     raftkv("snapshot", "export", backup, tmp_path / "to-etcd")
     assert store.restore_for_etcd(tmp_path / "to-etcd") == revision
     with store.serving(store.etcd, "back"):
         assert [kv.key for kv in store.call("KV", "Range", key=b"\0", range_end=b"\0").kvs] == [b"k"]
         assert store.call("KV", "Put", key=b"k").header.revision == revision + 1
-        assert (store.events(2), len(store.events(revision))) == (revision, 1)
+        # A watch from an old revision gets the compact revision, and one from that revision gets only the new put.
+        assert store.events(2) == revision
+        assert len(store.events(revision)) == 1
         store.call("KV", "Compact", revision=revision + 1, physical=True)
 
 
 def test_a_held_lock_expires_after_the_move_and_the_next_token_is_greater(store, tmp_path):
+    """The key job/ab is a lock held on etcd, and its revision is the fencing token. Nobody renews its lease."""
     with store.serving(store.etcd, "etcd"):
+        # These writes raise the token well above the revisions of a new cluster.
         for _ in range(50):
             store.call("KV", "Put", key=b"busy")
         store.call("Lease", "LeaseGrant", ID=0xAB, TTL=5)
         token = store.call("KV", "Put", key=b"job/ab", lease=0xAB).header.revision
-        store.save("unused")  # makes etcd write its database file
+        # Saving a snapshot makes etcd write its database file.
+        store.save("unused")
     raftkv("snapshot", "restore", tmp_path / "etcd/member/snap/db", "--skip-hash-check", *store.flags("raftkv"))
     with store.serving(NODE, "raftkv"), Client(store.address) as client:
         assert client.get("job/ab", revision=token).lease == 0xAB
         with client.lock("job", timeout=60) as lock:
-            assert (lock.fence > token, client.get("job/ab")) == (True, None)
+            assert lock.fence > token
+            assert client.get("job/ab") is None

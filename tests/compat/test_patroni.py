@@ -1,4 +1,10 @@
-"""Patroni keeps PostgreSQL available on raftkv as it does on etcd, and no acknowledged transaction is lost."""
+"""Patroni keeps PostgreSQL available on raftkv as it does on etcd, and no acknowledged transaction is lost.
+
+Three real PostgreSQL servers with synchronous replication run under Patroni, whose *store* is three real nodes.
+`server.ask(path)` returns the answer of Patroni's REST API, which is empty unless the server has that role.
+`server.kill` sends SIGKILL to Patroni and PostgreSQL, and `server.start` starts them with an empty disk. `writing`
+inserts rows during a block, and gives the growing list of the IDs whose commits were acknowledged.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +25,8 @@ def settled_primary(servers: list[Server]) -> Server:
     """Wait until one server is the primary, and the store names all others as its synchronous standbys."""
 
     def settled() -> list[Server]:
-        time.sleep(0.4)  # every question costs a server a query
+        # Every question costs a server a query, so the pause keeps the load low.
+        time.sleep(0.4)
         primaries = [server for server in servers if server.ask("/primary")]
         assert len(primaries) <= 1, "two primaries at once"
         standbys = (server for server in servers if server not in primaries)
@@ -37,7 +44,7 @@ def check_writes(servers: list[Server], acknowledged: list[str]) -> None:
 
 
 def fail_over(servers: list[Server], primary: Server, acknowledged: list[str]) -> None:
-    """Kill the primary. Exactly one promotion follows."""
+    """Kill the primary, and check that exactly one promotion follows. Each promotion raises the timeline by one."""
     timeline = primary.ask("/primary")["timeline"]
     primary.kill()
     successor = settled_primary([server for server in servers if server is not primary])
@@ -49,8 +56,10 @@ def kill_leader_of_store(store: Cluster, servers: list[Server], primary: Server,
     """Kill the store's leader. Every Patroni reaches the store again, and the primary is not demoted or restarted."""
     before = primary.ask("/primary")
     store.kill(store.leader())
+    # This waits for the next leader.
     store.leader()
-    later = time.time() + 3  # some rounds of Patroni's loop
+    # `dcs_last_seen` is the time at which a Patroni last reached the store. Three seconds are some rounds of its loop.
+    later = time.time() + 3
     until(lambda: all(server.ask("/patroni").get("dcs_last_seen", 0) > later for server in servers))
     check_writes(servers, acknowledged)
     after = primary.ask("/primary")
@@ -59,6 +68,7 @@ def kill_leader_of_store(store: Cluster, servers: list[Server], primary: Server,
 
 
 def survive_kills(kind: str, folder: Path) -> None:
+    """Kill the primary, then the store's leader, and then both at once, while a client writes."""
     with running_cluster(kind, folder) as store, running_servers(store.endpoints) as servers:
         first = settled_primary(servers)
         with writing(servers) as acknowledged:
@@ -77,7 +87,7 @@ def survive_kills(kind: str, folder: Path) -> None:
 
 @pytest.mark.timeout(600)
 def test_the_primary_dies_then_the_leader_of_the_store_then_both(tmp_path: Path) -> None:
-    # All stores at the same time, because most of the test is a wait for Patroni's lease to end.
+    # raftkv, etcd 3.4 and etcd 3.5 run at the same time, because most of the test is a wait for Patroni's lease to end.
     with ThreadPoolExecutor() as pool:
         runs = {kind: pool.submit(survive_kills, kind, tmp_path / kind) for kind in COMMANDS}
     for kind, run in runs.items():

@@ -1,4 +1,4 @@
-"""A real Prometheus with the files of cluster/observe: it scrapes five nodes, feeds the dashboard, and alerts."""
+"""A real Prometheus with the files of cluster/observe scrapes real nodes, feeds the dashboard, and alerts."""
 
 from __future__ import annotations
 
@@ -39,6 +39,7 @@ class Prometheus:
         return [series for series in answer["data"]["result"] if series["value"][1] != "NaN"] if answer else []
 
     def wait_for(self, expression: str) -> None:
+        """Wait until a PromQL expression has a result. A comparison has one only while it holds."""
         until(lambda: self.query(expression), expression, 90)
 
 
@@ -70,6 +71,7 @@ def dashboard_queries() -> list[str]:
 
 @pytest.mark.parametrize("arguments", ["check config prometheus.yml", "test rules alerts_test.yml"])
 def test_promtool(arguments: str) -> None:
+    """promtool accepts the shipped configuration, and the shipped unit tests of the alert rules pass."""
     subprocess.run(["promtool", *arguments.split()], cwd=OBSERVE, check=True)
 
 
@@ -81,6 +83,7 @@ def test_five_nodes_lose_their_leader_and_then_their_majority(tmp_path: Path) ->
     with running_cluster("raftkv", tmp_path / "nodes", 5) as cluster, scraping(cluster.endpoints, tmp_path) as observer:
         observer.wait_for("sum(up) == 5 and sum(etcd_server_has_leader) == 5 and sum(etcd_server_is_leader) == 1")
 
+        # With two of five nodes down, the cluster works, both nodes get an alert, and every panel has data.
         for _ in range(2):
             cluster.kill(cluster.leader())
         with raftkv.Client(cluster.leader(), timeout=60) as client:
@@ -94,9 +97,11 @@ def test_five_nodes_lose_their_leader_and_then_their_majority(tmp_path: Path) ->
         assert f"# TYPE {FORECAST} gauge" in http(cluster.leader(), "/metrics")[1]
         for rule in RULES:
             expression = rule["expr"].partition("\nunless")[0].strip()
+            # This removes the final comparison of the rule.
             observer.wait_for(re.sub(r" (>|==) [\d.]+(?=(\n\))?$)", "", expression.replace(FORECAST, "up")))
         observer.wait_for(f"absent({no_leader})")
 
+        # With three nodes down, there is no leader.
         cluster.kill(cluster.leader())
         observer.wait_for(f"{no_leader} and on () sum(up) == 2")
 
@@ -107,6 +112,7 @@ def test_five_nodes_lose_their_leader_and_then_their_majority(tmp_path: Path) ->
 @pytest.mark.integration
 @pytest.mark.slow
 def test_prometheus_knows_the_type_of_every_metric(tmp_path: Path) -> None:
+    """Prometheus parses each `# TYPE` line of /metrics as it is declared, also for a counter without `_total`."""
     with running_cluster("raftkv", tmp_path / "nodes", 1) as cluster, scraping(cluster.endpoints, tmp_path) as observer:
         observer.wait_for("up == 1")
         declared = dict(re.findall(r"^# TYPE (\w+) (\w+)$", http(cluster.leader(), "/metrics")[1], re.MULTILINE))

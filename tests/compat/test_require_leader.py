@@ -1,4 +1,8 @@
-"""Go's clientv3 asks for a leader with `WithRequireLeader`: what a member that is cut off from the others answers."""
+"""Tests the metadata `hasleader`, which Go's clientv3 sends for `WithRequireLeader`, on raftkv and on etcd.
+
+A member without a leader must refuse such a call, and end such a stream. `killable_cluster` is a cluster of three real
+nodes whose members a test may kill.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,7 @@ ENDS_S = 60.0
 
 
 def put(channel: grpc.Channel) -> tuple[grpc.StatusCode, str | None]:
+    """Put a key with the metadata `hasleader`, and return the status code and the error message."""
     call = channel.unary_unary(
         "/etcdserverpb.KV/Put",
         request_serializer=kv_pb2.PutRequest.SerializeToString,
@@ -33,7 +38,7 @@ def put(channel: grpc.Channel) -> tuple[grpc.StatusCode, str | None]:
 
 
 class Watching:
-    """A watch of one key."""
+    """A watch of one key, on a stream with the metadata `hasleader`."""
 
     def __init__(self, channel: grpc.Channel) -> None:
         self._enough = threading.Event()
@@ -51,7 +56,7 @@ class Watching:
         return bool(next(self._call).created)
 
     def end(self) -> tuple[grpc.StatusCode, str]:
-        """How it ends by itself."""
+        """Wait until the server ends the stream, and return the status code and the error message."""
         try:
             for _ in self._call:
                 pass
@@ -61,14 +66,15 @@ class Watching:
         return self._call.code(), self._call.details()
 
 
-def test_a_member_without_a_leader_says_so(mortal: Cluster) -> None:
-    survivor, *others = mortal.followers()
+def test_a_member_without_a_leader_says_so(killable_cluster: Cluster) -> None:
+    """Two of three members are killed. The survivor ends an open watch, and refuses a new watch and a put."""
+    survivor, *others = killable_cluster.followers()
     with grpc.insecure_channel(survivor) as channel:
         assert put(channel)[0] is grpc.StatusCode.OK
         watch = Watching(channel)
         assert watch.created()
-        for endpoint in (mortal.leader(), *others):
-            mortal.kill(endpoint)
+        for endpoint in (killable_cluster.leader(), *others):
+            killable_cluster.kill(endpoint)
         until(lambda: put(channel) == NO_LEADER)
         assert watch.end() == NO_LEADER
         assert Watching(channel).end() == NO_LEADER

@@ -1,7 +1,12 @@
-"""Every call against every kind of right, and the errors of auth management: the same expectations for etcd and raftkv.
+"""Tries every call with every kind of permission, and the management of users, on one real node of raftkv or etcd.
 
-etcd 3.4 lacks some checks that raftkv has. In a row with `stricter`, it may let further callers pass.
-etcd 3.5.30 has most of them, and further ones that raftkv makes with --strict-auth.
+A `Login` is one caller with its token. `await login(method, **fields)` makes a gRPC call, and `login.outcome(...)`
+returns `OK` or the text of the error. `add_user` adds a user with a role of the same name, whose permissions are
+READWRITE by default. The password is "secret of NAME". `enable` adds root, enables authentication and returns root's
+login. `under(prefix)` is the range of a prefix, and `METHODS` has all methods of the API.
+
+etcd 3.4 lacks some checks that raftkv has. In a row with `stricter`, it may let further callers pass. etcd 3.5.30 has
+most of them, and further ones that raftkv makes with --strict-auth.
 """
 
 from __future__ import annotations
@@ -24,7 +29,9 @@ from tests.support.kinds import ALL_KINDS
 
 pytestmark = pytest.mark.integration
 
-KEY, PREFIX = {"key": b"app/k"}, under(b"app/")
+KEY = {"key": b"app/k"}
+PREFIX = under(b"app/")
+# There is one user for each entry, with that name and those permissions.
 PERMISSIONS: dict[str, list[dict[str, Any]]] = {
     "nothing": [],
     "elsewhere": [under(b"other/")],
@@ -35,23 +42,32 @@ PERMISSIONS: dict[str, list[dict[str, Any]]] = {
     "halves": [{"key": b"app/", "range_end": b"app/m"}, {"key": b"app/m", "range_end": b"app0"}],
     "all keys": [{"key": b"\0", "range_end": b"\0"}],
 }
+# These are the sets of callers that the rows allow. READ, WRITE and BOTH have that right for all of `PREFIX`.
 ROOT = {"root"}
 ALL_KEYS = ROOT | {"all keys"}
 BOTH = ALL_KEYS | {"both", "halves"}
-READ, WRITE, ONE = BOTH | {"read"}, BOTH | {"write"}, {"one key"}
+READ = BOTH | {"read"}
+WRITE = BOTH | {"write"}
+ONE = {"one key"}
 USERS = ROOT | set(PERMISSIONS)
 ANYONE = USERS | {"no token", "bad token"}
-LEASE, EMPTY_LEASE = 1, 2  # the first has the key app/leased
+LEASE = 1
+"""It has the key app/leased, so using the lease needs the right to that key."""
+EMPTY_LEASE = 2
 CHANGES_LEASES = {"LeaseRevoke", "Lock", "Campaign"}
 
 
 @dataclasses.dataclass
 class Row:
+    """One request, and the callers that may make it. All other callers must be refused."""
+
     method: str
     fields: dict[str, Any]
     allowed: set[str]
-    answer: str = OK  # for those who are allowed
+    answer: str = OK
+    """What the allowed callers get. Many rows name something that does not exist, so that they change nothing."""
     stricter: bool = False
+    """Whether raftkv makes a check here that etcd 3.4 lacks."""
 
     def expected(self, caller: str) -> str:
         return (
@@ -60,10 +76,12 @@ class Row:
 
 
 def txn(branch: str = "success", **op: Any) -> dict[str, Any]:
+    """Return the fields of a transaction with these operations in one branch, such as `txn(put=KEY)`."""
     return {branch: [{f"request_{name}": fields} for name, fields in op.items()]}
 
 
-NO_SUCH_USER, NO_SUCH_ROLE = "etcdserver: user name not found", "etcdserver: role name not found"
+NO_SUCH_USER = "etcdserver: user name not found"
+NO_SUCH_ROLE = "etcdserver: role name not found"
 NO_SUCH_MEMBER = "etcdserver: member not found"
 LEADER = {"leader": {"name": b"app/e", "key": b"app/e/7", "rev": 1}}
 TABLE = [
@@ -116,6 +134,7 @@ TABLE = [
     Row("Leader", {"name": b"app/e"}, READ),
     Row("Observe", {"name": b"app/e"}, READ, stricter=True),
     Row("MemberList", {}, ANYONE),
+    # The test replaces "OWN" by the node's own peer URLs.
     Row("MemberAdd", {"peerURLs": ["OWN"]}, ROOT, "etcdserver: Peer URLs already exists"),
     Row("MemberRemove", {"ID": 7}, ROOT, NO_SUCH_MEMBER),
     Row("MemberUpdate", {"ID": 7, "peerURLs": ["OWN"]}, ROOT, NO_SUCH_MEMBER),
@@ -143,12 +162,12 @@ TABLE = [
     Row("RoleDelete", {"role": "x"}, ROOT, NO_SUCH_ROLE),
     Row("RoleGrantPermission", {"name": "x", "perm": KEY}, ROOT, NO_SUCH_ROLE),
     Row("RoleRevokePermission", {"role": "read", **KEY}, ROOT, "etcdserver: permission is not granted to the role"),
-    Row("AuthDisable", {}, ROOT),  # the last row; root is the last caller
+    # This must be the last row, because it succeeds for root, who is the last caller.
+    Row("AuthDisable", {}, ROOT),
 ]
-GUARDED, LOCK_LOST = (
-    {"guards": [{"key": b"app/l/7", "token": 1}]},
-    "raftkv: lock lost: its key is gone or has another owner",
-)
+GUARDED = {"guards": [{"key": b"app/l/7", "token": 1}]}
+"""A guard of a lock that nobody holds. Checking it needs the right to read its key."""
+LOCK_LOST = "raftkv: lock lost: its key is gone or has another owner"
 NOT_IN_3_4 = [
     Row("RangeStream", PREFIX, READ),
     Row("Range", {**PREFIX, "max_staleness_us": 10**9}, READ),
@@ -183,6 +202,7 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 async def anonymous(kind: str, tmp_path: Path) -> AsyncIterator[Login]:
+    """A caller without a token, at a new node of that kind. Authentication is still off."""
     command = (*COMMANDS["raftkv"], "--strict-auth") if kind == "raftkv-strict" else COMMANDS[kind]
     async with (
         AsyncLocalCluster(1, directory=tmp_path, command=command, arguments=["--bcrypt-cost", "4"]) as cluster,
@@ -192,6 +212,7 @@ async def anonymous(kind: str, tmp_path: Path) -> AsyncIterator[Login]:
 
 
 def table_of(kind: str) -> list[Row]:
+    """Return the rows that apply to this kind of server."""
     rows = NOT_IN_3_4 + TABLE
     if kind.startswith("etcd"):
         rows = [row for row in NOT_IN_3_4 if (kind, row.method) == ("etcd-3.5", "AuthStatus")] + TABLE
@@ -202,6 +223,7 @@ def table_of(kind: str) -> list[Row]:
 
 
 async def renew_leases(root: Login) -> None:
+    """Create `LEASE` with its key and `EMPTY_LEASE` anew, because an earlier call may have changed them."""
     for lease in (LEASE, EMPTY_LEASE):
         await root.outcome("LeaseRevoke", ID=lease)
         await root("LeaseGrant", ID=lease, TTL=600)
@@ -209,16 +231,19 @@ async def renew_leases(root: Login) -> None:
 
 
 def test_the_table_has_every_call() -> None:
+    """Only raftkv's `Stream` has no row. It carries other requests, and the next test sends those through it too."""
     assert {row.method for row in TABLE + NOT_IN_3_4} == set(METHODS) - {"Stream"}
 
 
 async def test_every_call_against_every_right(kind: str, anonymous: Login) -> None:
+    """Each caller makes the request of each row, and gets the row's answer or the right refusal."""
     for name, permissions in PERMISSIONS.items():
         await anonymous.add_user(name, *permissions)
     root = await anonymous.enable()
     callers = {"no token": anonymous, "bad token": Login(anonymous.channel, root.token[:8])}
     callers |= {name: await anonymous.log_in(name) for name in (*PERMISSIONS, "root")}
     own_urls = (await root("MemberList")).members[0].peerURLs
+    # The election app/e needs a leader, so that `Leader` and `Observe` have an answer.
     await root("Put", key=b"app/e/1")
     await renew_leases(root)
     wrong = []
@@ -244,14 +269,16 @@ def lax_in_3_5(row: Row) -> set[str]:
 
 
 def is_etcd_quirk(kind: str, row: Row, caller: str, outcome: str) -> bool:
+    """Return whether an unexpected outcome is one of etcd's known deviations from the table."""
     if (row.method, caller) == ("Authenticate", "bad token"):
         return outcome == BAD_TOKEN
-    # In Maintenance, etcd sends the text of its inner error.
+    # In the Maintenance service, etcd sends the text of its inner error, which begins with "auth: ".
     is_lax = row.stricter and (kind == "etcd" or caller in lax_in_3_5(row))
     return outcome.replace("auth: ", "etcdserver: ") == row.expected(caller) or (is_lax and outcome == row.answer)
 
 
 async def test_users_and_roles_are_managed_as_in_etcd(anonymous: Login) -> None:
+    # Authentication needs the user root with the role root, and neither can be removed while it is on.
     assert await anonymous.outcome("AuthEnable") == "etcdserver: root user does not exist"
     await anonymous("UserAdd", name="root", password="secret of root", options={})
     assert await anonymous.outcome("AuthEnable") == "etcdserver: root user does not have root role"
@@ -265,10 +292,12 @@ async def test_users_and_roles_are_managed_as_in_etcd(anonymous: Login) -> None:
         ("UserRevokeRole", {"name": "root", "role": "root"}),
     ):
         assert await root.outcome(method, **fields) == "etcdserver: invalid auth management"
+    # A wrong password and an unknown user get the same error.
     for name in ("root", "nobody"):
         outcome = await anonymous.outcome("Authenticate", name=name, password="wrong")
         assert outcome == "etcdserver: authentication failed, invalid user ID or password"
 
+    # A second permission for a key replaces the first. The type 2 is READWRITE, and 0 is READ.
     await root.add_user("zoë", {"key": b"b"}, {"key": b"a"}, {"key": b"b", "permType": "READ"})
     await root("UserGrantRole", user="zoë", role="zoë")
     assert [(each.key, each.permType) for each in (await root("RoleGet", role="zoë")).perm] == [(b"a", 2), (b"b", 0)]
@@ -276,10 +305,12 @@ async def test_users_and_roles_are_managed_as_in_etcd(anonymous: Login) -> None:
     assert (await root("UserGet", name="zoë")).roles == ["zoë"]
     user = await root.log_in("zoë")
     assert await user.outcome("Put", key=b"a") == OK
+    # A revoked permission takes effect at once, and a deleted role leaves its users.
     await root("RoleRevokePermission", role="zoë", key=b"a")
     assert await user.outcome("Put", key=b"a") == DENIED
     await root("RoleDelete", role="zoë")
     assert (await root("UserGet", name="zoë")).roles == []
+    # A change of the password ends the user's tokens, and so does a deletion, even if the name is used again.
     await root("UserChangePassword", name="zoë", password="secret of zoë")
     assert await user.outcome("Range", key=b"b") == BAD_TOKEN
     user = await root.log_in("zoë")
@@ -287,6 +318,7 @@ async def test_users_and_roles_are_managed_as_in_etcd(anonymous: Login) -> None:
     await root.add_user("zoë", {"key": b"b"})
     assert await user.outcome("Range", key=b"b") == BAD_TOKEN
 
+    # Disabling authentication ends all tokens.
     await root("AuthDisable")
     assert await anonymous.outcome("Put", key=b"a") == OK
     await anonymous("AuthEnable")

@@ -1,4 +1,4 @@
-"""Vault keeps its secrets in the store, and its lock for high availability."""
+"""A real Vault keeps its secrets and its lock for high availability in a cluster of raftkv or of etcd."""
 
 from __future__ import annotations
 
@@ -71,14 +71,17 @@ class Vault:
         return json.loads(body or "{}")
 
 
-def test_a_secret_outlasts_a_restart(cluster: Cluster, etcdctl: Etcdctl, tmp_path: Path) -> None:
+def test_a_secret_outlasts_a_restart(raftkv_or_etcd: Cluster, etcdctl: Etcdctl, tmp_path: Path) -> None:
+    """Vault has no storage but the cluster. After a restart, it takes its lock with a new lease, and has the secret."""
+
     def locks() -> list[dict[str, Any]]:
         return list(etcdctl.json("get", "--prefix", "/vault/core/lock/").get("kvs", []))
 
-    vault = Vault(tmp_path, cluster.endpoints)
+    vault = Vault(tmp_path, raftkv_or_etcd.endpoints)
     with vault.running():
         secrets = vault.call("PUT", "sys/init", secret_shares=1, secret_threshold=1)
-        vault.token, [key] = secrets["root_token"], secrets["keys"]
+        vault.token = secrets["root_token"]
+        [key] = secrets["keys"]
         vault.unseal(key)
         [first_lock] = locks()
         vault.call("POST", "sys/mounts/shop", type="kv")

@@ -1,10 +1,10 @@
-"""How a story is told: a program beside this one runs one of its stories against the cluster it is given.
+"""Runs one *story*, which is a function that uses a real client library on a real cluster and asserts what it sees.
 
     python with_etcd3aio.py STORY PREFIX ENDPOINT...
 
-Programs of their own, because no two of these clients can live in one interpreter: each registers etcd's messages under
-the same names. A story that lasts says `ready`, goes on until its standard input ends, and then tells what it found;
-an exception is a failed story.
+Each library has a program of its own, because all of them register etcd's messages under the same names. A story that
+waits for its test prints `ready`, works until its standard input ends, and then makes its assertions. The program
+prints `told` if the story has passed.
 """
 
 from __future__ import annotations
