@@ -7,6 +7,7 @@ The runner exits with 0 if all cases pass, with 1 after a failure, and with 3 if
 The slow tests run the real runner on the part "consensus", with a planted bug in seed 12.
 """
 
+import itertools
 import os
 import shlex
 import subprocess
@@ -43,6 +44,9 @@ def test_the_parts_share_the_workers_time_and_no_seed_is_played_twice():
     assert seconds["consensus"] == pytest.approx(16 * run_s * PARTS["consensus"].share / 100)
     assert max(job.seconds for job in jobs) <= run_s
     assert len({(job.part, job.seed) for job in jobs}) == len(jobs)
+    # No job plays a million seeds in this time, so none reaches the first seed of the next job of its part.
+    first_seeds = sorted(job.seed for job in jobs if job.part == "consensus")
+    assert min(later - earlier for earlier, later in itertools.pairwise(first_seeds)) >= 1_000_000
 
 
 def test_the_closing_lines_repeat_each_reason(capsys):
