@@ -139,7 +139,9 @@ async def test_refusals_are_clear_and_show_no_secret(settings, change, error, te
             with pytest.raises(error, match=text) as caught:
                 await call()
             shown += traceback.format_exception(caught.value)
-        secrets = [PASSWORD, *(token for _, token in client._context.pool.login.metadata)]
+        # A representation or a URL would escape the special characters of the password, which follow its first word.
+        first_word = PASSWORD.partition(":")[0]
+        secrets = [first_word, *(token for _, token in client._context.pool.login.metadata)]
     assert not [secret for secret in secrets if secret in "".join(shown) + caplog.text]
 
 
