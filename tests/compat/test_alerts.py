@@ -1,7 +1,7 @@
 """Real nodes enter each condition, its alert fires, and the remedy that `raftkv doctor` prints clears it.
 
-A *condition* is a named problem that a node reports, such as `no_leader`. Each test runs once for each `name` in its
-`@tries`, and has the same steps:
+A *condition* is a named problem that a node reports, such as `no_leader`. A test with `@tries` runs once for each
+`name` in that list, and has these steps:
 
 1. It causes the condition. `fires(cause())` waits until a node reports `name`, and has promtool run the shipped alert
    rules on the nodes' real /metrics.

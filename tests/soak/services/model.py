@@ -120,8 +120,8 @@ class NodeModel(Model):
         event_count = len(self.events)
         response = self.call(request)
         for quota in quotas:
-            (old_keys, old_bytes) = usage(before, quota.prefix)
-            (keys, size) = usage(self.items, quota.prefix)
+            old_keys, old_bytes = usage(before, quota.prefix)
+            keys, size = usage(self.items, quota.prefix)
             if (keys > old_keys and 0 < quota.max_keys < quota.used_keys + keys - old_keys) or (
                 size > old_bytes and 0 < quota.max_bytes < quota.used_bytes + size - old_bytes
             ):
