@@ -91,7 +91,7 @@ def test_a_mutant_in_a_coroutine_of_the_sdk_is_killed(monkeypatch, tmp_path) -> 
 def test_a_mutant_of_the_sdk_that_ends_or_hangs_the_process_fails(source, monkeypatch) -> None:
     """`source` replaces a whole module of the SDK, and exits or hangs on import. That counts as the test's failure."""
     monkeypatch.setattr(judge, "SDK_TIMEOUT_S", 3)
-    test = Measured("tests/unit/client/test_lease.py::test_a_removed_callback_is_not_called", 0, {})
+    test = Measured("tests/unit/client/test_lease.py::test_a_removed_callback_is_not_called[fake_etcd]", 0, {})
     assert judge.first_failure([test], SimpleNamespace(path=LEASE, source=source)) == test.test
 
 
