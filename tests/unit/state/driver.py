@@ -1,4 +1,8 @@
-"""Drives a state machine with one command per entry: requests in, responses or refusals out."""
+"""Drives a real state machine without Raft or a network: requests go in, and responses or refusals come out.
+
+Only the log is faked: `Driver` numbers the entries itself and applies each at once. The store is a `MemoryStore` unless
+the test passes another. Requests are not validated as a node would validate them.
+"""
 
 from __future__ import annotations
 
@@ -81,15 +85,17 @@ KINDS = {
 
 
 def command(request: Any, seq: int = 1) -> Command:
+    """Encode a request as a command of the log."""
     return Command(seq, KINDS[type(request)], request.SerializeToString())
 
 
 def group(*requests: Any) -> Group:
+    """Encode requests as the commands of one proposer (node 1, incarnation 1), numbered from 0."""
     return Group(1, 1, tuple(command(request, seq) for seq, request in enumerate(requests)))
 
 
 def answer(result: Result) -> Any:
-    """The response that a client would get for a result."""
+    """Return the response that a client would get for a result of the state machine."""
     if isinstance(result, LazyResponse):
         parts = finish(Encoder(1 << 30, 1 << 30).encode(result.reader, result))
         return type(result.response).FromString(b"".join(parts))
@@ -142,19 +148,22 @@ class Driver:
         return self.call(CompactionRequest(revision=revision))
 
     def sweep(self, budget: int = 1 << 30) -> None:
+        """Delete all compacted data from the store, `budget` changes at a time."""
         while self.machine.sweep(budget):
             pass
 
     def values(self, key: bytes = b"\0", range_end: bytes = b"\0", **fields: Any) -> dict[bytes, bytes] | Refusal:
+        """Return the values of a range by key, or the refusal. The default range holds all keys."""
         response = self.range(key, range_end, **fields)
         return response if isinstance(response, Refusal) else {kv.key: kv.value for kv in response.kvs}
 
 
 K = {"key": b"k/", "range_end": b"k0"}
+"""The range of all keys with the prefix `k/`."""
 
 
 class CountingStore(MemoryStore):
-    """Counts the entries that are read, and the most that one write has had."""
+    """A store in memory that counts the entries read, and records the number of entries in its largest write."""
 
     reads = largest_write = 0
 
@@ -174,7 +183,10 @@ class CountingStore(MemoryStore):
 
 
 def filled(keys: int, value: bytes = b"v", lease: int = 0) -> Driver:
-    """A state with this many keys in the range `K` and with lease 7, on a `CountingStore`."""
+    """Return a driver on a `CountingStore`, with `keys` keys from `k/000000` on and with the counters at 0.
+
+    Lease 7 always exists, but the keys are attached to it only with `lease=7`.
+    """
     kv = Driver(CountingStore())
     kv.call(LeaseGrantRequest(ID=7, TTL=60))
     for first in range(0, keys, 100):
@@ -186,6 +198,7 @@ def filled(keys: int, value: bytes = b"v", lease: int = 0) -> Driver:
 
 
 def stored_leases(store: KeyValueStore) -> dict[int, LeaseRecord]:
+    """Read the leases from the store, bypassing the state machine's memory."""
     return {
         LEASE_ID.unpack(key[len(LEASE_PREFIX) :])[0]: LeaseRecord(*LEASE_RECORD.unpack(value))
         for key, value in store.iterate(LEASE_PREFIX, LEASE_END)
@@ -193,7 +206,7 @@ def stored_leases(store: KeyValueStore) -> dict[int, LeaseRecord]:
 
 
 def attachments(store: KeyValueStore) -> set[tuple[int, bytes]]:
-    """The pairs of lease and key in the index of leases."""
+    """Return the (lease, key) pairs of the store's index of attached keys."""
     found = set()
     for stored, _ in store.iterate(KEYS_BY_LEASE_PREFIX, LEASE_DATA_END):
         pair = stored[len(KEYS_BY_LEASE_PREFIX) :]
@@ -202,6 +215,7 @@ def attachments(store: KeyValueStore) -> set[tuple[int, bytes]]:
 
 
 def op(request: Any) -> RequestOp:
+    """Wrap a request as an operation of a transaction."""
     if isinstance(request, RequestOp):
         return request
     names = {PutRequest: "put", DeleteRangeRequest: "delete_range", RangeRequest: "range", TxnRequest: "txn"}

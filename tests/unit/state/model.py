@@ -1,4 +1,8 @@
-"""The simplest model of the key space, its leases and sessions: a whole dict for each revision."""
+"""A reference model of the key space, its leases and its sessions, which keeps a whole dict for each revision.
+
+The model shares only message types and constants with the real state machine. It has no users, quotas, alarms or limits
+on sessions.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,8 @@ CALLS: dict[int, Any] = {
 
 @dataclass(frozen=True)
 class Item:
+    """The value and the metadata of a key."""
+
     value: bytes
     create_revision: int
     mod_revision: int
@@ -56,11 +62,14 @@ class Item:
 
 
 class Refuse(Exception):
+    """The model refuses the current request. `Model.call` undoes the request's changes and returns `code`."""
+
     def __init__(self, code: RefusalCode) -> None:
         self.code = code
 
 
 def inside(key: bytes, start: bytes, end: bytes) -> bool:
+    """Return whether `key` lies in a range that is given as etcd's `key` and `range_end`."""
     if not end:
         return key == start
     return key >= start and (end == b"\0" or key < end)
@@ -68,22 +77,32 @@ def inside(key: bytes, start: bytes, end: bytes) -> bool:
 
 @dataclass
 class Session:
+    """The stored answers of a session by sequence number. Calls below `acknowledged` are stale."""
+
     acknowledged: int = 0
     answers: dict[int, Any] = field(default_factory=dict)
 
 
 @dataclass
 class Model:
+    """The expected state after the requests that were passed to `call`."""
+
     revision: int = 1
     compact_revision: int = -1
     items: dict[bytes, Item] = field(default_factory=dict)
     past: dict[int, dict[bytes, Item]] = field(default_factory=dict)
+    """A copy of `items` for each revision, including the compacted ones."""
     events: list[tuple[int, str, bytes, Item | None]] = field(default_factory=list)
+    """Each change as (revision, "put" or "delete" or "expire", key, new item)."""
     changed: bool = False
+    """Whether the current request has changed a key, and will therefore make a new revision."""
     leases: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """The TTL and the checkpointed remaining time of each lease, in ms. A remaining time of 0 means the whole TTL."""
     sessions: dict[int, Session] = field(default_factory=dict)
     entry: int = 0
+    """The index of the current log entry."""
     opened: int = 0
+    """The number of sessions that the current log entry has opened."""
     term: int = 7
 
     def __post_init__(self) -> None:
@@ -129,6 +148,7 @@ class Model:
         return response
 
     def commit(self) -> None:
+        """End a request, and make a new revision if the request has changed a key."""
         self.revision += self.changed
         self.changed = False
         self.past[self.revision] = dict(self.items)
@@ -152,6 +172,7 @@ class Model:
         return LeaseRevokeResponse()
 
     def end(self, lease: int, kind: str) -> None:
+        """Remove a lease and delete its keys. `kind` is the kind of the resulting events."""
         del self.leases[lease]
         for key in sorted(key for key, item in self.items.items() if item.lease == lease):
             del self.items[key]
@@ -186,6 +207,7 @@ class Model:
         return Done(self.revision)
 
     def session_call(self, call: SessionCall, execute: Callable[[Any], Any]) -> Any:
+        """Execute a call of a session, unless the session is unknown or the call is a retry or stale."""
         session = self.sessions.get(call.session)
         if session is None:
             return RefusalCode.SESSION_EXPIRED
@@ -202,6 +224,7 @@ class Model:
 
     @property
     def now(self) -> int:
+        """The revision that includes the changes of the current request so far."""
         return self.revision + self.changed
 
     def put(self, request: PutRequest) -> PutResponse:
@@ -246,6 +269,7 @@ class Model:
         return CompactionResponse()
 
     def at(self, revision: int) -> dict[bytes, Item]:
+        """Return the keys as of a revision, where 0 or less means now."""
         if revision <= 0 or revision == self.now:
             return self.items
         if revision > self.now:
@@ -267,6 +291,7 @@ class Model:
             or request.min_create_revision
             or request.max_create_revision
         )
+        # Without a sort order or a filter, etcd fetches only `limit` + 1 keys, and sorts only those.
         if request.limit > 0 and request.sort_order == RangeRequest.NONE and not filtered:
             keys = keys[: request.limit + 1]
         endless = 1 << 62
@@ -317,6 +342,7 @@ class Model:
         return decided
 
     def decide(self, request: TxnRequest, decided: list[bool], ops: list[Any]) -> None:
+        """Append the outcome of each transaction's compares to `decided`, and the chosen operations to `ops`."""
         decided.append(all(map(self.holds, request.compare)))
         for op in request.success if decided[-1] else request.failure:
             if op.HasField("request_txn"):

@@ -1,4 +1,4 @@
-"""Random requests, with few keys and many edge cases."""
+"""Generates random requests with few keys, so that they collide, and with many edge cases."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Chooser:
 
 
 class Ops:
-    """Requests that are valid or nearly valid at a revision and a compact revision."""
+    """Generates requests that are valid or nearly valid. The caller keeps `revision` and `compact_revision` current."""
 
     def __init__(self, choose: Chooser, leases: Sequence[int] = (0, 0, 0, 0, 0, 0, 0, 0, 12345)) -> None:
         self.choose = choose
@@ -86,6 +86,7 @@ class Ops:
         return self.session_call(sessions) if kind == "call" else self.request()
 
     def guarded(self) -> Any:
+        """Return a put, delete or transaction with fencing guards, whose tokens are recent revisions."""
         choose = self.choose
         request = getattr(self, choose.pick(("put", "delete", "txn")))()
         for _ in range(choose.pick((1, 1, 2))):
@@ -95,6 +96,7 @@ class Ops:
         return request
 
     def lease(self) -> Any:
+        """Return a grant or a revocation of a lease."""
         choose = self.choose
         lease = choose.pick(LEASES)
         if choose.chance(80):
@@ -102,6 +104,7 @@ class Ops:
         return LeaseRevokeRequest(ID=lease)
 
     def leader(self, term: int, sessions: Sequence[int]) -> Any:
+        """Return an expiry or a checkpoint as a leader proposes it, sometimes from the previous term."""
         choose = self.choose
         proposer_term = term if choose.chance(70) else term - 1
         ids = [choose.pick(LEASES) for _ in range(choose.number(1, 3))]
@@ -115,6 +118,7 @@ class Ops:
         return SessionExpire(proposer_term=choose.pick((0, proposer_term)), sessions=ended)
 
     def session_call(self, sessions: Sequence[int]) -> SessionCall:
+        """Return a call with a small sequence number, so that retries occur. Session 404 does not exist."""
         choose = self.choose
         inner = choose.pick((self.put, self.delete, self.txn, self.compact, self.guarded, self.lease))()
         kinds = {
@@ -135,6 +139,7 @@ class Ops:
         )
 
     def request(self) -> Any:
+        """Return a put, range, delete, transaction or compaction without guards and outside of any session."""
         kind = self.choose.pick(("put", "put", "put", "range", "range", "delete", "txn", "txn", "compact"))
         if kind == "compact" and not self.choose.chance(30):
             kind = "put"
@@ -162,6 +167,7 @@ class Ops:
         return self.choose.pick(ENDS) if self.choose.chance(60) else b""
 
     def some_revision(self) -> int:
+        """Return 0, or a revision near the first, the current, the compacted or the middle one."""
         choose = self.choose
         if choose.chance(50):
             return 0

@@ -1,4 +1,4 @@
-"""Fills any request with random values near the limits."""
+"""Fills any request with random values near the limits of their types."""
 
 from __future__ import annotations
 
@@ -28,9 +28,11 @@ CHECKS: dict[type[Message], Callable[[Any], None]] = {
     SessionOpen: validate.check_session_open,
     SessionExpire: lambda request: None,
 }
+"""The validation that a node performs before it proposes each type of request. Some types have none."""
 
 
 def value_of(field: FieldDescriptor, chance: random.Random) -> Any:
+    """Return a random value for a scalar field. For an enum, 77 stands for a value that is not defined."""
     if field.enum_type is not None:
         return chance.choice([*field.enum_type.values_by_number, 77])
     if field.type == FieldDescriptor.TYPE_BYTES:
@@ -44,8 +46,9 @@ def value_of(field: FieldDescriptor, chance: random.Random) -> Any:
 
 
 def fill(message: Any, chance: random.Random, depth: int = 0) -> Any:
-    """Give some fields a value, most of them from the ends of what fits."""
-    left_out = chance.choice((0.2, 0.5, 0.8))  # a fault may need one field alone
+    """Give the key and some other fields of `message` a random value, and return `message`."""
+    # The share of empty fields varies, because a fault may need one field to be set alone.
+    left_out = chance.choice((0.2, 0.5, 0.8))
     for field in message.DESCRIPTOR.fields:
         if field.name != "key" and chance.random() < left_out:
             continue

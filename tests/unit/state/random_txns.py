@@ -1,4 +1,7 @@
-"""Random transactions that are simple or nearly so, and a state in which users and quotas restrict them."""
+"""Generates random transactions near the boundary of the fast path, and a state with users that restrict them.
+
+A *simple* transaction compares and writes a few single keys. The state machine has a fast path for those.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,11 @@ def nearly_simple(choose: Chooser, ops: Ops) -> TxnRequest:
 
 
 def restricted() -> Driver:
-    """Authentication is on. Each user has the role of the same name."""
+    """Return a driver with authentication on, two leases, one session without an owner and three with owners.
+
+    Each user has the role of the same name. `all` may use every key from `a` on. `d` may use `d/` and read `k`. `x` may
+    use `d/x/`, write `d/y/1` and read `d/a`.
+    """
     kv = Driver()
     for name in ("root", "all", "d", "x"):
         kv.apply(change(user_add={"name": name, "password_hash": b"hash"}), change(role_add={"name": name}))

@@ -20,6 +20,7 @@ ENTRIES = 200
 
 
 def write_log(path: Path, seed: int) -> None:
+    """Write `ENTRIES` random log entries to a file, each after its length. The term rises every 50 entries."""
     machine = StateMachine(MemoryStore())
     choose = Chooser(seed)
     ops = Ops(choose)
@@ -39,6 +40,7 @@ def write_log(path: Path, seed: int) -> None:
 
 
 def replay(path: Path) -> dict[str, object]:
+    """Apply the entries in a file to a new state machine, and return digests of its results and its state."""
     machine = StateMachine(MemoryStore())
     data = path.read_bytes()
     results = hashlib.sha256()

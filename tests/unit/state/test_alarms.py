@@ -1,4 +1,8 @@
-"""Alarms are replicated: they stop the same commands on every node and survive a restart."""
+"""Alarms are replicated: they stop the same commands on every node and survive a restart.
+
+An alarm is a pair of a member id and a type. A new state is at revision 1, and a second `StateMachine` on the same
+store stands for a restart.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ from raftkv.state.store import MemoryStore
 
 PUT = (CommandKind.PUT, PutRequest(key=b"k", value=b"v"))
 DELETE = (CommandKind.DELETE_RANGE, DeleteRangeRequest(key=b"k"))
+# The put is nested, and lies in the branch that is not taken.
 TXN_PUT = (
     CommandKind.TXN,
     TxnRequest(failure=[RequestOp(request_txn=TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"t"))]))]),
@@ -39,6 +44,7 @@ def alarm(
 
 
 def run(machine: StateMachine, *commands: tuple[CommandKind, Message]) -> list[Result]:
+    """Apply the commands as one log entry, and return their results."""
     batch = tuple(Command(seq, kind, message.SerializeToString()) for seq, (kind, message) in enumerate(commands))
     return machine.apply(machine.applied_index + 1, 1, (Group(7, 1, batch),))[0]
 
@@ -97,6 +103,7 @@ def test_alarms_survive_a_restart_and_count_in_the_hash() -> None:
 def test_deactivating_an_alarm_ends_all_that_match(
     member: int, kind: AlarmType.ValueType, left: set[tuple[int, int]]
 ) -> None:
+    """Member 0 matches every member, and the type NONE matches every type. `left` holds the remaining alarms."""
     machine = StateMachine(MemoryStore())
     on = AlarmRequest.ACTIVATE
     run(machine, alarm(on, 7, NOSPACE), alarm(on, 7, CORRUPT), alarm(on, 9, NOSPACE))
@@ -118,17 +125,23 @@ def test_an_unknown_alarm_or_action_is_refused() -> None:
 
 
 def test_only_an_operators_alarm_corrupt_stops_all_replicas() -> None:
+    """Nodes raise CORRUPT for one diverged replica with the action REPLICA_DIFFERS, and writes then go on.
+
+    Writes are refused only when CORRUPT is raised with ACTIVATE, as an operator does.
+    """
     store = MemoryStore()
     machine = StateMachine(store)
-    found = alarm(REPLICA_DIFFERS, 7, CORRUPT)  # type: ignore[arg-type]
-    _, put = run(machine, found, PUT)
+    replica_differs = alarm(REPLICA_DIFFERS, 7, CORRUPT)  # type: ignore[arg-type]
+    _, put = run(machine, replica_differs, PUT)
     assert isinstance(put, PutDone)
     assert machine.alarms == {(7, CORRUPT)}
     assert StateMachine(store).diverged_members == {7}
+    # Another alarm still has its effect.
     _, full = run(machine, alarm(AlarmRequest.ACTIVATE, 9, NOSPACE), PUT)
     assert code(full) is RefusalCode.NO_SPACE
-    _, _, refused = run(machine, alarm(AlarmRequest.ACTIVATE, 7, CORRUPT), found, PUT)
-    assert code(refused) is RefusalCode.CORRUPT  # a replica found to differ does not weaken it either
+    # A later report of a diverged replica does not weaken the operator's alarm.
+    _, _, refused = run(machine, alarm(AlarmRequest.ACTIVATE, 7, CORRUPT), replica_differs, PUT)
+    assert code(refused) is RefusalCode.CORRUPT
     assert StateMachine(store).corrupt
     run(machine, alarm(AlarmRequest.DEACTIVATE, 0, NONE))
     assert not machine.alarms

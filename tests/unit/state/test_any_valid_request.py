@@ -1,5 +1,9 @@
-"""Whatever passes the checks of a request can be applied: an exception there would end every node, and again after each
-restart."""
+"""The state machine handles every request that passes validation without an unexpected exception.
+
+An exception in `apply` would end every node, and again after each restart. `fill` gives the fields of a request random
+extreme values, with keys from `BYTES`. `CHECKS` maps each type of request to the validation that a node performs before
+it proposes the request.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,7 @@ from tests.unit.state.random_requests import BYTES, CHECKS, fill
 
 @pytest.mark.parametrize("seed", range(12))
 def test_it_is_applied(seed: int) -> None:
+    """No valid write raises an exception. The state machine returns its refusals as results."""
     chance = random.Random(seed)
     machine = StateMachine(MemoryStore())
     machine.apply(1, 1, [group(*(PutRequest(key=key, value=b"v") for key in BYTES))])
@@ -32,11 +37,13 @@ def test_it_is_applied(seed: int) -> None:
             continue
         machine.apply(machine.applied_index + 1, 1, [group(request)])
         applied += 1
+    # Enough of the random requests were valid for the test to mean something.
     assert applied > 100
 
 
 @pytest.mark.parametrize("seed", range(6))
 def test_it_is_read(seed: int) -> None:
+    """No valid range raises anything but `Refused`, which is the answer to a future revision, for example."""
     chance = random.Random(seed)
     machine = StateMachine(MemoryStore())
     machine.apply(1, 1, [group(*(PutRequest(key=key, value=b"v") for key in BYTES))])
@@ -49,4 +56,5 @@ def test_it_is_read(seed: int) -> None:
             read += 1
         except (InvalidRequest, Refused):
             continue
+    # Enough of the random requests were served for the test to mean something.
     assert read > 20

@@ -1,4 +1,7 @@
-"""The encoding of an entry: decoding returns what was encoded, and refuses everything else."""
+"""The encoding of a log entry: decoding returns what was encoded, and refuses everything else.
+
+An entry holds a batch of groups, and a group holds the commands from one node. All numbers are little-endian.
+"""
 
 from __future__ import annotations
 
@@ -43,6 +46,11 @@ def test_an_empty_entry_has_no_groups() -> None:
 
 
 def test_the_layout_does_not_change() -> None:
+    """A batch is its version (u8) and its number of groups (u32), followed by the groups.
+
+    A group is its origin (u64), incarnation (u64) and number of commands (u32). Then come the headers of all commands,
+    each with seq (u64), kind (u8) and payload length (u32), and then all payloads.
+    """
     batch = [Group(1, 2, (Command(3, CommandKind.PUT, b"ab"), Command(4, CommandKind.MEMBER_ATTR, b"")))]
     assert encode_batch(batch).hex() == (
         "0101000000010000000000000002000000000000000200000"
@@ -60,6 +68,7 @@ def test_a_call_of_a_session_comes_back_as_it_was(
 
 @pytest.mark.parametrize("size", range(25))
 def test_a_call_that_is_cut_off_before_its_payload_is_malformed(size: int) -> None:
+    """A call has 25 bytes before its payload. An empty payload is valid, but anything shorter is not."""
     call = encode_session_call(1 << 40, 2, 1, CommandKind.PUT, b"")
     assert decode_session_call(call)[4] == b""
     with pytest.raises(MalformedCall):
@@ -67,6 +76,7 @@ def test_a_call_that_is_cut_off_before_its_payload_is_malformed(size: int) -> No
 
 
 def test_the_layout_of_a_call_does_not_change() -> None:
+    """A call is its session, seq and first incomplete seq (u64 each), the command's kind (u8), and the payload."""
     call = encode_session_call(1, 2, 3, CommandKind.PUT, b"ab")
     assert call.hex() == "010000000000000002000000000000000300000000000000016162"
 
@@ -77,6 +87,7 @@ def test_a_version_from_the_future_is_named() -> None:
 
 
 def test_an_absurd_count_costs_nothing() -> None:
+    """A short batch that claims 2**32 - 1 groups or commands is refused, without an attempt to build that many."""
     with pytest.raises(MalformedBatch):
         decode_batch(b"\x01\xff\xff\xff\xff")
     with pytest.raises(MalformedBatch):

@@ -1,4 +1,13 @@
-"""A compaction takes effect at once on all replicas. The sweep after it is local, and no read can see it."""
+"""A compaction takes effect at once on all replicas. The sweep after it is local, and no read can see it.
+
+The *sweep* deletes compacted data from the store in steps. `machine.sweep(n)` examines up to n changes and returns
+whether more remain, and `kv.sweep()` runs to the end. A `Driver` applies each request as one log entry to a real state
+machine in memory, and returns the response or a `Refusal`. Its `values()` reads all keys into a dict. A new
+`StateMachine` on the same store stands for a restart.
+
+The first byte of a key in the store gives the kind of entry: `c` is the metadata of a live key, `h` is history, `r` is
+the record of one change, and `m` is bookkeeping (the header, the size and the number of keys).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +24,9 @@ from tests.unit.state.driver import Driver
 
 @pytest.fixture
 def kv() -> Driver:
-    """Revision 7: a is written at 2, 3, 6, deleted at 7; b is written at 4, deleted at 5."""
+    """Return a state at revision 7: `a` is written at 2, 3 and 6 and deleted at 7; `b` is written at 4 and deleted at
+    5.
+    """
     driver = Driver()
     driver.put(b"a", b"2")
     driver.put(b"a", b"3")
@@ -27,6 +38,7 @@ def kv() -> Driver:
 
 
 def test_the_bounds_of_a_compaction(kv: Driver) -> None:
+    """The revision must lie above the compact revision, which is -1 at first, and must not be in the future."""
     assert kv.compact(8).code is RefusalCode.FUTURE_REVISION
     assert kv.compact(-1).code is RefusalCode.COMPACTED
     response = kv.compact(5)
@@ -39,6 +51,7 @@ def test_the_bounds_of_a_compaction(kv: Driver) -> None:
 
 def test_the_compact_revision_can_still_be_read_and_nothing_before(kv: Driver) -> None:
     kv.compact(3)
+    # The reads give the same results before and after the sweep.
     for _ in range(2):
         assert kv.values(revision=3) == {b"a": b"3"}
         assert kv.values(revision=2).code is RefusalCode.COMPACTED
@@ -49,7 +62,7 @@ def test_the_compact_revision_can_still_be_read_and_nothing_before(kv: Driver) -
 
 @pytest.mark.parametrize("revision", range(2, 8))
 def test_events_at_the_compact_revision_are_still_there(kv: Driver, revision: int) -> None:
-    """Also where the compaction hits a tombstone (etcd #18089, #19179)."""
+    """A watch can start at the compact revision, even if that revision is a deletion (etcd #18089, #19179)."""
     expected = list(kv.machine.changes(revision, 99))
     kv.compact(revision)
     kv.sweep()
@@ -60,6 +73,7 @@ def test_events_at_the_compact_revision_are_still_there(kv: Driver, revision: in
 
 
 def test_compaction_in_the_batch_that_it_follows(kv: Driver) -> None:
+    """Within one entry, a put makes revision 8, which can be compacted at once, but only once."""
     results = kv.apply(PutRequest(key=b"z"), CompactionRequest(revision=8), CompactionRequest(revision=8))
     assert results[1].header.revision == 8
     assert results[2].code is RefusalCode.COMPACTED
@@ -75,11 +89,13 @@ def test_a_sweep_goes_in_steps_and_on_after_a_restart(kv: Driver) -> None:
         steps += 1
         kv.machine = StateMachine(kv.store)
         assert kv.machine.sweeping
+    # Each of the six changes takes one step, and the last step returns False.
     assert steps == 5
     assert not kv.machine.sweeping
     assert not StateMachine(kv.store).sweeping
     # Only the tombstone at the compact revision is left.
     assert [key[:1] for key, _ in kv.store.iterate(b"", None)] == [b"m", b"m", b"m", b"r"]
+    # The next sweep removes that tombstone, and leaves only the live key x and its record.
     kv.put(b"x")
     kv.compact(8)
     kv.sweep()
@@ -87,6 +103,7 @@ def test_a_sweep_goes_in_steps_and_on_after_a_restart(kv: Driver) -> None:
 
 
 def test_a_compaction_during_a_sweep(kv: Driver) -> None:
+    """Each compaction arrives before the previous sweep has ended. In the end, only the last tombstone is left."""
     kv.compact(3)
     kv.machine.sweep(1)
     kv.compact(5)
@@ -97,6 +114,7 @@ def test_a_compaction_during_a_sweep(kv: Driver) -> None:
 
 
 def test_a_sweep_step_is_bounded_in_bytes() -> None:
+    """A step ends after it has read 1 MiB, so 5 MB take several steps although one step may take 1,000 changes."""
     driver = Driver()
     for _ in range(10):
         driver.put(b"a", b"x" * 500_000)
@@ -109,10 +127,12 @@ def test_a_sweep_step_is_bounded_in_bytes() -> None:
 
 
 def test_hash_kv_does_not_see_the_sweep_and_sees_everything_else(kv: Driver) -> None:
+    """Each revision has its own hash, and the progress of the sweep changes none. Revision 0 means the current one."""
     seen = set()
     for revision in range(1, 8):
         result = kv.machine.hash_kv(revision)
-        assert (result.hash_revision, result.compact_revision) == (revision, -1)
+        assert result.hash_revision == revision
+        assert result.compact_revision == -1
         seen.add(result.hash)
     assert len(seen) == 7
     assert kv.machine.hash_kv(0) == kv.machine.hash_kv(7)
@@ -130,6 +150,7 @@ def test_hash_kv_does_not_see_the_sweep_and_sees_everything_else(kv: Driver) -> 
 
 
 def test_hash_kv_finds_a_changed_value_and_a_changed_index(kv: Driver) -> None:
+    """Changing the last byte of a live key's metadata (the index) or of any record changes the hash."""
     kv.put(b"k", b"v")
     good = kv.machine.hash_kv(0)
     for key, value in list(kv.store.view().iterate(b"", b"m")):
@@ -145,6 +166,7 @@ def test_hash_kv_finds_a_changed_value_and_a_changed_index(kv: Driver) -> None:
 
 
 def test_hash_kv_in_steps_over_a_view_while_writes_go_on(kv: Driver) -> None:
+    """A hash that is computed over a frozen view ignores the writes, compactions and sweeps between its steps."""
     for number in range(20):
         kv.put(b"k%d" % number)
     expected = kv.machine.hash_kv(0)

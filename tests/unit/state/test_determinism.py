@@ -1,4 +1,9 @@
-"""The same log in processes with other hash seeds, time zones and locales gives the same state, byte for byte."""
+"""The same log in processes with other hash seeds, time zones and locales gives the same state, byte for byte.
+
+With `--write SEED`, the program `state_replay` writes 200 log entries of random commands to a file. Without it, the
+program applies that file to a new state machine, and prints the revision, the hashes, and digests of all results and of
+the whole state as JSON.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +43,7 @@ def test_replay_under_other_environments(tmp_path: Path) -> None:
     log = tmp_path / "log"
     subprocess.run([*REPLAY, str(log), "--write", "5"], cwd=ROOT, check=True, timeout=60)
     results = [replay(log, environment) for environment in ENVIRONMENTS]
+    # The log makes many changes, so the states do not agree merely by being empty.
     assert results[0]["revision"] > 200
     assert results[1] == results[0]
     assert results[2] == results[0]

@@ -1,4 +1,10 @@
-"""The state in etcd's buckets and back. tests/compat/test_migration.py does the same with a real etcd."""
+"""Converts the state to the buckets of etcd's database and back. tests/compat/test_migration.py uses a real etcd.
+
+Here the buckets are a dict from a bucket's name to its sorted (key, value) pairs. Both conversions return a report with
+counts, and with `notes` for the operator. A `Driver` applies requests to a real state machine in memory, `attachments`
+lists the stored (lease, key) pairs, and `Ops` generates random requests. The *sweep* deletes compacted data from the
+store.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +26,11 @@ from raftkv.state.store import MemoryStore, StateDamaged
 from tests.unit.state.driver import Driver, attachments
 from tests.unit.state.ops import Chooser, Ops
 
-HASH = b"$2a$10$" + b"a" * 21 + b"." + b"b" * 31
+HASH = b"$2a$10$" + b"a" * 21 + b"." + b"b" * 31  # a well-formed bcrypt hash
 
 
 def exported(driver):
+    """Return the buckets and the report of an export. Check that each bucket is sorted and has no duplicate keys."""
     buckets = {}
     found = export_etcd(driver.store.iterate(b"", None), lambda name, entries: buckets.update({name: list(entries)}))
     assert all(entries == sorted(dict(entries).items()) for entries in buckets.values())
@@ -31,27 +38,33 @@ def exported(driver):
 
 
 def imported(buckets):
+    """Return a driver on the imported state, and the report. Check that a mere summary gives the same counts."""
     store = MemoryStore()
     found = import_etcd(lambda name: iter(buckets.get(name, ())), store, b"d" * 32)
     summary = summarize_etcd(lambda name: iter(buckets.get(name, ())))
-    assert (summary.revision, summary.keys) == (found.revision, found.keys)
+    assert summary.revision == found.revision
+    assert summary.keys == found.keys
     return Driver(store), found
 
 
 def at(revision, position=0, mark=b""):
+    """Encode a revision as etcd does. The mark `t` denotes a deletion."""
     return struct.pack(">QcQ", revision, b"_", position) + mark
 
 
 def put(revision, key, *, created=0, version=1, lease=0):
+    """Return the entry of etcd's bucket `key` for a put."""
     kv = KeyValue(key=key, create_revision=created or revision, mod_revision=revision, version=version, lease=lease)
     return at(revision), kv.SerializeToString()
 
 
 def deletion(revision, key):
+    """Return the entry of etcd's bucket `key` for a deletion."""
     return at(revision, mark=b"t"), KeyValue(key=key).SerializeToString()
 
 
 def observable(driver):
+    """Return what clients can see: all events, all keys at each revision, and the keys of the leases."""
     machine = driver.machine
     first = max(1, machine.compact_revision)
     events = [
@@ -66,25 +79,30 @@ def observable(driver):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 def test_a_random_state_comes_back_and_goes_on_as_the_original(seed):
-    original, ops = Driver(), Ops(Chooser(seed))
+    original = Driver()
+    ops = Ops(Chooser(seed))
 
     def step(*drivers):
         ops.revision, ops.compact_revision = original.machine.revision, original.machine.compact_revision
         request = ops.any_request(original.term, sessions=())
         for driver in drivers:
             driver.call(request)
-            driver.machine.sweep(ops.choose.pick((0, 0, 1, 2)))  # so that the export meets a half-finished sweep
+            # A sweep of at most two changes lets the export meet a half-finished sweep.
+            driver.machine.sweep(ops.choose.pick((0, 0, 1, 2)))
 
     for _ in range(250):
         step(original)
     buckets, before = exported(original)
     copy, after = imported(buckets)
-    assert (after.revision, after.keys, after.leases) == (before.revision, before.keys, before.leases)
+    assert after.revision == before.revision
+    assert after.keys == before.keys
+    assert after.leases == before.leases
     assert observable(copy) == observable(original)
     assert after.size_bytes == finish(count_steps(copy.store.view()))
     for _ in range(100):
         step(original, copy)
     assert observable(copy) == observable(original)
+    # Once all history is swept, both states count the same number of bytes.
     sizes = set()
     for driver in (original, copy):
         driver.put(b"last")
@@ -96,22 +114,32 @@ def test_a_random_state_comes_back_and_goes_on_as_the_original(seed):
 
 def test_the_revision_is_the_greatest_that_etcd_knows():
     assert imported({})[0].machine.revision == 1
+    # A scheduled compaction counts, even above the last change.
     meta = [(b"finishedCompactRev", at(5)), (b"scheduledCompactRev", at(9))]
     machine = imported({b"key": [put(3, b"a")], b"meta": meta})[0].machine
-    assert (machine.revision, machine.compact_revision) == (9, 9)
+    assert machine.revision == 9
+    assert machine.compact_revision == 9
+    # An entry without a key only raises the revision. That revision survives an export and a second import.
     bumped, _ = imported({b"key": [put(3, b"a"), (at(1000), b"")]})
     assert bumped.values() == {b"a": b""}
     assert imported(exported(bumped)[0])[0].put(b"b").header.revision == 1001
 
 
 def test_a_compacted_history_begins_anywhere():
+    """etcd has compacted at revision 6, so the history lacks the creation of all three keys.
+
+    The deletion at the compact revision is kept as an event. The later deletion of a key that never existed is dropped.
+    The key `old` keeps its create revision and its version.
+    """
     changes = [put(4, b"old", created=2, version=3), deletion(6, b"gone"), deletion(7, b"never")]
     driver, _ = imported({b"key": changes, b"meta": [(b"finishedCompactRev", at(6))]})
     assert [[event.kv.key for event in events] for _, events in driver.machine.reader().changes(6, 9)] == [[b"gone"]]
     driver.sweep()
     driver.put(b"old")
     (kv,) = driver.range(b"\0", b"\0").kvs
-    assert (kv.create_revision, kv.mod_revision, kv.version) == (2, 8, 4)
+    assert kv.create_revision == 2
+    assert kv.mod_revision == 8
+    assert kv.version == 4
 
 
 def test_a_key_whose_lease_is_gone_stays_without_one():
@@ -119,7 +147,8 @@ def test_a_key_whose_lease_is_gone_stays_without_one():
     assert {kv.lease for kv in driver.range(b"\0", b"\0").kvs} == {0}
     assert not attachments(driver.store)
     assert found.notes[0].endswith("'k0', 'k1', 'k2', 'k3', 'k4' and 1 more.")
-    assert driver.delete(b"\0", b"\0").deleted == 6
+    response = driver.delete(b"\0", b"\0")
+    assert response.deleted == 6
 
 
 def users(*entries):
@@ -127,6 +156,7 @@ def users(*entries):
 
 
 def test_users_keep_their_rights_and_new_users_get_new_ids():
+    """root stays root, and a user whose only role no longer exists gets no rights."""
     buckets = {
         b"auth": [(b"authEnabled", b"\1")],
         b"authUsers": users(
@@ -138,19 +168,29 @@ def test_users_keep_their_rights_and_new_users_get_new_ids():
     driver, found = imported(buckets)
     auth = driver.machine.auth
     broken, root = (auth.rights_of(IDENTITY.pack(user.id, auth.revision)) for user in auth.users.values())
-    assert (auth.enabled, root.is_root, broken.is_root) == (True, True, False)
+    assert auth.enabled is True
+    assert root.is_root is True
+    assert broken.is_root is False
     assert broken.read.range_containing(b"a") is None
+    # Each user gets a key of its own for signing tokens.
     assert len({user.token_key for user in auth.users.values()} - {b""}) == 2
+    # The notes name the alarm and the user with the invalid password hash.
     assert "CORRUPT" in found.notes[0]
     assert "'broken'" in found.notes[1]
     assert driver.machine.has_had_restrictions
+    # With authentication off, a third user is added, whose id must differ from the two imported ones.
     driver, _ = imported({**buckets, b"auth": []})
     driver.call(AuthChange(user_add=StoredUser(name="new")))
     assert len(driver.machine.auth.users_by_id) == 3
 
 
 def test_no_permission_gains_or_loses_its_effect():
-    kept, from_the_start = {"key": b"a"}, {"key": b"", "range_end": b"\0"}
+    """In etcd, a permission with an empty key or an unknown type grants nothing, so the import drops both.
+
+    In raftkv, a range from the empty key does grant access, so the export lets it begin at the lowest key instead.
+    """
+    kept = {"key": b"a"}
+    from_the_start = {"key": b"", "range_end": b"\0"}
     role = Role(name=b"r", keyPermission=[from_the_start, kept, {"key": b"b", "permType": 3}])
     driver, found = imported({b"authRoles": [(b"r", role.SerializeToString())]})
     assert driver.machine.auth.roles["r"] == Role(name=b"r", keyPermission=[kept])
@@ -197,11 +237,13 @@ def test_the_export_names_what_etcd_cannot_hold():
     buckets, found = exported(driver)
     for note, text in zip(found.notes, ("rounded up", "'team/'", "sessions", "alarms"), strict=True):
         assert text in note
+    # etcd's TTLs are whole seconds, so 2,500 ms were rounded up.
     assert imported(buckets)[0].machine.leases[-2].ttl_ms == 3000
 
 
 @pytest.mark.parametrize("key", [b"l/i" + bytes(8), b"m/auth/head", b"m/auth/ra", b"m/auth/ua", b"r" + bytes(12)])
 def test_an_entry_that_cannot_be_decoded_is_not_exported(key):
+    """The keys are those of a lease, the auth revision, a role, a user and the record of a change."""
     driver = Driver()
     driver.put(b"k")
     driver.store.write([(key, b"\xff")], ())

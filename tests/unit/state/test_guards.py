@@ -1,4 +1,9 @@
-"""Fencing by the server: a guarded write is refused as a whole once its lock has another holder."""
+"""Fencing by the server: a guarded write is refused as a whole once its lock has another holder.
+
+A `Guard` holds if its key exists and has the token as its create revision. A `Driver` applies each request as one log
+entry of term 1 to a real state machine in memory, and returns the response or a `Refusal`. Its `apply` puts several
+requests into one entry, and its `values()` reads all keys into a dict.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from tests.unit.state.driver import Driver, op
 
 
 def take(kv: Driver, lock: bytes = b"lock", **fields: Any) -> int:
-    """The fencing token of a new holder."""
+    """Create the lock's key, and return the fencing token of the new holder."""
     return int(kv.put(lock, **fields).header.revision)
 
 
@@ -30,7 +35,7 @@ def failed(result: Any) -> bool:
 
 
 def guarded(*guards: Guard) -> list[Any]:
-    """A request of each kind with these guards."""
+    """Return a request of each kind with these guards. The puts cover both the fast and the general path."""
     return [
         PutRequest(key=b"a", value=b"1", guards=guards),
         PutRequest(key=b"a", guards=guards),
@@ -69,6 +74,7 @@ def test_a_lost_lock_refuses_everything_and_changes_nothing(how: str) -> None:
         kv.call(LeaseExpire(proposer_term=1, ids=[1]))
     lost = guard(token + 1) if how == "foreign token" else guard(token, b"no" if how == "never there" else b"lock")
     before = kv.machine.revision, kv.values()
+    # The guard fails both before and after a restart.
     for machine in (kv.machine, StateMachine(kv.store)):
         kv.machine = machine
         for request in guarded(lost):
@@ -78,13 +84,15 @@ def test_a_lost_lock_refuses_everything_and_changes_nothing(how: str) -> None:
 
 def test_all_guards_must_hold() -> None:
     kv = Driver()
-    one, two = take(kv, b"1"), take(kv, b"2")
+    one = take(kv, b"1")
+    two = take(kv, b"2")
     assert not failed(kv.put(b"a", guards=[guard(one, b"1"), guard(two, b"2")]))
     for guards in ([guard(one, b"1"), guard(one, b"2")], [guard(two, b"1"), guard(two, b"2")], [guard(0, b"3")]):
         assert failed(kv.put(b"a", guards=guards))
 
 
 def test_guards_come_before_everything_else() -> None:
+    """A failed guard is reported instead of a missing lease, a missing key or a future revision."""
     kv = Driver()
     token = take(kv)
     kv.delete(b"lock")
@@ -104,6 +112,7 @@ def test_a_guard_sees_what_came_before_it_in_the_entry() -> None:
         PutRequest(key=b"a", value=b"2", guards=[guard(token)]),
         PutRequest(key=b"lock"),
         PutRequest(key=b"a", value=b"3", guards=[guard(token)]),
+        # The three successful writes above made three revisions, so the new holder's token is `token + 3`.
         PutRequest(key=b"a", value=b"4", guards=[guard(token + 3)]),
     )
     assert [failed(result) for result in results] == [False, False, True, False, True, False]
@@ -120,20 +129,27 @@ def test_guards_inside_a_transaction_are_not_looked_at() -> None:
     assert kv.values().keys() == {b"a", b"b"}  # type: ignore[union-attr]
 
 
-@given(st.lists(st.tuples(st.integers(0, 2), st.booleans(), st.integers(0, 3)), max_size=60))
+STEP = st.tuples(st.sampled_from(["acquire", "release", "write"]), st.booleans(), st.integers(0, 3))
+"""An action, whether a release is an expiry of the lease, and how many holders ago the writer held the lock."""
+
+
+@given(st.lists(STEP, max_size=60))
 @settings(max_examples=60, deadline=None)
-def test_l1_l7_writes_of_holders_never_interleave(steps: list[tuple[int, bool, int]]) -> None:
-    """Holders come and go, and may try to write at any later time. Accepted writes are in the order of the tokens."""
+def test_l1_l7_writes_of_holders_never_interleave(steps: list[tuple[str, bool, int]]) -> None:
+    """Holders come and go, and may try to write at any later time. Accepted writes are in the order of the tokens.
+
+    An acquisition or a release that is not possible becomes a write.
+    """
     kv = Driver()
     tokens: list[int] = []
     current = 0
-    through: list[int] = []
-    for what, expire, back in steps:
-        if what == 0 and not current:
+    accepted_tokens: list[int] = []
+    for action, expire, back in steps:
+        if action == "acquire" and not current:
             kv.call(LeaseGrantRequest(ID=len(tokens) + 1, TTL=5))
             current = take(kv, lease=len(tokens) + 1)
             tokens.append(current)
-        elif what == 1 and current:
+        elif action == "release" and current:
             if expire:
                 kv.call(LeaseExpire(proposer_term=1, ids=[len(tokens)]))
             else:
@@ -144,6 +160,6 @@ def test_l1_l7_writes_of_holders_never_interleave(steps: list[tuple[int, bool, i
             result = kv.put(b"data", b"%d" % token, guards=[guard(token)])
             assert failed(result) == (token != current)
             if not failed(result):
-                through.append(token)
+                accepted_tokens.append(token)
     assert tokens == sorted(set(tokens))
-    assert through == sorted(through)
+    assert accepted_tokens == sorted(accepted_tokens)

@@ -1,4 +1,11 @@
-"""A cluster that starts from copies skips every number that the originals may have given out."""
+"""A cluster that starts from copies of data directories skips every number that the originals may have given out.
+
+For that purpose it applies a *jump*, a command that travels in the context of a membership change. The jump adds
+`JUMP_SIZE` to the revision, and also advances the session ids and the auth revision.
+
+A `Driver` applies the requests of each `apply` as one log entry to a real state machine, which starts at revision 1. A
+new `StateMachine` or `Driver` on the same store stands for a restart.
+"""
 
 from __future__ import annotations
 
@@ -45,6 +52,7 @@ def test_sessions_end_and_their_ids_are_not_used_again(kv: Driver) -> None:
     restarted = Driver(kv.store.copy())
     (new,) = kv.apply(SessionOpen())
     assert restarted.apply(SessionOpen()) == [new]
+    # Above its low 20 bits, a session id holds a log index, to which the jump adds an offset.
     assert new.session >> 20 > (old.session >> 20) + JUMP_SIZE
 
 
@@ -53,18 +61,21 @@ def test_leases_get_their_whole_time_and_the_leader_is_told(kv: Driver) -> None:
     kv.apply(LeaseGrantRequest(ID=1, TTL=60), checkpoint)
     kv.machine.take_lease_events()
     jump(kv)
+    # The lease has a TTL of 60 s, and a remaining time of 0 means the whole TTL.
     assert kv.machine.leases[1] == (60_000, 0)
     assert kv.machine.take_lease_events() == [(LeaseChange.GRANTED, 1)]
 
 
 def test_logins_end_and_neither_authentication_nor_an_alarm_refuses_the_jump(kv: Driver) -> None:
+    """An identity is a user's id and the auth revision at login. A login from the original's future becomes invalid."""
     kv.apply(
         AuthChange(user_add=StoredUser(name="root")),
         AuthChange(user_grant_role=AuthUserGrantRoleRequest(user="root", role="root")),
         AuthChange(enable=AuthEnableRequest()),
         AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=CORRUPT),
     )
-    root, later = kv.machine.auth.users["root"].id, kv.machine.auth.revision + 5
+    root = kv.machine.auth.users["root"].id
+    later = kv.machine.auth.revision + 5
     jump(kv)
     for auth in (kv.machine.auth, StateMachine(kv.store).auth):
         assert auth.rights_of(IDENTITY.pack(root, later)) is None
@@ -72,11 +83,14 @@ def test_logins_end_and_neither_authentication_nor_an_alarm_refuses_the_jump(kv:
 
 
 def test_a_recovery_counts_on_from_a_jump_that_was_not_applied_yet(kv: Driver) -> None:
+    """A recovery replays the rest of the log offline, and must also apply the jump within a membership change."""
     replay(kv.machine, [Entry(1, 1, EntryKind.CONF_CHANGE, ConfChange(context=JUMP_CONTEXT).encode())])
     assert kv.machine.revision == 1 + JUMP_SIZE
 
 
 def test_a_default_restore_from_before_nine_jumps_repeats_no_number(kv: Driver) -> None:
+    """A restore adds at least `BUMP_MIN` to its numbers, which is ten times `JUMP_SIZE`."""
+
     def numbers(node: Driver) -> tuple[int, int, int]:
         opened, put = node.apply(SessionOpen(), PutRequest(key=b"k"))
         return opened.session, put.header.revision, node.machine.auth.revision

@@ -1,6 +1,10 @@
-"""In the state machine, a call is executed once, whatever happens between its retries.
+"""In the state machine, a call of a session is executed once, whatever happens between its retries.
 
-A mutant is our own code with the bug added; the check of that bug must fail with it.
+A call carries its sequence number and `first_incomplete`, by which the client acknowledges the answers of all lower
+numbers. The session stores every other answer, up to `ANSWERS_MAX`, and repeats it for a retry.
+
+A mutant patches one bug into the real code. `test_sound` runs each check of `CHECKS` on the real code.
+`test_mutant_is_found` requires that each mutant of `MUTANTS` fails the check with which it is paired.
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ class Replica:
         return opened.session
 
     def go_on(self) -> None:
-        pass
+        """Do nothing, as the alternative to a restart or a snapshot."""
 
     def restart(self) -> None:
         self.machine = StateMachine(self.store)
@@ -75,7 +79,7 @@ def call_of(session: int, seq: int, request: Request, first_incomplete: int = 1)
 
 
 def increment(old: int) -> TxnRequest:
-    """A compare-and-set of the key `n`, whose value is its version."""
+    """Return a compare-and-set that writes the key `n` only if its version is `old`."""
     return TxnRequest(
         compare=[Compare(key=b"n", target=Compare.VERSION, version=old)],
         success=[RequestOp(request_put=PutRequest(key=b"n"))],
@@ -83,7 +87,10 @@ def increment(old: int) -> TxnRequest:
 
 
 def repeated_calls_are_done_once() -> None:
-    """X1 and X2: calls are retried at random, late and in any order, across restarts and snapshots."""
+    """Calls are retried at random, late and in any order, across restarts and snapshots (invariants X1 and X2).
+
+    Each retry gets the first answer and makes no revision.
+    """
     for seed in range(30):
         rng = random.Random(seed)
         replica = Replica()
@@ -102,20 +109,22 @@ def repeated_calls_are_done_once() -> None:
                 answers = {each: answer for each, answer in answers.items() if each >= first_incomplete}
             elif choice < 0.5 and answers:
                 again = rng.choice(sorted(answers))
+                # The retry has a random payload, because only the sequence number may decide its answer.
                 result = replica.apply(call_of(session, again, increment(rng.randint(0, done)), first_incomplete))
-                assert encode_result(result) == answers[again], "another answer"
+                assert encode_result(result) == answers[again], "the retry got another answer than the first attempt"
             elif len(answers) < ANSWERS_MAX:
                 seq += 1
                 result = replica.apply(call_of(session, seq, increment(done), first_incomplete))
                 assert isinstance(result, TxnResponse)
-                assert result.succeeded, "its own repetition was faster"
+                assert result.succeeded, "a retry has changed the key"
                 done += 1
                 answers[seq] = encode_result(result)
+        # The state starts at revision 1, and each executed call adds one.
         assert replica.machine.revision == done + 1, "done more than once"
 
 
 def calls_of_an_ended_session_are_never_done() -> None:
-    """X3: whatever the session had done before, and also after restarts and snapshots."""
+    """Old and new calls of an expired session are refused, also after a restart or a snapshot (invariant X3)."""
     for happens in LATER:
         replica = Replica()
         session = replica.open()
@@ -135,7 +144,7 @@ def calls_of_an_ended_session_are_never_done() -> None:
 
 
 def what_is_acknowledged_is_not_done_again() -> None:
-    """A retry so late that its answer is no longer stored."""
+    """A retry that arrives after its answer was acknowledged and dropped is refused as stale."""
     for happens in LATER:
         replica = Replica()
         session = replica.open()
@@ -151,12 +160,12 @@ def what_is_acknowledged_is_not_done_again() -> None:
 
 
 def keeps_no_answers(patch: pytest.MonkeyPatch) -> None:
-    """Each attempt is executed."""
+    """The session stores no answers, so each attempt of a call is executed."""
     patch.setattr(Sessions, "store_answer", lambda self, *arguments: None)
 
 
 def keeps_answers_in_memory_only(patch: pytest.MonkeyPatch) -> None:
-    """A retry after a restart is executed again: the answers are not stored with the changes."""
+    """The answers are not written to the store, so a retry after a restart is executed again."""
     patch.setattr(Sessions, "flush", lambda self, overlay: self.unwritten_answers.clear())
 
 
@@ -177,6 +186,7 @@ def knows_every_session(patch: pytest.MonkeyPatch) -> None:
 
 
 def forgets_what_was_acknowledged(patch: pytest.MonkeyPatch) -> None:
+    """The session drops acknowledged answers without remembering their numbers, so a late retry is executed again."""
     original = SessionAnswers.forget
 
     def forget(self: SessionAnswers, first_incomplete: int) -> list[int]:
@@ -188,6 +198,7 @@ def forgets_what_was_acknowledged(patch: pytest.MonkeyPatch) -> None:
 
 
 def repeated_calls_are_done_again(patch: pytest.MonkeyPatch) -> None:
+    """The session executes a retry although it has stored the answer of that call."""
     original = Sessions.check_call
 
     def check_call(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:
@@ -199,10 +210,12 @@ def repeated_calls_are_done_again(patch: pytest.MonkeyPatch) -> None:
 
 
 def answers_are_forgotten_in_a_restart(patch: pytest.MonkeyPatch) -> None:
+    """The stored answers of a session are not read back after a restart."""
     patch.setattr(SessionAnswers, "decode", classmethod(lambda cls, session, data: cls(session)))
 
 
 def an_ended_session_goes_on(patch: pytest.MonkeyPatch) -> None:
+    """A call of an expired session opens that session again."""
     original = Sessions.check_call
 
     def check_call(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:

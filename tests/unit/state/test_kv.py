@@ -1,4 +1,10 @@
-"""Each rule of etcd's key space separately: put, range, delete, and the revisions in their answers."""
+"""Tests each rule of etcd's key space separately: put, range, delete, and the revisions in their answers.
+
+The fixture `kv` is a `Driver` of a real, empty state machine at revision 1, once in memory and once on LevelDB. It
+applies each write as one log entry, and returns the response or a `Refusal`. Its `apply` puts several requests into one
+entry, and its `values()` reads all keys into a dict. `machine.apply` takes an entry's index, its term and its groups of
+encoded commands.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +70,8 @@ def test_version_counts_since_creation_and_a_delete_begins_anew(kv: Driver) -> N
 def test_deleting_nothing_makes_no_revision(kv: Driver) -> None:
     kv.put(b"a")
     response = kv.delete(b"b")
-    assert (response.deleted, response.header.revision) == (0, 2)
+    assert response.deleted == 0
+    assert response.header.revision == 2
     assert kv.delete(b"a").header.revision == 3
 
 
@@ -72,7 +79,8 @@ def test_a_delete_of_many_is_one_revision_and_gives_what_was_there(kv: Driver) -
     for key in (b"a", b"b", b"c"):
         kv.put(key, key)
     response = kv.delete(b"a", b"c", prev_kv=True)
-    assert (response.deleted, response.header.revision) == (2, 5)
+    assert response.deleted == 2
+    assert response.header.revision == 5
     assert [(item.key, item.value, item.mod_revision) for item in response.prev_kvs] == [
         (b"a", b"a", 2),
         (b"b", b"b", 3),
@@ -95,6 +103,7 @@ def test_a_delete_of_many_is_one_revision_and_gives_what_was_there(kv: Driver) -
     ],
 )
 def test_ranges(kv: Driver, key: bytes, range_end: bytes, found: list[bytes]) -> None:
+    """A read, a delete and a read of the past all select the keys `found`."""
     for each in (b"b", b"\xff", b"a", b"aa", b"a\0", b"\0"):
         kv.put(each)
     past = kv.machine.revision
@@ -111,17 +120,22 @@ def test_limit_counts_all_and_tells_of_more(kv: Driver) -> None:
         kv.put(key)
     for limit, found, more in ((1, 1, True), (2, 2, True), (3, 3, False), (4, 3, False), (0, 3, False), (-1, 3, False)):
         response = kv.range(**ALL, limit=limit)
-        assert (len(response.kvs), response.count, response.more) == (found, 3, more)
+        assert len(response.kvs) == found
+        assert response.count == 3
+        assert response.more == more
         response = kv.range(**ALL, limit=limit, sort_order=RangeRequest.DESCEND)
         assert keys_of(response) == [b"c", b"b", b"a"][:found]
-        assert (response.count, response.more) == (3, more)
+        assert response.count == 3
+        assert response.more == more
 
 
 def test_count_only_and_keys_only(kv: Driver) -> None:
     kv.put(b"a", b"1")
     kv.put(b"b", b"2")
     response = kv.range(**ALL, count_only=True, limit=1)
-    assert (response.count, len(response.kvs), response.more) == (2, 0, False)
+    assert response.count == 2
+    assert len(response.kvs) == 0
+    assert response.more is False
     response = kv.range(**ALL, keys_only=True)
     assert [(item.key, item.value, item.mod_revision) for item in response.kvs] == [(b"a", b"", 2), (b"b", b"", 3)]
     assert kv.range(b"a", count_only=True).count == 1
@@ -139,6 +153,7 @@ def test_count_only_and_keys_only(kv: Driver) -> None:
     ],
 )
 def test_sorting_keeps_key_order_among_equals(kv: Driver, target: int, order: bytes) -> None:
+    """`order` lists the keys in ascending order of the target. Only a is written twice; b and c are equal."""
     for key, value in ((b"a", b"0"), (b"b", b"5"), (b"c", b"5"), (b"d", b"1"), (b"a", b"9")):
         kv.put(key, value)
     expected = [bytes((key,)) for key in order]
@@ -146,6 +161,7 @@ def test_sorting_keeps_key_order_among_equals(kv: Driver, target: int, order: by
     if target != RangeRequest.KEY:
         assert keys_of(kv.range(**ALL, sort_target=target)) == expected
     descending = keys_of(kv.range(**ALL, sort_target=target, sort_order=RangeRequest.DESCEND))
+    # In descending order too, keys with equal targets stay in ascending order of the key.
     if target in (RangeRequest.VALUE, RangeRequest.VERSION):
         equals = [b"b", b"c", b"d"] if target == RangeRequest.VERSION else [b"b", b"c"]
         assert [key for key in descending if key in equals] == equals
@@ -155,7 +171,7 @@ def test_sorting_keeps_key_order_among_equals(kv: Driver, target: int, order: by
 
 
 def test_a_sort_target_without_order_sorts_what_the_limit_fetched(kv: Driver) -> None:
-    """Same as etcd, which fetches limit + 1 keys in key order, sorts them, and cuts."""
+    """Like etcd, the range fetches only limit + 1 keys in key order and sorts those, so it misses c."""
     for key, value in ((b"a", b"3"), (b"b", b"2"), (b"c", b"1")):
         kv.put(key, value)
     assert keys_of(kv.range(**ALL, limit=1, sort_target=RangeRequest.VALUE)) == [b"b"]
@@ -163,10 +179,13 @@ def test_a_sort_target_without_order_sorts_what_the_limit_fetched(kv: Driver) ->
 
 
 def test_revision_filters_come_before_the_limit(kv: Driver) -> None:
+    """The keys were last changed at 5 (a), 3 (b) and 4 (c). As in etcd, `count` ignores the filters."""
     for key in (b"a", b"b", b"c", b"a"):
         kv.put(key)
     response = kv.range(**ALL, min_mod_revision=4, limit=1)
-    assert (keys_of(response), response.count, response.more) == ([b"a"], 3, True)
+    assert keys_of(response) == [b"a"]
+    assert response.count == 3
+    assert response.more is True
     assert keys_of(kv.range(**ALL, max_mod_revision=4)) == [b"b", b"c"]
     assert keys_of(kv.range(**ALL, min_create_revision=3, max_create_revision=3)) == [b"b"]
     assert keys_of(kv.range(b"a", max_mod_revision=4)) == []
@@ -219,6 +238,7 @@ def test_large_and_awkward_keys_and_values(kv: Driver) -> None:
     past = kv.machine.revision
     for number, key in enumerate(awkward):
         assert kv.range(key).kvs[0].value == bytes([number]) * 100_000
+        # Each key has taken two revisions, starting at 2.
         assert kv.range(key, revision=2 * number + 2).kvs[0].value == b"old"
     assert keys_of(kv.range(**ALL)) == sorted(awkward)
     kv.delete(**ALL)
@@ -260,10 +280,10 @@ def test_a_key_with_a_long_history_is_found_by_seeking(kv: Driver) -> None:
 def test_malformed_and_unknown_commands_are_refused_and_change_nothing(kv: Driver) -> None:
     kv.put(b"a", b"1")
     garbage = (b"\xff", b"\x0a\x05a", b"\x08", b"\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01")
-    commands = [Command(1, kind, payload) for kind in CommandKind for payload in garbage]
-    commands += [Command(1, kind, b"") for kind in (0, 7, 31, 255)]
-    commands += [command(MemberAttributes(name="nobody"))]
-    results = kv.machine.apply(2, 1, [Group(1, 1, tuple(commands))])[0]
+    undecodable = [Command(1, kind, payload) for kind in CommandKind for payload in garbage]
+    of_unknown_kind = [Command(1, kind, b"") for kind in (0, 7, 31, 255)]
+    member_without_id = command(MemberAttributes(name="nobody"))
+    results = kv.machine.apply(2, 1, [Group(1, 1, (*undecodable, *of_unknown_kind, member_without_id))])[0]
     codes = [refusal(result) for result in results]
     assert codes[:-5] == [RefusalCode.MALFORMED] * (len(codes) - 5)
     assert codes[-5:] == [RefusalCode.UNKNOWN_COMMAND] * 4 + [RefusalCode.MALFORMED]
@@ -274,6 +294,7 @@ def test_malformed_and_unknown_commands_are_refused_and_change_nothing(kv: Drive
 
 def test_a_transaction_nested_too_deep_for_the_decoder_is_refused(kv: Driver) -> None:
     payload = b""
+    # Each round wraps the payload in `RequestOp.request_txn` (tag 0x22) and `TxnRequest.success` (tag 0x12).
     for _ in range(500):
         op = b"\x22" + varint(len(payload)) + payload
         payload = b"\x12" + varint(len(op)) + op
@@ -292,7 +313,10 @@ def varint(number: int) -> bytes:
 def test_entries_without_commands_pass(kv: Driver) -> None:
     assert kv.machine.apply(1, 1, []) == []
     assert kv.machine.apply(5, 2, [Group(1, 1, ())]) == [[]]
-    assert (kv.machine.applied_index, kv.machine.applied_term, kv.machine.revision) == (5, 2, 1)
+    assert kv.machine.applied_index == 5
+    assert kv.machine.applied_term == 2
+    assert kv.machine.revision == 1
+    # An index cannot be applied twice.
     with pytest.raises(AssertionError):
         kv.machine.apply(5, 2, [])
 
@@ -329,18 +353,24 @@ def test_member_attributes_replace_each_other_by_id(kv: Driver) -> None:
 
 
 def test_a_range_can_be_given_up_before_it_costs(kv: Driver) -> None:
+    """A read raises `TooMuchWork` beyond `cost_max`. Reading ten keys from the store costs a seek and at least ten
+    units.
+    """
     for number in range(10):
         kv.put(b"%d" % number)
     for fields in ({}, {"count_only": True}, {"limit": 3}, {"sort_order": RangeRequest.DESCEND}):
-        request, reader = RangeRequest(**ALL, **fields), kv.machine.reader().without_index()
+        request = RangeRequest(**ALL, **fields)
+        reader = kv.machine.reader().without_index()
         with pytest.raises(TooMuchWork):
             read_range(reader, request, cost_max=SEEK_COST + 9)
         assert read_range(reader, request, cost_max=2 * SEEK_COST + 40) == kv.machine.range(request)
-    with pytest.raises(TooMuchWork):  # the values are not in the index
+    # The in-memory index saves reading the keys, but the ten values still come from the store.
+    with pytest.raises(TooMuchWork):
         kv.machine.range(RangeRequest(**ALL), cost_max=9)
 
 
 def test_changes_give_whole_revisions_in_order(kv: Driver) -> None:
+    """`changes` takes a first revision and a limit on revisions. The event type 0 is a put, and 1 a deletion."""
     kv.apply(PutRequest(key=b"a", value=b"1"), PutRequest(key=b"b", value=b"2"), DeleteRangeRequest(**ALL))
     changes = list(kv.machine.changes(1, 10))
     assert [(revision, [(event.type, event.kv.key) for event in events]) for revision, events in changes] == [
@@ -361,6 +391,7 @@ def test_a_store_that_contradicts_itself_is_damaged() -> None:
     store.write((), [record])
     with pytest.raises(StateDamaged, match="missing record: change 0 of revision 2"):
         kv.range(b"a")
+    # A header of the wrong length is refused, whatever its first byte says about the format.
     for bad in (b"", b"\x02" + bytes(48), b"\x01" * 10):
         store.write([(STATE_KEY, bad)], ())
         with pytest.raises(StateDamaged, match="not in format 2"):
@@ -386,6 +417,7 @@ def test_responses_carry_the_revision_and_leave_the_rest_of_the_header(kv: Drive
 def test_operations_are_counted_as_in_etcds_metrics(
     write: PutRequest | DeleteRangeRequest, counted: Operations
 ) -> None:
+    """etcd counts a write with `prev_kv` as a transaction of a range and that write."""
     kv = Driver()
     kv.apply(write)
     assert kv.machine.operations == counted

@@ -1,4 +1,10 @@
-"""The cached keys of leases always agree with the store, whatever was changed or refused."""
+"""The cached keys of leases always agree with the store, whatever was changed or refused.
+
+The state machine caches the keys of recently granted leases, unless a lease has more than `KEYS_MAX` keys or a key is
+longer than `KEY_BYTES_MAX`. It also remembers whether all keys of a lease lie within a user's ranges. The functions
+`keys_of` and `is_within` answer the same questions from the store alone. `group` encodes requests for one log entry,
+and `apply` takes the entry's index and term first.
+"""
 
 from __future__ import annotations
 
@@ -66,9 +72,11 @@ def some_request(random: random.Random) -> PutRequest | DeleteRangeRequest | Txn
 @settings(deadline=None)
 def test_cached_keys_equal_the_store(seed: int) -> None:
     chance = random.Random(seed)
-    machine, ranges = StateMachine(MemoryStore()), KeyRanges([(b"d/", b"d0")])
+    machine = StateMachine(MemoryStore())
+    ranges = KeyRanges([(b"d/", b"d0")])
     for index in range(1, 13):
         requests = [some_request(chance) for _ in range(chance.randrange(1, 5))]
+        # Each entry first grants both leases again, in case they were revoked.
         grants = [LeaseGrantRequest(ID=lease, TTL=9) for lease in LEASES]
         machine.apply(index, 1, [group(*grants, *requests)])
         for lease in LEASES:
@@ -81,6 +89,7 @@ def test_cached_keys_equal_the_store(seed: int) -> None:
 def test_the_keys_of_a_recent_lease_are_found_without_the_store() -> None:
     machine = StateMachine(MemoryStore())
     grants = [LeaseGrantRequest(ID=lease, TTL=9) for lease in (1, 2)]
+    # Lease 1 gets the even keys and lease 2 the odd ones. Then a/0 moves to lease 2.
     puts = [PutRequest(key=b"a/%d" % number, value=b"v", lease=1 + number % 2) for number in range(6)]
     machine.apply(1, 1, [group(*grants, *puts, PutRequest(key=b"a/0", value=b"v", lease=2))])
 
@@ -94,26 +103,33 @@ def test_the_keys_of_a_recent_lease_are_found_without_the_store() -> None:
 
 
 def test_leases_with_many_keys_and_many_leases_are_read_from_the_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cache returns None for a lease that it does not hold, so that the caller reads the store."""
     monkeypatch.setattr(lease_key_cache, "LEASES_MAX", 2)
     monkeypatch.setattr(lease_key_cache, "KEYS_MAX", 2)
     known = LeaseKeyCache()
     for lease in (1, 2, 3):
         known.add_lease(lease)
+    # The third lease has displaced the oldest.
     assert [known.keys_of(lease) for lease in (1, 2, 3)] == [None, [], []]
     for key in (b"c", b"a", b"b"):
         known.attach(2, key)
         known.attach(1, key)
+    # Lease 2 was dropped at its third key.
     assert [known.keys_of(lease) for lease in (1, 2, 3)] == [None, None, []]
     known.remove_lease(3)
     assert known.keys_of(3) is None
 
 
 def test_the_rights_to_a_lease_with_many_keys_are_read_from_the_store_once() -> None:
-    kv, ranges = filled(lease_key_cache.KEYS_MAX + 1, lease=7), KeyRanges([(b"k/", b"k0")])
+    """Lease 7 has too many keys under `k/` to be cached, but the result of a check stays valid for new keys there."""
+    kv = filled(lease_key_cache.KEYS_MAX + 1, lease=7)
+    ranges = KeyRanges([(b"k/", b"k0")])
     assert kv.machine.lease_is_within(7, ranges)
     kv.put(b"k/new", lease=7)
     kv.store.reads = 0
-    assert (kv.machine.lease_is_within(7, ranges), kv.store.reads) == (True, 0)
+    assert kv.machine.lease_is_within(7, ranges) is True
+    assert kv.store.reads == 0
+    # The remembered result applies neither to narrower ranges nor after a key outside the ranges is attached.
     assert not kv.machine.lease_is_within(7, KeyRanges([(b"k/", b"k/n")]))
     kv.put(b"other", lease=7)
     assert not kv.machine.lease_is_within(7, ranges)

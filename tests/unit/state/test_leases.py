@@ -1,4 +1,12 @@
-"""Leases: their keys are deleted with them on every replica, and only by commands that are entitled to it."""
+"""Leases: their keys are deleted with them on every replica, and only by commands that are entitled to it.
+
+The fixture `kv` is a `Driver` of a real, empty state machine at revision 1. It applies each request as one log entry of
+term 1, and returns the response, a `Refusal`, or `Done(revision)` for an internal command. Its `values()` reads all
+keys into a dict. A new `StateMachine` on the same store stands for a restart.
+
+A `LeaseRecord` holds the TTL and the remaining time at the last checkpoint, in ms; a remaining time of 0 means the
+whole TTL. `stored_leases` and `attachments` read the leases and the (lease, key) pairs directly from the store.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +50,7 @@ def expire(kv: Driver, *leases: int, term: int = 1) -> Any:
 
 
 def checkpoint(kv: Driver, *leases: tuple[int, int], term: int = 1) -> Any:
+    """Record the remaining time of leases, given as (lease, ms), as a leader of `term` proposes it."""
     remaining = [LeaseRemaining(id=lease, remaining_ms=left) for lease, left in leases]
     return kv.call(LeaseCheckpoints(proposer_term=term, leases=remaining))
 
@@ -52,6 +61,7 @@ def code(result: Any) -> RefusalCode:
 
 
 def deletes(kv: Driver, from_revision: int) -> list[tuple[int, list[tuple[bytes, bool]]]]:
+    """Return each revision from `from_revision` on, with its deletions as (key, whether its lease expired)."""
     return [
         (revision, [(event.kv.key, event.expired) for event in events if event.type == Event.DELETE])
         for revision, events in kv.machine.changes(from_revision, 1 << 30)
@@ -85,7 +95,8 @@ def test_a_grant_changes_no_revision_and_says_what_it_gave(kv: Driver) -> None:
 def test_the_time_to_live_is_within_bounds(fields: Any, ttl_ms: int) -> None:
     kv = Driver()
     response = kv.call(LeaseGrantRequest(ID=1, **fields))
-    assert (response.ttl_ms, response.TTL) == (ttl_ms, ttl_ms // 1000)
+    assert response.ttl_ms == ttl_ms
+    assert ttl_ms // 1000 == response.TTL
     assert StateMachine(kv.store).leases[1].ttl_ms == ttl_ms
 
 
@@ -106,10 +117,12 @@ def test_negative_ids_are_ids_like_others(kv: Driver) -> None:
         grant(kv, lease)
         kv.put(b"k%d" % lease, lease=lease)
     assert code(grant(kv, -1)) is RefusalCode.LEASE_EXISTS
-    kv.machine = StateMachine(kv.store)  # the cache is empty, so the keys come from the store
+    # After a restart the cache is empty, so the keys come from the store.
+    kv.machine = StateMachine(kv.store)
     assert kv.machine.leases.keys() == set(ids)
     for lease in ids:
         assert kv.machine.lease_keys(lease) == [b"k%d" % lease]
+    # The six puts have made revision 7.
     assert checkpoint(kv, (-1, 5)) == Done(7)
     assert kv.machine.leases[-1].remaining_ms == 5
     kv.call(LeaseRevokeRequest(ID=-1))
@@ -169,6 +182,7 @@ def test_a_revoke_without_keys_makes_no_revision(kv: Driver) -> None:
 
 
 def test_expiry_gives_each_lease_its_revision_and_marks_the_events(kv: Driver) -> None:
+    """Leases 9 and 5 have keys. Lease 6 has none, 404 does not exist and 9 is repeated, so these make no revision."""
     for lease in (9, 5, 6):
         grant(kv, lease)
     kv.apply(*(PutRequest(key=b"%d-%d" % (lease, number), lease=lease) for lease in (9, 5) for number in (1, 0)))
@@ -201,6 +215,7 @@ def test_an_expiry_proposed_in_another_term_is_of_no_effect(kv: Driver) -> None:
 
 
 def test_checkpoints_are_kept_over_a_restart_and_cleared(kv: Driver) -> None:
+    """A remaining time is kept only if it is positive and below the TTL of 10 s. An unknown lease is ignored."""
     for lease in (1, 2):
         grant(kv, lease, 10)
     checkpoint(kv, (1, 4000), (2, 10_000), (3, 5))
@@ -226,6 +241,7 @@ def test_a_key_belongs_to_the_lease_of_its_last_put(kv: Driver) -> None:
     for request, expected in steps:
         kv.call(request)
         assert attachments(kv.store) == expected, request
+    # The key has moved to lease 2, so it survives the end of lease 1.
     expire(kv, 1)
     assert kv.values() == {b"a": b""}
 
@@ -237,12 +253,14 @@ def test_transactions_attach_and_detach(kv: Driver) -> None:
     assert attachments(kv.store) == {(1, b"a"), (2, b"b")}
     kv.txn([], [DeleteRangeRequest(key=b"a"), PutRequest(key=b"b", value=b"v", ignore_lease=True)])
     assert attachments(kv.store) == {(2, b"b")}
+    # Lease 3 does not exist, so c is not attached either.
     refused = kv.txn([], [PutRequest(key=b"c", lease=1), PutRequest(key=b"d", lease=3)])
     assert code(refused) is RefusalCode.LEASE_NOT_FOUND
     assert attachments(kv.store) == {(2, b"b")}
 
 
 def test_a_transaction_that_is_taken_back_takes_back_attachments(kv: Driver) -> None:
+    """The last put needs the key that the transaction has just deleted, so the first two operations are undone."""
     grant(kv, 1)
     kv.put(b"a", lease=1)
     refused = kv.txn(
@@ -291,6 +309,9 @@ def test_no_space_refuses_a_grant_and_lets_leases_go(kv: Driver) -> None:
 
 
 def test_events_are_collected_from_the_first_call_on(kv: Driver) -> None:
+    """The state machine records lease events only after `take_lease_events` was first called, so the first grant has
+    none.
+    """
     grant(kv, 1)
     assert kv.machine.take_lease_events() == []
     grant(kv, 2)
@@ -325,10 +346,14 @@ def test_leases_count_in_the_hash_and_in_the_dump() -> None:
     ]
     assert len({machine.rolling_hash for machine in machines}) == len(machines)
     dumps = {b"|".join(part for part in machine.dump() if part.startswith(b"lease ")) for machine in machines}
-    assert len(dumps) == len(machines) - 2  # however the lease ends, nothing of it is left
+    # The revoked lease, the expired lease and no lease at all give the same dump, so seven machines have five.
+    assert len(dumps) == len(machines) - 2
 
 
 def test_a_write_that_is_lost_in_a_crash_is_applied_again(kv: Driver) -> None:
+    """A replica that restarts from any earlier copy of the store and applies the rest of the log reaches the same
+    state.
+    """
     store = MemoryStore()
     driver = Driver(store)
     requests: list[Any] = [

@@ -1,4 +1,10 @@
-"""A million keys do not stay in memory."""
+"""A million keys do not stay in memory.
+
+The program `state_million.py` puts the keys into a real state machine on LevelDB, one revision each. It then reads,
+counts, hashes and compacts them, and reopens the store. It prints its resident memory at the start (`rss_before`) and
+at the peak (`rss_peak`), the memory that no file backs at the end (`anonymous_end`), and the seconds for reopening
+(`open_s`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Compares the state machine with a plain dict, in random histories with compactions, sweeps, restarts and batches."""
+"""Compares the state machine with a plain dict, in random histories with compactions, sweeps, restarts and batches.
+
+`Model.call` returns the expected response or refusal code of a request. The model keeps the live keys in `items`, a
+copy of them for each revision in `past`, and each change as (revision, kind, key, item) in `events`. Its term is 7.
+`Ops` generates random requests of every kind on the keys `KEYS`, and a `Driver` applies each request as one log entry
+to a real state machine in memory. The *sweep* deletes compacted data from the store, and a new `StateMachine` on the
+same store stands for a restart.
+"""
 
 from __future__ import annotations
 
@@ -29,11 +36,12 @@ def code_or_response(result: Any) -> Any:
 
 
 def is_large(answer: Any) -> bool:
+    """Return whether a session stores this answer in an entry of its own."""
     return not isinstance(answer, RefusalCode) and 1 + len(answer.SerializeToString()) > sessions._SMALL_BYTES_MAX
 
 
 def check_history(model: Model, machine: StateMachine) -> None:
-    """Every readable revision is unchanged, and no event is missing."""
+    """Check that every readable revision and every event equals the model's."""
     for revision in range(max(1, model.compact_revision), model.revision + 1):
         response = machine.range(RangeRequest(key=b"\0", range_end=b"\0", revision=revision))
         items = model.past[revision]
@@ -51,13 +59,16 @@ def check_history(model: Model, machine: StateMachine) -> None:
                 event = Event(kv=item.message(key))
             expected.setdefault(revision, []).append(event)
     assert dict(machine.changes(first, 1 << 30)) == expected
+    # Looking up the changes of given keys finds the same events as scanning all changes.
     for start, keys in ((first, KEYS), ((first + machine.revision + 1) // 2, KEYS[:1])):
         by_key, by_scan = (
             [each for each in machine.reader().changes(start, 1 << 30, key_filter=keys.count, keys=given) if each[1]]
             for given in (keys, ())
         )
         assert by_key == by_scan
+    # A limit of two revisions gives the first two.
     assert list(machine.changes(first, 2)) == list(expected.items())[:2]
+    # An event has the key's previous state, unless that state is compacted.
     for revision, events in machine.changes(first, 1 << 30, prev_kv=True):
         for event in events:
             before = model.past[revision - 1].get(event.kv.key) if revision - 1 >= model.compact_revision else None
@@ -65,7 +76,7 @@ def check_history(model: Model, machine: StateMachine) -> None:
 
 
 def check_leases_and_sessions(model: Model, machine: StateMachine) -> None:
-    """Keys and leases refer to each other, and the caches agree with the store (S6)."""
+    """Check that the leases, their keys and the sessions are the same in memory, in the store and in the model."""
     assert attachments(machine.store) == {(item.lease, key) for key, item in model.items.items() if item.lease}
     assert {lease: tuple(record) for lease, record in machine.leases.items()} == model.leases
     assert dict(machine.leases) == stored_leases(machine.store)
@@ -76,9 +87,14 @@ def check_leases_and_sessions(model: Model, machine: StateMachine) -> None:
 
 
 def check_nothing_left(model: Model, store: MemoryStore) -> None:
-    """After a finished sweep, only readable data is left."""
+    """Check that after a finished sweep, the store has exactly the entries that reads still need.
+
+    The first byte of an entry's key gives its kind: `c` is a live key, `r` the record of a change, `h` history, `m`
+    bookkeeping, `l` a lease or an attached key, and `e` a session's data.
+    """
     compacted = model.compact_revision
     at_compaction = model.past[compacted] if compacted > 0 else {}
+    # A record remains for each older value that was live at the compaction, and for each change from then on.
     records = sum(item.mod_revision < compacted for item in at_compaction.values())
     records += sum(revision >= compacted for revision, *_ in model.events)
     # Every change after the compaction has an entry of history, unless it created a key.
@@ -88,7 +104,8 @@ def check_nothing_left(model: Model, store: MemoryStore) -> None:
     assert kinds.count(b"c") == len(model.items)
     assert kinds.count(b"r") == records
     assert kinds.count(b"h") == history
-    assert kinds.count(b"m") == 2 + (model.revision > 1)  # the head of the state, its size and its number of keys
+    # The bookkeeping is the header, the size and, once a key was written, the number of keys.
+    assert kinds.count(b"m") == 2 + (model.revision > 1)
     assert kinds.count(b"l") == len(model.leases) + sum(bool(item.lease) for item in model.items.values())
     # A session has an entry for itself, one for its small answers, and one for each large answer.
     assert kinds.count(b"e") == sum(
@@ -99,6 +116,7 @@ def check_nothing_left(model: Model, store: MemoryStore) -> None:
 @given(seeds=st.lists(SEED, min_size=1, max_size=60))
 @settings(max_examples=100, deadline=None)
 def test_one_command_an_entry(seeds: list[int]) -> None:
+    """Each request gets the model's answer. The final history equals the model's, before and after a sweep."""
     model = Model()
     driver = Driver()
     driver.term = model.term
@@ -124,7 +142,7 @@ def test_one_command_an_entry(seeds: list[int]) -> None:
 
 
 def entries_of(seeds: list[list[int]], model: Model) -> tuple[list[Any], list[list[Any]]]:
-    """Random entries of several commands, and the model's answers."""
+    """Return a log entry for each list of seeds, with one random command for each seed, and the model's answers."""
     entries: list[Any] = []
     expected: list[list[Any]] = []
     for index, entry_seeds in enumerate(seeds, 1):
@@ -135,6 +153,7 @@ def entries_of(seeds: list[list[int]], model: Model) -> tuple[list[Any], list[li
             ops = Ops(Chooser(seed))
             ops.revision, ops.compact_revision = model.revision, model.compact_revision
             request = ops.any_request(model.term, list(model.sessions))
+            # A range is no command of the log, so it is wrapped in a transaction that writes.
             if isinstance(request, RangeRequest):
                 request = TxnRequest(success=[op(request), op(ops.put())])
             requests.append(request)
@@ -167,7 +186,8 @@ def test_grouping_does_not_matter(seeds: list[list[int]], seed: int) -> None:
         results = machine.apply_many(entries[place : place + count])
         answers = [[code_or_response(result) for result in entry[0]] for entry in results]
         assert answers == expected[place : place + count]
-        if choose.chance(30):  # a crash: the last write is lost, and the log is applied again from the applied index
+        # In a crash, the last write is lost, and the log is applied again from the applied index.
+        if choose.chance(30):
             store = durable
             machine = StateMachine(store)
         place = machine.applied_index
@@ -187,6 +207,7 @@ def test_grouping_does_not_matter(seeds: list[list[int]], seed: int) -> None:
 @given(seeds=st.lists(SEED, min_size=1, max_size=40))
 @settings(max_examples=50, deadline=None)
 def test_a_reader_over_a_view_does_not_move(seeds: list[int]) -> None:
+    """A reader over a frozen view gives the answer of its own moment, whatever was written or swept afterwards."""
     driver = Driver()
     frozen: list[tuple[Any, RangeRequest, Any]] = []
     for seed in seeds:
@@ -207,7 +228,7 @@ def test_a_reader_over_a_view_does_not_move(seeds: list[int]) -> None:
 
 
 class CrashingStore(MemoryStore):
-    """Keeps what a crash after each write would leave."""
+    """A store in memory that keeps a copy of itself after each write, which is what a crash would leave."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -220,7 +241,11 @@ class CrashingStore(MemoryStore):
 
 @pytest.mark.parametrize("spill_changes", [1, 1_000_000], ids=["in pieces", "in one write"])
 def test_a_crash_after_any_write_leaves_the_state_of_its_applied_index(spill_changes: int) -> None:
-    """Rules D5 and Z4. Otherwise the replay of the log would skip a command, or apply one twice."""
+    """The state and its applied index change atomically (invariants D5 and Z4), even if an entry takes several writes.
+
+    Otherwise the replay of the log would skip a command, or apply one twice. An entry is written in pieces of
+    `spill_changes` changes, and a restart undoes the pieces of an unfinished entry.
+    """
     entries, _ = entries_of([list(range(first, first + 4)) for first in range(0, 160, 4)], Model())
     plain = StateMachine(MemoryStore())
     expected = {0: list(plain.dump())}

@@ -1,6 +1,10 @@
-"""The state machine on real LevelDB holds what it holds in memory, while compactions never stop.
+"""The state machine on real LevelDB holds the same data as one in memory, while LevelDB compacts all the time.
 
-Keys are long, and buffers and tables are as small as LevelDB allows, so that a few hundred keys fill several tables.
+Keys are long, and buffers and tables are as small as LevelDB allows, so that a few hundred keys fill several tables. A
+`Driver` wraps a real state machine and its store. The comparisons raise `Differs`.
+
+The fault that these tests look for is a *split key*, whose versions lie in two neighbouring tables of one level.
+LevelDB makes split keys while one of its snapshots is open, and may later bring back such a key after its deletion.
 """
 
 from __future__ import annotations
@@ -27,7 +31,10 @@ from tests.unit.state.driver import Driver, group
 from tests.unit.storage.old_releases import StateWithSnapshots
 
 OPTIONS = replace(STATE_OPTIONS, write_buffer_bytes=64 << 10, table_bytes=1 << 20, block_bytes=1024)
-DIRECTORIES, KEYS_PER_DIRECTORY, VIEWS_MAX, STEPS = 6, 40, 3, 120
+DIRECTORIES = 6
+KEYS_PER_DIRECTORY = 40
+VIEWS_MAX = 3
+STEPS = 120
 LEASES = (1, 2)
 
 
@@ -39,12 +46,15 @@ class Run:
     """One seeded history, applied to a state on LevelDB and to one in memory. Only the timing of compactions varies."""
 
     def __init__(self, path: Path, seed: int, store_class: type[StateStore] = StateStore) -> None:
-        self.path, self.rng, self.store_class = path, Random(seed), store_class
+        self.path = path
+        self.rng = Random(seed)
+        self.store_class = store_class
         self.keys = [
             [(b"%d/%02d" % (directory, n)).ljust(self.rng.randint(8000, 16_000)) for n in range(KEYS_PER_DIRECTORY)]
             for directory in range(DIRECTORIES)
         ]
-        self.model, self.list_rng = Driver(), Random(seed)
+        self.model = Driver()
+        self.list_rng = Random(seed)
         self.views: list[tuple[KeyValueView, KeyValueView, Reader, Reader]] = []
         self.open()
 
@@ -59,6 +69,7 @@ class Run:
         self.state.close()
 
     def play(self, steps: int = STEPS) -> None:
+        """Take random steps with these weights. Compare the live keys after each step, and all entries at the end."""
         weights = {
             self.put_some: 8,
             self.put_many: 5,
@@ -82,6 +93,7 @@ class Run:
         self.compare(self.state, self.model.store, b"", None)
 
     def compare(self, real, model, start: bytes, stop: bytes | None) -> None:
+        """Compare a scan of [start, stop) and five lookups between two stores or views."""
         reverse = self.rng.random() < 0.3
         found, expected = (list(each.iterate(start, stop, reverse=reverse)) for each in (real, model))
         if found != expected:
@@ -92,7 +104,7 @@ class Run:
                 raise Differs(f"the lookup of {key[:8]!r}")
 
     def compare_lists(self, real: Reader, model: Reader) -> None:
-        """What the index of the real state answers, against the stored keys of the model."""
+        """Compare a list that the real state serves from its index with the same list from the model's store."""
         prefix = b"%d/" % self.list_rng.randrange(DIRECTORIES)
         revision = max(model.revision - self.list_rng.choice((0, 0, 3, 50)), model.compact_revision, 1)
         request = RangeRequest(key=prefix, range_end=prefix_end(prefix), revision=revision, limit=9)
@@ -151,7 +163,7 @@ class Run:
                 real.close()
 
     def compact_range(self) -> None:
-        """As LevelDB does by itself, but at a moment that the seed decides."""
+        """Make LevelDB compact some live keys, as it does by itself, but at a moment that the seed decides."""
         self.state.compact_prefixes([LIVE_KEY_PREFIX + self.rng.choice([b"", *(key[:2] for key in self.some_keys(1))])])
 
     def defragment(self) -> None:
@@ -167,9 +179,11 @@ class Run:
         self.compare(self.state, self.model.store, b"", None)
 
     def crash_in_a_large_command(self) -> None:
+        """Restart after a delete of all keys has written its first piece. The restart must undo that piece."""
         entry = (self.model.machine.applied_index + 1, 1, [group(DeleteRangeRequest(key=b"\0", range_end=b"\0"))])
         steps = self.real.machine.apply_steps([entry], None, lambda: self.real.machine.visible is not self.state)
-        if next(steps, "finished") == "finished":  # too few keys to spill
+        # With too few keys for several pieces, the delete finishes without a pause, so the model needs it too.
+        if next(steps, "finished") == "finished":
             self.model.machine.apply(*entry)
         steps.close()
         self.restart()
@@ -186,7 +200,10 @@ def test_leveldb_holds_what_memory_holds(tmp_path: Path, seed: int) -> None:
 @pytest.mark.full
 @pytest.mark.timeout(600)
 def test_the_model_finds_keys_that_leveldb_snapshots_bring_back(tmp_path: Path, monkeypatch) -> None:
-    """This is the state of raftkv 0.5.0. More than half of all seeds find its fault."""
+    """The comparison finds the fault of raftkv 0.5.0, in more than half of all seeds.
+
+    As in that version, each view holds a LevelDB snapshot (`StateWithSnapshots`), and a start repairs no split keys.
+    """
     monkeypatch.setattr(state_store, "protect_split_keys", lambda _: 0)
 
     def play_seeds() -> None:

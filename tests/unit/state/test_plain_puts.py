@@ -1,4 +1,13 @@
-"""The fast path for plain puts equals the general path to the byte, and does handle all plain puts."""
+"""The fast path for plain puts equals the general path to the byte, and does handle all plain puts.
+
+A put is *plain* if it has only a key of up to 127 bytes, a value of 1 to 16,383 bytes and perhaps a guard that holds,
+and if the key has no lease. It may be a new call of a session. `apply_plain_puts` parses such puts by hand, and returns
+the first command that it leaves to the general path.
+
+A command is (seq, kind, payload). `command` encodes a request as one, and a `Driver` applies requests to a real state
+machine in memory, numbering the commands of each entry from 0. A call of a session carries its sequence number and the
+number below which the client acknowledges all answers. `Ops` generates random requests of every kind.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +42,7 @@ VALUE_SIZES = (1, 126, 127, 128, 129, 255, 256, 300, 16_383, 16_384)
 
 
 class Commands:
-    """Random commands, most of them plain or nearly plain puts."""
+    """Generates random commands, most of which are plain or nearly plain puts."""
 
     def __init__(self, seed: int, machine: StateMachine) -> None:
         self.choose = Chooser(seed)
@@ -69,11 +78,12 @@ class Commands:
         return command(self.ops.delete() if isinstance(request, RangeRequest) else request)
 
     def entry(self, term: int) -> tuple[CommandFields, ...]:
-        """Some commands, perhaps with consecutive plain calls of a session, as from a client with many under way."""
+        """Return some commands, perhaps followed by consecutive plain calls, as from a client with many under way."""
         choose = self.choose
         commands = [self.next(term) for _ in range(choose.number(1, 8))]
         if choose.chance(40):
-            seq, done = choose.number(1, 20), choose.chance(50)
+            seq = choose.number(1, 20)
+            done = choose.chance(50)
             for each in range(seq, seq + choose.number(2, 7)):
                 put = PutRequest(key=choose.pick(FRESH), value=b"v").SerializeToString()
                 call = encode_session_call(self.session, each, seq if done else 0, CommandKind.PUT, put)
@@ -81,6 +91,7 @@ class Commands:
         return tuple(commands)
 
     def call(self) -> bytes:
+        """Return the payload of a session's call, which may be new, repeated, stale or of an unknown session."""
         choose = self.choose
         if choose.chance(30):
             ids = list(self.machine.sessions)[:3]
@@ -95,7 +106,7 @@ class Commands:
         )
 
     def guard(self) -> Guard:
-        """A guard that mostly holds, unless an earlier command of the batch deletes its key."""
+        """Return a guard that mostly holds, unless an earlier command of the batch deletes its key."""
         choose = self.choose
         kvs = self.machine.range(RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)).kvs
         if not kvs or choose.chance(10):
@@ -104,7 +115,7 @@ class Commands:
         return Guard(key=kv.key, token=kv.create_revision if choose.chance(80) else kv.mod_revision + 1)
 
     def put(self) -> bytes:
-        """The payload of a call."""
+        """Return an encoded put, whose bytes are sometimes damaged or arranged in an unusual way."""
         choose = self.choose
         if choose.chance(10):
             return self.ops.put().SerializeToString()
@@ -125,7 +136,8 @@ class Commands:
             return data[:place] + bytes((data[place] ^ 1 << choose.number(0, 7),)) + data[place + 1 :]
         if shape == "twice":
             return data + data
-        key_field, value_field = b"\x0a" + bytes((len(key) & 127,)) + key, b"\x12" + bytes((len(value) & 127,)) + value
+        key_field = b"\x0a" + bytes((len(key) & 127,)) + key
+        value_field = b"\x12" + bytes((len(value) & 127,)) + value
         if shape == "turned":
             return value_field + key_field
         # A length in more bytes than necessary, which no protobuf writes but every one reads.
@@ -133,11 +145,12 @@ class Commands:
 
 
 def in_general(commands: Iterator[CommandFields], *_: Any) -> CommandFields | None:
-    """Replaces the fast path: no command is plain."""
+    """Stand in for the fast path, and leave every command to the general path."""
     return next(commands, None)
 
 
 def apply(machine: StateMachine, entries: list[Any], *, plain: bool) -> list[Any]:
+    """Apply entries with the fast path if `plain` is true, and otherwise without it."""
     if plain:
         return machine.apply_many(entries)
     with patch.object(machines, "apply_plain_puts", in_general):
@@ -145,7 +158,7 @@ def apply(machine: StateMachine, entries: list[Any], *, plain: bool) -> list[Any
 
 
 def listing(machine: StateMachine) -> Any:
-    """List a directory, which is then cached."""
+    """List the keys under `d/`, which the state machine serves from its in-memory index."""
     return machine.range(RangeRequest(key=b"d/", range_end=b"d0"))
 
 
@@ -159,6 +172,10 @@ def small_sessions(choose: Chooser) -> ExitStack:
 
 
 def check_same(seeds: list[list[int]], choose: Chooser) -> None:
+    """Apply the same random entries to two machines, the first with the fast path, and compare all their effects.
+
+    Each inner list of `seeds` is one batch of entries. A first batch opens three sessions and grants a lease.
+    """
     both = [StateMachine(MemoryStore()), StateMachine(MemoryStore())]
     index = 0
     asked = False
@@ -177,7 +194,8 @@ def check_same(seeds: list[list[int]], choose: Chooser) -> None:
         assert both[0].revision == both[1].revision
         stored = [list(machine.store.iterate(b"", None)) for machine in both]
         assert stored[0] == stored[1]
-        if asked := asked or choose.chance(30):  # from now on events are collected
+        # A machine collects session events only from the first time that it is asked for them.
+        if asked := asked or choose.chance(30):
             assert both[0].take_session_events() == both[1].take_session_events()
         if choose.chance(50):
             assert listing(both[0]) == listing(both[1])
@@ -224,7 +242,10 @@ def test_the_same_as_the_general_path(seeds: list[list[int]], seed: int) -> None
     ids=lambda payload: f"{payload[:9].hex()}-{len(payload)}",
 )
 def test_bytes_that_look_plain_mean_what_the_parser_says(payload: bytes, in_session: bool) -> None:
-    """Cases that the random test above might miss."""
+    """Both paths agree on payloads at the edge of the hand-written parser, which the random test might miss.
+
+    The byte 0x0a is the tag of the key and 0x12 that of the value. A length follows each tag.
+    """
     both = [Driver(), Driver()]
     results = []
     for kv in both:
@@ -237,7 +258,7 @@ def test_bytes_that_look_plain_mean_what_the_parser_says(payload: bytes, in_sess
 
 @pytest.fixture
 def left(monkeypatch: pytest.MonkeyPatch) -> list[CommandFields]:
-    """The commands that the fast path left to the general path."""
+    """Return a list that collects the commands that the fast path declines, or that are not puts at all."""
     commands_left: list[CommandFields] = []
     original = plain_puts.apply_plain_puts
 
@@ -253,6 +274,7 @@ def left(monkeypatch: pytest.MonkeyPatch) -> list[CommandFields]:
 
 
 def call_of(session: int, seq: int, done: int = 0, request: Any = None) -> SessionCall:
+    """Return call `seq` of a session, by default a plain put. It acknowledges the answers below `done`."""
     request = PutRequest(key=b"k%d" % seq, value=b"v") if request is None else request
     kind = CommandKind.PUT if isinstance(request, PutRequest) else CommandKind.TXN
     return SessionCall(session, seq, kind, request.SerializeToString(), done)
@@ -260,6 +282,7 @@ def call_of(session: int, seq: int, done: int = 0, request: Any = None) -> Sessi
 
 @pytest.mark.parametrize("inner", [PutRequest(), TxnRequest()])
 def test_a_put_is_recognized_in_every_wrapping(inner: Any) -> None:
+    """`is_put` sees through a session's call and a user's identity, and is false for truncated headers."""
     call = call_of(1, 1, request=inner)
     for request in (inner, call, AsUser(bytes(16), inner), AsUser(bytes(16), call)):
         seq, kind, headers = command(request)
@@ -294,40 +317,45 @@ BESIDE = PutRequest(key=b"beside", value=b"v")
 PUT_GUARDED = PutRequest(key=b"k", value=b"v", guards=[Guard(key=b"there", token=1)])
 UNKNOWN_FIELD = b"\xf8\x07\x01"  # number 127
 HELD_GUARD = Guard(key=b"leased", token=2).SerializeToString()
+FIRST_SESSION = 1 << 20
+FULL_SESSION = 2 << 20
+"""The ids of the sessions that the first and the second log entry open."""
 
 
 @pytest.mark.parametrize(
     "request_",
     [
-        PutRequest(key=b"k"),
+        PutRequest(key=b"k"),  # no value
         PutRequest(key=b"k", value=b"v", prev_kv=True),
         PutRequest(key=b"k", value=b"v", lease=LEASE),
-        PutRequest(key=b"leased", value=b"v"),
-        PUT_GUARDED,
+        PutRequest(key=b"leased", value=b"v"),  # the key has a lease
+        PUT_GUARDED,  # the guard fails
         PutRequest.FromString(PUT.SerializeToString() + UNKNOWN_FIELD),
         PutRequest(key=b"k", value=b"v", guards=[Guard.FromString(HELD_GUARD + UNKNOWN_FIELD)]),
         PutRequest(key=b"k" * 128, value=b"v"),
         PutRequest(key=b"k", value=b"v" * 16_384),
         DeleteRangeRequest(key=b"k"),
         TxnRequest(success=[op(PUT)]),
-        call_of(404, 1),
-        call_of(1 << 20, 0),
-        call_of(1 << 20, 7),
-        call_of(1 << 20, 5, 6),
-        call_of(1 << 20, 4, 0),
-        call_of(1 << 20, 8, 0, TxnRequest(success=[op(PUT)])),
-        call_of(1 << 20, 8, 0, PUT_GUARDED),
-        call_of(2 << 20, 99),
+        call_of(404, 1),  # unknown session
+        call_of(FIRST_SESSION, 0),  # invalid number
+        call_of(FIRST_SESSION, 7),  # a retry
+        call_of(FIRST_SESSION, 5, 6),  # acknowledges itself
+        call_of(FIRST_SESSION, 4, 0),  # already acknowledged
+        call_of(FIRST_SESSION, 8, 0, TxnRequest(success=[op(PUT)])),
+        call_of(FIRST_SESSION, 8, 0, PUT_GUARDED),
+        call_of(FULL_SESSION, 99),
     ],
     ids=lambda request: str(request)[:60],
 )
 def test_others_are_left_and_what_follows_is_taken(left: list[CommandFields], request_: Any) -> None:
+    """A request that is not plain goes to the general path, while the plain puts before and after it do not."""
     kv = Driver()
-    kv.call(SessionOpen())  # 1 << 20: everything below 5 is acknowledged, 7 is answered
-    kv.call(SessionOpen())  # 2 << 20: full
+    kv.call(SessionOpen())
+    kv.call(SessionOpen())
     kv.call(LeaseGrantRequest(ID=LEASE, TTL=9))
     kv.put(b"leased", b"v", lease=LEASE)
-    kv.apply(call_of(1 << 20, 7, 5), *(call_of(2 << 20, seq) for seq in range(1, sessions.ANSWERS_MAX + 1)))
+    # In the first session, call 7 is answered and all calls below 5 are acknowledged. The second session is filled.
+    kv.apply(call_of(FIRST_SESSION, 7, 5), *(call_of(FULL_SESSION, seq) for seq in range(1, sessions.ANSWERS_MAX + 1)))
     left.clear()
     revision = kv.machine.revision
     before, _, after = kv.apply(BESIDE, request_, BESIDE)
@@ -337,6 +365,7 @@ def test_others_are_left_and_what_follows_is_taken(left: list[CommandFields], re
 
 
 def test_a_session_that_is_not_in_memory_is_left_once(left: list[CommandFields]) -> None:
+    """After a restart, the general path loads the session's answers for the first call. The later calls are plain."""
     kv = Driver()
     session = kv.call(SessionOpen()).session
     kv.machine = StateMachine(kv.store)
@@ -348,7 +377,8 @@ def test_a_session_that_is_not_in_memory_is_left_once(left: list[CommandFields])
 def test_nothing_is_plain_while_an_alarm_is_on(left: list[CommandFields]) -> None:
     kv = Driver()
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)
-    first, *refused = kv.apply(PUT, alarm, PUT, PUT)[::2]
+    first, _, *refused = kv.apply(PUT, alarm, PUT, PUT)
     assert not isinstance(first, Refusal)
     assert all(isinstance(result, Refusal) for result in refused)
+    # The puts after the alarm are not even offered to the fast path, so they are not among the commands that it left.
     assert left == [command(alarm, 1)]

@@ -1,4 +1,11 @@
-"""Turning a backup into a new cluster: no number that the old cluster used after the backup is ever used again."""
+"""Turning a backup into a new cluster: no number that the old cluster used after the backup is ever used again.
+
+`convert_for_new_cluster` adds a *bump* of at least `BUMP_MIN` (a billion) to the revision, the log index and the term,
+and compacts all history. The *sweep* later deletes that history from the store.
+
+A `Driver` applies each request as one log entry to a real state machine in memory, and returns the response or a
+`Refusal`. Its `values()` reads all keys into a dict. Labels such as L1 name invariants in docs/internals/invariants.md.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +52,7 @@ from tests.unit.state.ops import Chooser, Ops
 
 
 def restored(kv: Driver, bump: int = BUMP_MIN) -> Driver:
-    """A new cluster that begins with the current state of the old one, which can continue."""
+    """Back up the current state of `kv`, and return a new cluster that starts from it. The old one can continue."""
     assert isinstance(kv.store, MemoryStore)
     store = kv.store.copy()
     convert_for_new_cluster(store, bump)
@@ -69,6 +76,7 @@ def refusal(result: Any) -> RefusalCode | None:
 
 
 def acquire(kv: Driver, lock: bytes = b"lock", **fields: Any) -> int:
+    """Create the key of a lock, and return the fencing token, which is the key's create revision."""
     token: int = kv.put(lock, **fields).header.revision
     return token
 
@@ -81,12 +89,14 @@ def test_keys_are_as_they_were_and_the_numbers_jump() -> None:
     old.delete(b"gone")
     new = restored(old)
     assert list(new.range(b"\0", b"\0").kvs) == list(old.range(b"\0", b"\0").kvs)
-    before, after = read_state_header(old.store), read_state_header(new.store)
+    before = read_state_header(old.store)
+    after = read_state_header(new.store)
     for field in ("revision", "applied_index", "applied_term"):
         assert getattr(after, field) == getattr(before, field) + BUMP_MIN, field
     put = new.put(b"a", b"3", prev_kv=True)
     assert put.header.revision == before.revision + BUMP_MIN + 1
-    assert (put.prev_kv.value, put.prev_kv.version) == (b"2", 2)
+    assert put.prev_kv.value == b"2"
+    assert put.prev_kv.version == 2
 
 
 def test_everything_before_counts_as_compacted() -> None:
@@ -99,6 +109,7 @@ def test_everything_before_counts_as_compacted() -> None:
     for revision in (1, first, lost, begin - 1):
         with pytest.raises(Refused) as caught:
             new.machine.changes(revision, 10)
+        # The refusal names the current revision and the compact revision.
         assert caught.value.refusal == Refusal(RefusalCode.COMPACTED, begin, begin)
         assert refusal(new.range(b"a", revision=revision)) is RefusalCode.COMPACTED
     assert [kv.key for kv in new.range(b"\0", b"\0", revision=begin).kvs] == [b"a"]
@@ -159,6 +170,7 @@ def test_leases_have_their_whole_time_again_and_their_keys() -> None:
     old.call(LeaseCheckpoints(proposer_term=old.term, leases=left))
     assert old.machine.leases[1].remaining_ms == 3000
     new = restored(old)
+    # A record holds the TTL and the remaining time in ms, where 0 means the whole TTL.
     expected = {1: LeaseRecord(60_000, 0), 2: LeaseRecord(30_000, 0)}
     assert new.machine.leases == stored_leases(new.store) == expected
     assert attachments(new.store) == {(1, b"a")}
@@ -169,6 +181,7 @@ def test_leases_have_their_whole_time_again_and_their_keys() -> None:
 def test_members_are_the_new_clusters_and_alarms_stay() -> None:
     old = Driver()
     old.call(MemberAttributes(id=7, name="n7", peer_urls=["http://old:2380"]))
+    # The last argument is the Raft membership, which the state stores as opaque bytes.
     old.machine.apply_many([(old.machine.applied_index + 1, 1, [])], b"who voted")
     old.call(AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=7, alarm=NOSPACE))
     new = restored(old)
@@ -182,14 +195,15 @@ def test_members_are_the_new_clusters_and_alarms_stay() -> None:
 
 
 def test_the_history_is_taken_out_by_the_sweep() -> None:
-    """This includes what an unfinished sweep of the old cluster had left."""
+    """The sweep leaves only the record of the live key b, although the old cluster had not finished its own sweep."""
     old = Driver()
     for number in range(50):
         old.put(b"a", b"%d" % number)
     old.delete(b"a")
     old.put(b"b")
     old.compact(20)
-    assert old.machine.sweep(budget=5)
+    is_unfinished = old.machine.sweep(budget=5)
+    assert is_unfinished
     new = restored(old)
     assert new.machine.sweeping
     before = new.machine.hash_kv(0)
@@ -202,10 +216,13 @@ def test_the_history_is_taken_out_by_the_sweep() -> None:
 
 
 def test_nodes_begin_alike_and_differ_from_any_other_beginning() -> None:
+    """Two restores with the same bump are identical. Their hash differs from the old state's and another bump's."""
     old = Driver()
     old.put(b"a")
     opened(old)
-    first, second, other = restored(old), restored(old), restored(old, BUMP_MIN + 1)
+    first = restored(old)
+    second = restored(old)
+    other = restored(old, BUMP_MIN + 1)
     assert list(first.store.iterate(b"", None)) == list(second.store.iterate(b"", None))
     assert list(first.machine.dump()) == list(second.machine.dump())
     hashes = {kv.machine.rolling_hash for kv in (old, first, other)}
@@ -226,6 +243,8 @@ def test_a_restored_cluster_can_be_backed_up_and_restored() -> None:
 def test_numbers_that_would_run_out_are_refused(field: str) -> None:
     kv = Driver()
     kv.put(b"a")
+    # Revisions and terms may reach 2**62. An index may reach only 2**44, because session ids contain it, and a restore
+    # keeps half of that range free.
     high = 1 << 62 if field != "applied_index" else 1 << 43
     kv.store.write([(STATE_KEY, read_state_header(kv.store)._replace(**{field: high}).encode())], ())
     before = list(kv.store.iterate(b"", None))
@@ -235,6 +254,7 @@ def test_numbers_that_would_run_out_are_refused(field: str) -> None:
 
 
 def test_a_store_without_a_state_is_refused() -> None:
+    """The state's header is missing, or begins with the unknown format number 0x63."""
     with pytest.raises(StateDamaged, match="no record"):
         convert_for_new_cluster(MemoryStore(), BUMP_MIN)
     with pytest.raises(StateDamaged, match="no record"):
@@ -251,13 +271,15 @@ def test_a_summary_counts_living_keys() -> None:
         kv.put(key)
     kv.delete(b"b")
     summary = summarize(kv.store.iterate(b"", None))
-    assert (summary.keys, summary.head) == (2, read_state_header(kv.store))
+    assert summary.keys == 2
+    assert summary.head == read_state_header(kv.store)
     assert summary.head.revision == kv.machine.revision
 
 
 def handed_out(kv: Driver, seed: int) -> tuple[set[int], set[int]]:
     """Run random requests, and return the revisions (so also the tokens) and sessions that the cluster has used."""
-    revisions, sessions = set[int](), set[int]()
+    revisions = set[int]()
+    sessions = set[int]()
     for number in range(30):
         ops = Ops(Chooser(seed + number))
         ops.revision, ops.compact_revision = kv.machine.revision, kv.machine.compact_revision
@@ -272,6 +294,10 @@ def handed_out(kv: Driver, seed: int) -> tuple[set[int], set[int]]:
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 2**32), st.integers(0, 2**32), st.integers(0, 2**32))
 def test_nothing_is_given_out_twice(before: int, lost: int, after: int) -> None:
+    """The old and the restored cluster both go on after the backup, and share no revision and no session id.
+
+    The arguments are the seeds of the requests before the backup, on the old cluster after it, and on the new cluster.
+    """
     old = Driver()
     handed_out(old, before)
     new = restored(old)
@@ -287,6 +313,7 @@ def test_nothing_is_given_out_twice(before: int, lost: int, after: int) -> None:
 
 @pytest.mark.parametrize("key", [b"l/i" + bytes(8), b"m/auth/head"])
 def test_an_entry_that_cannot_be_decoded_is_refused(key: bytes) -> None:
+    """The keys are those of a lease and of the auth revision, both of which a restore rewrites."""
     store = MemoryStore()
     store.write([(STATE_KEY, StateHeader(1, 1, 1, -1, 0).encode()), (key, b"\xff")], ())
     with pytest.raises(StateDamaged, match="cannot be decoded"):

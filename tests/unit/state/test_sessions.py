@@ -1,4 +1,13 @@
-"""Exactly-once: a command of a session is never executed twice, and a retry gets the same answer."""
+"""Exactly-once: a command of a session is never executed twice, and a retry gets the same answer.
+
+A session stores the answer of each call under the call's sequence number, until a later call acknowledges it. A session
+is *full* once it holds `ANSWERS_MAX` (64) answers or `ANSWERS_BYTES_MAX` (1 MiB). A session's id is the index of the
+log entry that opened it, shifted left by 20 bits, plus a counter within that entry.
+
+The fixture `kv` is a `Driver` of a real, empty state machine at revision 1. Its `call` applies one request as a log
+entry of term 1, and returns the response, a `Refusal`, or `Done(revision)` for an internal command. Its `apply` puts
+several requests into one entry, and `entries` is the log. A new `StateMachine` on the same store stands for a restart.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +70,7 @@ def opened(kv: Driver, ttl_ms: int = 0) -> int:
 
 
 def call_of(session: int, seq: int, request: Any, done: int = 0) -> SessionCall:
-    """A call in a session. The client has the answers of all calls below `done`."""
+    """Return call `seq` of a session. The client acknowledges the answers of all calls below `done`."""
     return SessionCall(
         session=session,
         seq=seq,
@@ -81,17 +90,19 @@ def code(result: Any) -> RefusalCode:
 
 
 def stored(kv: Driver) -> dict[bytes, bytes]:
+    """Return all entries that the store holds for sessions."""
     return dict(kv.store.iterate(SESSION_DATA_PREFIX, SESSION_DATA_END))
 
 
 def kept(kv: Driver, session: int) -> list[int]:
+    """Return the sequence numbers whose answers the store holds for a session."""
     data = kv.store.get(SESSION_ANSWERS_PREFIX + SESSION_ID.pack(session))
     return [] if data is None else list(sessions.SessionAnswers.decode(session, data).items)
 
 
 def test_ids_are_unique_and_made_of_the_log_alone(kv: Driver) -> None:
-    first = [result.session for result in kv.apply(SessionOpen(), PutRequest(key=b"a"), SessionOpen()) if
-             isinstance(result, SessionOpened)]  # fmt: skip
+    results = kv.apply(SessionOpen(), PutRequest(key=b"a"), SessionOpen())
+    first = [result.session for result in results if isinstance(result, SessionOpened)]
     second = [opened(kv), opened(kv)]
     assert first == [1 << 20, (1 << 20) + 1]
     assert second == [2 << 20, 3 << 20]
@@ -137,6 +148,7 @@ def test_every_kind_of_answer_comes_back_as_it_was(kv: Driver, restart: bool) ->
         assert again == first[seq - 1]
         assert type(again) is type(first[seq - 1])
     assert kv.machine.revision == before + 1
+    # The put with lease 404, the second compaction and the second revocation were refused.
     assert [isinstance(result, Refusal) for result in first].count(True) == 3
 
 
@@ -192,7 +204,9 @@ def test_a_call_of_an_unknown_session_is_never_executed(kv: Driver) -> None:
 
 
 def test_a_session_is_ended_by_its_client_or_by_the_leader_of_the_term(kv: Driver) -> None:
-    one, two = opened(kv), opened(kv)
+    """A leader's expiry names its term, and counts only in an entry of that term. A client's expiry names none."""
+    one = opened(kv)
+    two = opened(kv)
     kv.term = 5
     for term in (1, 4, 6):
         assert code(kv.call(SessionExpire(proposer_term=term, sessions=[one]))) is RefusalCode.STALE_TERM
@@ -211,11 +225,14 @@ def test_what_is_acknowledged_is_forgotten_and_never_executed_again(kv: Driver) 
     assert kept(kv, session) == [4, 9]
     for machine in (kv.machine, StateMachine(kv.store)):
         kv.machine = machine
-        for seq in (1, 2, 3):  # 3 never arrived, because the client gave it up
+        # Calls 1 and 2 were executed, and call 3 never arrived. All three are now stale.
+        for seq in (1, 2, 3):
             again = call(kv, session, seq, PutRequest(key=b"a", value=b"again"))
             assert code(again) is RefusalCode.STALE_SEQUENCE
+    # A call that acknowledges its own number is stale too.
     assert code(call(kv, session, 7, PutRequest(key=b"a"), done=8)) is RefusalCode.STALE_SEQUENCE
     assert kv.machine.revision == revision + 1
+    # Call 7 is still new and is executed, whereas call 4 gets its stored answer.
     assert call(kv, session, 7, PutRequest(key=b"a", value=b"late"), done=2).header.revision == revision + 2
     assert call(kv, session, 4, PutRequest(key=b"a")).header.revision == revision
 
@@ -239,15 +256,18 @@ def test_a_full_session_executes_nothing_until_answers_are_acknowledged(kv: Driv
     full = call(kv, session, 100, request)
     assert code(full) is RefusalCode.SESSION_FULL
     assert kv.machine.revision == revision
-    assert call(kv, session, 1, PutRequest(key=b"a")).header.revision == 2, "what was answered still is"
+    # A retry still gets its stored answer.
+    assert call(kv, session, 1, PutRequest(key=b"a")).header.revision == 2
     kv.machine = StateMachine(kv.store)
     assert code(call(kv, session, 100, request)) is RefusalCode.SESSION_FULL
+    # Acknowledging call 1 makes room for one call.
     done = call(kv, session, 100, request, done=2)
     assert done.header.revision == revision + 1
     assert call(kv, session, 100, request) == done
 
 
 def test_a_full_session_remembers_what_a_refused_call_acknowledged(kv: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The answers of 7, 8 and 9 fill the session. Call 20 is refused, but its acknowledgement makes call 6 stale."""
     monkeypatch.setattr(sessions, "ANSWERS_MAX", 3)
     session = opened(kv)
     for seq in (1, 7, 8, 9):
@@ -262,6 +282,7 @@ def test_a_full_session_remembers_what_a_refused_call_acknowledged(kv: Driver, m
 
 
 def test_a_session_keeps_bounded_bytes(kv: Driver) -> None:
+    """Each answer holds half of the limit, so the third call must wait until the first two are acknowledged."""
     session = opened(kv)
     kv.put(b"big", b"x" * (ANSWERS_BYTES_MAX // 2))
     read = TxnRequest(success=[op(RangeRequest(key=b"big")), op(PutRequest(key=b"n"))])
@@ -277,7 +298,10 @@ def test_a_session_keeps_bounded_bytes(kv: Driver) -> None:
 def test_a_full_session_still_executes_the_call_that_all_others_wait_for(
     kv: Driver, full_of: str, restart: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Calls 2, 3, ... overtook call 1. If it were refused because of their answers, it would be refused for ever."""
+    """Later calls overtake call 1 and fill the session. Call 1 is executed nevertheless.
+
+    The client can acknowledge no later answer before it has that of call 1, so a refusal would last for ever.
+    """
     monkeypatch.setattr(sessions, "ANSWERS_MAX", 4 if full_of == "answers" else ANSWERS_MAX)
     session = opened(kv)
     kv.put(b"big", b"x" * (ANSWERS_BYTES_MAX // 2 if full_of == "bytes" else 1))
@@ -291,7 +315,8 @@ def test_a_full_session_still_executes_the_call_that_all_others_wait_for(
     first = call(kv, session, 1, read, done=1)
     assert first.succeeded
     assert call(kv, session, 1, read, done=1) == first
-    assert code(call(kv, session, full, read, done=1)) is RefusalCode.SESSION_FULL, "the excess is one answer"
+    # Only that one call may exceed the limit.
+    assert code(call(kv, session, full, read, done=1)) is RefusalCode.SESSION_FULL
     assert call(kv, session, full, read, done=full).succeeded
     assert kept(kv, session) == [full]
     replayed = StateMachine(MemoryStore())
@@ -301,6 +326,7 @@ def test_a_full_session_still_executes_the_call_that_all_others_wait_for(
 
 
 def test_an_answer_too_large_to_keep_leaves_the_fact(kv: Driver) -> None:
+    """The first attempt gets the whole answer. A retry is not executed, and learns only the revision of the call."""
     session = opened(kv)
     kv.put(b"big", b"x" * ANSWERS_BYTES_MAX)
     request = TxnRequest(success=[op(RangeRequest(key=b"big")), op(PutRequest(key=b"n", value=b"1"))])
@@ -313,13 +339,18 @@ def test_an_answer_too_large_to_keep_leaves_the_fact(kv: Driver) -> None:
 
 
 def test_large_answers_lie_apart_and_go_with_the_small_ones(kv: Driver) -> None:
+    """An answer above 256 bytes has a store entry of its own, whose key ends with the sequence number.
+
+    That entry survives a restart, and is deleted when its answer is acknowledged or its session ends.
+    """
     session = opened(kv)
     first = [call(kv, session, seq, PutRequest(key=b"a", value=b"x" * 255, prev_kv=True)) for seq in range(1, 6)]
 
     def large() -> list[bytes]:
         return [key[-1:] for key in stored(kv) if key.startswith(LARGE_ANSWER_PREFIX)]
 
-    assert large() == [b"\2", b"\3", b"\4", b"\5"], "the first had no value before it"
+    # The first answer is small, because the key had no previous value.
+    assert large() == [b"\2", b"\3", b"\4", b"\5"]
     for machine in (kv.machine, StateMachine(kv.store)):
         kv.machine = machine
         assert [call(kv, session, seq, PutRequest(key=b"b")) for seq in range(1, 6)] == first
@@ -330,6 +361,7 @@ def test_large_answers_lie_apart_and_go_with_the_small_ones(kv: Driver) -> None:
 
 
 def test_sessions_beyond_those_in_memory_are_read_again(kv: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only two of five sessions fit into memory, but all five remember their answers and acknowledgements."""
     monkeypatch.setattr(sessions, "_CACHED_SESSIONS_MAX", 2)
     ids = [opened(kv) for _ in range(5)]
     first = [call(kv, session, 3, PutRequest(key=b"%d" % session)) for session in ids]
@@ -342,16 +374,19 @@ def test_sessions_beyond_those_in_memory_are_read_again(kv: Driver, monkeypatch:
 
 def test_calls_of_many_sessions_in_one_write(kv: Driver) -> None:
     """Several answers of a session are one value in the store. A session may end in the same entry as its calls."""
-    one, two = opened(kv), opened(kv)
+    one = opened(kv)
+    two = opened(kv)
     requests = [call_of(session, seq, PutRequest(key=b"%d" % seq)) for seq in (2, 1, 3) for session in (one, two)]
     first = kv.apply(*requests, SessionExpire(sessions=[two]))
     assert kept(kv, one) == [1, 2, 3]
     assert kept(kv, two) == []
-    assert kv.apply(*requests[::2]) == first[:-1:2]
+    retries_of_session_one = kv.apply(*requests[::2])
+    assert retries_of_session_one == first[:-1:2]
     assert code(kv.call(requests[1])) is RefusalCode.SESSION_EXPIRED
 
 
 def test_too_many_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """At the limit, a new session is refused and no living session is evicted. An expiry makes room."""
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 3)
     kv = Driver()
     ids = [opened(kv) for _ in range(3)]
@@ -371,12 +406,13 @@ def test_a_command_that_no_session_allows_is_refused(kind: int) -> None:
     assert code(result) is RefusalCode.MALFORMED
     assert stored(kv) == before
     assert kv.values() == {}
+    # The sequence number 0 is not allowed either.
     assert code(call(kv, session, 0, PutRequest(key=b"a"))) is RefusalCode.MALFORMED
 
 
 @pytest.mark.parametrize("size", [0, 1, 8, 24])
 def test_a_call_that_is_cut_off_is_refused_and_leaves_no_trace(kv: Driver, size: int) -> None:
-    """Without its numbers, a call names no session that could store an answer; with them, it is a malformed request."""
+    """A call is cut off within its header of 25 bytes. No answer is stored, so the whole call can still be executed."""
     session = opened(kv)
     before = stored(kv)
     whole = call_of(session, 1, PutRequest(key=b"a", value=b"1")).SerializeToString()
@@ -406,11 +442,13 @@ def test_an_alarm_refuses_new_calls_and_tells_of_old_ones(kv: Driver, kind: Alar
     refused = call(kv, session, 2, PutRequest(key=b"b"))
     assert code(refused) is expected
     kv.call(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=1, alarm=NONE))
-    assert call(kv, session, 2, PutRequest(key=b"b")) == refused, "a number stands for one answer for ever"
+    # The refusal is the stored answer of call 2, even after the alarm has ended.
+    assert call(kv, session, 2, PutRequest(key=b"b")) == refused
     assert kv.values().keys() == {b"a"}
 
 
 def test_events_are_collected_from_the_first_call_on(kv: Driver) -> None:
+    """Events are recorded only after `take_session_events` was first called. Repeated uses are reported once."""
     one = opened(kv)
     assert kv.machine.take_session_events() == []
     two = opened(kv)
@@ -450,6 +488,7 @@ def test_sessions_count_in_the_hash_and_in_the_dump() -> None:
     ]
     assert len({machine.rolling_hash for machine in machines}) == len(machines)
     dumps = [[part for part in machine.dump() if part.startswith(b"session ")] for machine in machines]
+    # The dump has one part for an open session, and one more for its answers.
     assert [len(dump) for dump in dumps] == [0, 1, 1, 1, 2, 2, 2, 0]
 
 
@@ -470,7 +509,7 @@ def test_the_answer_of_a_put_is_its_revision_and_comes_back_after_a_restart_and_
 
 @given(seq=st.integers(1, 2**64 - 1), revision=st.integers(2, 2**63 - 1))
 def test_the_answer_of_a_put_is_kept_as_any_answer_would_be(seq: int, revision: int) -> None:
-    """It is packed in one step, but the bytes on disk must still be number, size and encoded result."""
+    """`store_answer` has a shortcut for puts. It must give the same bytes as the general method `keep`."""
     encoded = encode_result(PutDone(revision))
     kept = sessions.SessionAnswers(1)
     overlay = Overlay(MemoryStore(), 1, LiveIndex(), LeaseKeyCache())
@@ -479,9 +518,12 @@ def test_the_answer_of_a_put_is_kept_as_any_answer_would_be(seq: int, revision: 
     table.store_answer(overlay, 1, seq, PutDone(revision), -1)
     other = sessions.SessionAnswers(1)
     assert other.keep(seq, encoded) == kept.items[seq]
-    assert (other.bytes, other.encode()) == (kept.bytes, kept.encode())
+    assert other.bytes == kept.bytes
+    assert other.encode() == kept.encode()
     again = sessions.SessionAnswers.decode(1, kept.encode())
-    assert (again.items, again.bytes, again.large) == (kept.items, kept.bytes, kept.large)
+    assert again.items == kept.items
+    assert again.bytes == kept.bytes
+    assert again.large == kept.large
 
 
 @given(st.data())
@@ -500,7 +542,10 @@ SEED = st.integers(0, 2**32 - 1)
 @given(seed=SEED, steps=st.integers(1, 120))
 @settings(max_examples=60, deadline=None)
 def test_x1_x2_calls_are_done_at_most_once_and_answered_alike(seed: int, steps: int) -> None:
-    """Lost answers, retries, late arrivals, crashes and restarts. The version of a key shows a second execution."""
+    """Three sessions make new, repeated and stale calls at random, across crashes, restarts and expiries.
+
+    Each call writes a key of its own, so a second execution would show as a version above 1.
+    """
     choose = random.Random(seed)
     kv = Driver()
     ids = [opened(kv) for _ in range(3)]
@@ -532,7 +577,8 @@ def test_x1_x2_calls_are_done_at_most_once_and_answered_alike(seed: int, steps: 
         assert kv.machine.revision == before
         if choose.random() < 0.15:
             hash_before = kv.machine.rolling_hash
-            if durable is not None and choose.random() < 0.5:  # a crash: the last write is lost, the log is not
+            # In a crash, the last write to the store is lost, and its entry is applied again from the log.
+            if durable is not None and choose.random() < 0.5:
                 kv.store = durable
                 kv.machine = StateMachine(durable)
                 kv.machine.apply(*kv.entries[-1])
@@ -551,13 +597,15 @@ def test_x1_x2_calls_are_done_at_most_once_and_answered_alike(seed: int, steps: 
 
 
 def test_leases_within_sessions_and_expiry_in_one_entry() -> None:
+    """Retries of a grant and a put get their first answers, and bring back neither the expired lease nor its key."""
     kv = Driver()
     session = opened(kv)
     results = kv.apply(
         call_of(session, 1, LeaseGrantRequest(ID=9, TTL=5)),
         call_of(session, 2, PutRequest(key=b"a", lease=9)),
         LeaseExpire(proposer_term=1, ids=[9]),
-        call_of(session, 1, LeaseGrantRequest(ID=10, TTL=5)),  # retried at another node, which chose another id
+        # The retry went through another node, which chose another lease id.
+        call_of(session, 1, LeaseGrantRequest(ID=10, TTL=5)),
         call_of(session, 2, PutRequest(key=b"a", lease=9)),
     )
     assert results[3] == results[0]
@@ -575,12 +623,15 @@ def test_the_groups_of_an_entry_share_the_numbering_of_sessions() -> None:
 
 
 def test_all_versions_grant_the_same_time_to_live() -> None:
-    """It is part of the state, so replicas of two versions would differ otherwise."""
+    """The default, least and greatest TTL are fixed. They are part of the state, so replicas of two versions must
+    agree.
+    """
     opened = Driver().apply(SessionOpen(), SessionOpen(ttl_ms=1), SessionOpen(ttl_ms=2**62))
     assert [each.ttl_ms for each in opened] == [3_600_000, 10_000, 86_400_000]
 
 
 def test_the_answers_of_idle_sessions_do_not_stay_in_memory(kv: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The cache of answers is emptied whenever it holds more than its limit of two sessions."""
     monkeypatch.setattr(sessions, "_CACHED_SESSIONS_MAX", 2)
     in_memory = []
     for _ in range(4):
@@ -590,8 +641,10 @@ def test_the_answers_of_idle_sessions_do_not_stay_in_memory(kv: Driver, monkeypa
 
 
 def test_all_versions_refuse_at_the_same_limits() -> None:
-    """Or one replica would execute what another refuses."""
-    assert (sessions.SESSIONS_MAX, sessions.ANSWERS_MAX, sessions.ANSWERS_BYTES_MAX) == (100_000, 64, 1 << 20)
+    """The limits are fixed, because otherwise one replica would execute a call that another version refuses."""
+    assert sessions.SESSIONS_MAX == 100_000
+    assert sessions.ANSWERS_MAX == 64
+    assert sessions.ANSWERS_BYTES_MAX == 1 << 20
 
 
 def test_each_session_and_lease_counts_toward_the_space_that_is_used(kv: Driver) -> None:

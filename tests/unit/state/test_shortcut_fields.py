@@ -1,4 +1,4 @@
-"""A new option of a request must not slip past a shortcut that was written without it."""
+"""A new option of a request must not slip past a fast path (a shortcut) that was written without it."""
 
 from __future__ import annotations
 
@@ -50,6 +50,7 @@ def test_shortcuts_were_written_for_all_options(message: type[Message]) -> None:
 
 @pytest.mark.parametrize("option", [{"lease": 1}, {"prev_kv": True}, {"value": b"v"}, {"guards": [Guard()]}], ids=str)
 def test_a_field_that_is_not_named_is_declined(option: dict[str, object]) -> None:
+    """`KnownFields.cover` is true only if the request sets no other fields than the named ones."""
     request = PutRequest(key=b"k", **option)
     assert not KnownFields(PutRequest, "key").cover(request)
     assert KnownFields(PutRequest, "key", *option).cover(request)

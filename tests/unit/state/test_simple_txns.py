@@ -1,4 +1,13 @@
-"""The fast path for simple transactions equals the general path to the byte, and does handle the common ones."""
+"""The fast path for simple transactions equals the general path to the byte, and does handle the common ones.
+
+A *simple* transaction compares and writes a few single keys. `_apply_simple_txn` is the fast path, and returns None to
+leave a transaction to the general path, `txn.apply_txn`. `nearly_simple` generates a transaction that is simple or
+differs from one in a detail.
+
+A `Driver` applies requests to a real state machine in memory. `restricted()` returns one with authentication on and
+with the lease `LEASE`, in which the user `d` may use the prefix `d/`. `restricted_command` generates changes of its
+rights and quotas, and transactions by its users.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +35,15 @@ from tests.unit.state.rights import log_in
 
 
 def random_command(choose: Chooser, machine: StateMachine) -> CommandFields:
+    """Return mostly a nearly simple transaction, which may be a call of a session or be cut off."""
     if choose.chance(2):
         action = AlarmRequest.ACTIVATE if not machine.alarms else AlarmRequest.DEACTIVATE
         quota = (
             QuotaDeleteRequest(prefix=b"d/") if machine.quotas.prefixes else QuotaSetRequest(prefix=b"d/", max_keys=1)
         )
         return command(choose.pick((AlarmRequest(action=action, memberID=1, alarm=NOSPACE), quota)))
-    if choose.chance(5):  # as a lock's waiter reads, which fills the caches
+    # This transaction reads the oldest key of a prefix, as a lock's waiter does, which fills the caches.
+    if choose.chance(5):
         oldest = RangeRequest(key=b"d/x/", range_end=b"d/x0", limit=1, sort_target=RangeRequest.CREATE)
         return command(TxnRequest(success=[op(PutRequest(key=b"d/x/3")), op(oldest)]))
     if choose.chance(10):
@@ -50,6 +61,7 @@ def random_command(choose: Chooser, machine: StateMachine) -> CommandFields:
 
 
 def observe(machine: StateMachine) -> list[Any]:
+    """Return everything that a transaction can affect. The keys under `d/` are listed only at every tenth entry."""
     return [
         list(machine.store.iterate(b"", None)),
         machine.operations,
@@ -62,8 +74,11 @@ def observe(machine: StateMachine) -> list[Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_the_same_as_the_general_path(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two machines apply the same random entries, one without the fast path. Their results and states stay equal."""
     monkeypatch.setattr(sessions, "ANSWERS_MAX", 5)
-    choose, fast, general = Chooser(seed), StateMachine(MemoryStore(), seed % 2 << 20), StateMachine(MemoryStore())
+    choose = Chooser(seed)
+    fast = StateMachine(MemoryStore(), index_bytes_max=1 << 20 if seed % 2 else 0)
+    general = StateMachine(MemoryStore())
     fast.spill_changes = general.spill_changes = choose.pick((1, 1000))
     commands = (command(SessionOpen()), command(SessionOpen()), command(LeaseGrantRequest(ID=LEASE, TTL=9)))
     for index in range(1, 40):
@@ -76,10 +91,13 @@ def test_the_same_as_the_general_path(seed: int, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.slow
 def test_the_same_as_the_general_path_with_users_and_quotas(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefix_quotas, "STEP_KEYS", 1)  # so that a new quota has uncounted keys for a while
+    # A new quota counts only one existing key for each entry, so that it has uncounted keys for a while.
+    monkeypatch.setattr(prefix_quotas, "STEP_KEYS", 1)
     seen = Counter[Any]()
     for seed in range(40):
-        choose, kv, general = Chooser(seed), restricted(), restricted().machine
+        choose = Chooser(seed)
+        kv = restricted()
+        general = restricted().machine
         fast = kv.machine
         fast.spill_changes = general.spill_changes = choose.pick((1, 1000))
         monkeypatch.setattr(general, "_apply_simple_txn", lambda *_: None)
@@ -89,6 +107,7 @@ def test_the_same_as_the_general_path_with_users_and_quotas(monkeypatch: pytest.
             assert results == general.apply(index, 1, groups), seed
             assert observe(fast) == observe(general), seed
             seen.update(result.code for result in results[0] if isinstance(result, Refusal))
+    # The random commands have met each kind of refusal that users and quotas can cause.
     assert set(seen) >= {
         RefusalCode.PERMISSION_DENIED,
         RefusalCode.INVALID_AUTH_TOKEN,
@@ -108,6 +127,7 @@ def test_the_same_as_the_general_path_with_users_and_quotas(monkeypatch: pytest.
     ],
 )
 def test_swaps_of_a_user_under_a_full_quota_are_taken(writes: list[Any]) -> None:
+    """The only key that the quota allows exists. A transaction that adds no key in total takes the fast path."""
     kv = restricted()
     kv.apply(AsUser(NODE_IDENTITY, QuotaSetRequest(prefix=b"d/", max_keys=1)))
     user = log_in(kv, "d")
@@ -127,6 +147,7 @@ def test_swaps_of_a_user_under_a_full_quota_are_taken(writes: list[Any]) -> None
     ],
 )
 def test_a_field_that_the_fast_path_does_not_know_is_left_to_the_general_path(part: str, field: bytes) -> None:
+    """The encoded `field`, an undefined field or a nested guard, is added to one `part` of a simple transaction."""
     kv = Driver()
     request = TxnRequest(
         compare=[Compare(key=b"k")], success=[op(PutRequest(key=b"k")), op(DeleteRangeRequest(key=b"l"))]
@@ -148,6 +169,7 @@ def test_a_field_that_the_fast_path_does_not_know_is_left_to_the_general_path(pa
     ],
 )
 def test_common_swaps_are_taken(compare: Compare, write: PutRequest | DeleteRangeRequest) -> None:
+    """A compare-and-swap or a compare-and-delete takes the fast path, both alone and as a call of a session."""
     kv = Driver()
     request = TxnRequest(compare=[compare], success=[op(write)], failure=[op(RangeRequest(key=b"k"))])
     call = SessionCall(kv.call(SessionOpen()).session, 1, CommandKind.TXN, request.SerializeToString())

@@ -1,4 +1,9 @@
-"""The stored size of the key space always equals the result of counting it."""
+"""The stored size of the key space always equals the result of counting it.
+
+The size covers the live keys and their history. It is stored under `SIZE_KEY` together with the applied index. A
+`Driver` applies requests to a real state machine in memory, and `Ops` generates random requests of every kind. The
+*sweep* deletes compacted data from the store, and a new `StateMachine` on the same store stands for a restart.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +24,12 @@ from tests.unit.state.ops import Chooser, Ops
 
 
 def counted(machine: StateMachine) -> int:
-    return found(machine.store.view())
+    """Count the bytes of the machine's key space by reading its whole store."""
+    return counted_in_view(machine.store.view())
 
 
-def found(view: KeyValueView) -> int:
+def counted_in_view(view: KeyValueView) -> int:
+    """Count the bytes of the key space in a view, in small steps."""
     steps = size.count_steps(view, step_bytes=100)
     while True:
         try:
@@ -71,7 +78,7 @@ def test_the_sweep_lowers_the_size() -> None:
 
 @pytest.mark.parametrize("stale", [b"", b"\0", b"\0" * 16], ids=["none", "of another form", "of another index"])
 def test_a_state_that_does_not_say_its_size_is_counted_while_it_changes(stale: bytes) -> None:
-    """A store that was last written by an older version."""
+    """An older version has left no valid size. A count over a frozen view is corrected by the later changes."""
     driver = Driver()
     driver.put(b"a", b"1" * 100)
     driver.put(b"a", b"2")
@@ -79,12 +86,14 @@ def test_a_state_that_does_not_say_its_size_is_counted_while_it_changes(stale: b
     machine = driver.machine = StateMachine(driver.store)
     assert not machine.size.known
     driver.put(b"before", b"1")
-    view, counted_at_view = driver.store.view(), machine.size.begin_count()
+    view = driver.store.view()
+    finish_count = machine.size.begin_count()
     driver.apply(PutRequest(key=b"a", value=b"3"), PutRequest(key=b"c", value=b"4" * 50))
     driver.compact(4)
     driver.sweep()
     assert not machine.size.known
-    counted_at_view(found(view))
-    assert (machine.size.known, machine.size.bytes) == (True, counted(machine))
+    finish_count(counted_in_view(view))
+    assert machine.size.known is True
+    assert machine.size.bytes == counted(machine)
     driver.put(b"d")
     assert StateMachine(driver.store).size.bytes == machine.size.bytes

@@ -1,4 +1,15 @@
-"""Commands of any size: where they pause or spill changes nothing, and their work follows their result."""
+"""Commands of any size: where they pause or spill changes nothing, and their work follows their result.
+
+`apply_steps` *pauses* after each `step_cost` (128) units of work, where a unit is about one small key. A command with
+more than `spill_changes` (4,096) changes *spills*: it writes them to the store in pieces, which a restart undoes. A
+result becomes a `LazyResponse`, whose keys and values are read later, if it exceeds 64 KiB or if the results of its
+batch exceed `RESULT_BYTES_MAX`. `answer` turns any result into the client's response.
+
+A `Driver` applies requests to a real state machine in memory. `filled(n, value, lease)` returns one with the keys
+`k/000000` and so on, which `K` covers, and with lease 7. Its store counts the entries read in `reads`, and the entries
+of the largest write in `largest_write`. A log entry is (index, term, groups), and `group` makes the commands of the
+proposer (1, 1). A machine builds responses only for the proposer in `answers_for`, if that is set.
+"""
 
 from __future__ import annotations
 
@@ -35,11 +46,13 @@ def content(store) -> list[tuple[bytes, bytes]]:
 
 
 def in_session(session: int, seq: int, request) -> SessionCall:
+    """Return the request as call `seq` of a session, acknowledging all earlier calls."""
     kind = CommandKind.TXN if isinstance(request, TxnRequest) else CommandKind.DELETE_RANGE
     return SessionCall(session, seq, kind, request.SerializeToString(), seq)
 
 
 def apply_in_steps(machine: StateMachine, entries, at_pause) -> list:
+    """Apply entries with a pause after every step, call `at_pause` in each pause, and return the responses."""
     steps = machine.apply_steps(entries, None, lambda: True)
     while True:
         try:
@@ -52,16 +65,26 @@ def apply_in_steps(machine: StateMachine, entries, at_pause) -> list:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_pauses_spills_lazy_responses_and_crashes_change_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole, stepped, bystander = Driver(), StateMachine(MemoryStore()), StateMachine(MemoryStore())
+    """Three machines apply the same random entries, and end each entry with the same store.
+
+    `whole` applies an entry at once, `stepped` pauses and spills after every change, and `bystander` answers no client.
+    In each pause, readers and a restarted copy see the state from before the entry.
+    """
+    whole = Driver()
+    stepped = StateMachine(MemoryStore())
+    bystander = StateMachine(MemoryStore())
     stepped.step_cost = stepped.spill_changes = 1
     bystander.answers_for = (2, 2)
-    ops, spilled_pauses = Ops(Chooser(seed)), 0
+    ops = Ops(Chooser(seed))
+    spilled_pauses = 0
     for index in range(1, 40):
         ops.revision, ops.compact_revision = whole.machine.revision, whole.machine.compact_revision
         requests = [ops.any_request(1, list(whole.machine.sessions)) for _ in range(4)]
         requests = [request for request in requests if not isinstance(request, RangeRequest)]
-        requests += [QuotaSetRequest(prefix=b"a", max_keys=3)] * (index == 5 and seed % 2)
-        before, visible = content(stepped.store), stepped.range(RangeRequest(**ALL))
+        if index == 5 and seed % 2:
+            requests.append(QuotaSetRequest(prefix=b"a", max_keys=3))
+        before = content(stepped.store)
+        visible = stepped.range(RangeRequest(**ALL))
 
         def check_pause(before=before, visible=visible) -> None:
             nonlocal spilled_pauses
@@ -69,11 +92,13 @@ def test_pauses_spills_lazy_responses_and_crashes_change_nothing(seed: int, monk
             assert content(stepped.view()) == before
             spilled_pauses += content(stepped.store) != before
             after_crash = StateMachine(stepped.store.copy())
+            # Undoing the very first entry leaves a header in a store that was empty.
             assert content(after_crash.store) == before or after_crash.applied_index == 0
 
         expected = whole.apply(*requests)
         with monkeypatch.context() as patch:
-            if index % 2:  # the first result uses up the batch's room, so the others are built afterwards
+            # The first result uses up the batch's room, so the others become lazy responses.
+            if index % 2:
                 patch.setattr(machines, "RESULT_BYTES_MAX", 1)
             assert apply_in_steps(stepped, whole.entries[-1:], check_pause) == expected
         bystander.apply_many(whole.entries[-1:])
@@ -83,6 +108,7 @@ def test_pauses_spills_lazy_responses_and_crashes_change_nothing(seed: int, monk
 
 @pytest.mark.slow
 def test_large_results_hash_as_in_the_released_versions() -> None:
+    """The rolling hash covers the stored answers of sessions, so large answers must be built exactly as before."""
     kv = filled(5000, b"v" * 400, lease=7)
     kv.call(QuotaSetRequest(prefix=b"k/", max_keys=6000))
     session = kv.call(SessionOpen()).session
@@ -114,21 +140,26 @@ def test_a_large_delete_pauses_and_writes_in_pieces(by_lease: bool) -> None:
     apply_in_steps(kv.machine, [(1000, 1, [group(request)])], lambda: reads_at_pauses.append(kv.store.reads))
     assert max(after - before for before, after in pairwise(reads_at_pauses)) < 5000
     assert kv.store.largest_write < 20_000
-    assert (kv.machine.revision, kv.range(**K).count) == (revision + 1, 0)
+    assert kv.machine.revision == revision + 1
+    assert kv.range(**K).count == 0
 
 
 @pytest.mark.slow
 def test_older_versions_cannot_open_a_store_with_a_part_of_a_command_and_undoing_it_can_be_interrupted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    """A large delete stops after its first piece. A restart undoes that piece, even if the undoing crashes too."""
     kv = filled(5000, lease=7)
     before = content(kv.store)
     steps = kv.machine.apply_steps([(1000, 1, [group(DeleteRangeRequest(**K))])], None, lambda: True)
     while not kv.store.largest_write:
         next(steps)
+    # The first byte of the header is the format. It is now above 4, the highest format that any version knows.
     assert kv.store.get(STATE_KEY)[0] > 4
+    # The undoing takes several writes, and `interrupted` gets a copy of the store after each.
     monkeypatch.setattr(unfinished, "_WRITE_BYTES", 50_000)
-    crashed, interrupted = kv.store.copy(), []
+    crashed = kv.store.copy()
+    interrupted = []
     write = crashed.write
     crashed.write = lambda *batch: (write(*batch), interrupted.append(crashed.copy()))
     StateMachine(crashed)
@@ -137,6 +168,7 @@ def test_older_versions_cannot_open_a_store_with_a_part_of_a_command_and_undoing
 
 
 def test_a_pause_shows_no_permission_that_came_after_the_keys() -> None:
+    """An entry deletes keys and then adds a role. While readers still see the old keys, they must not see the role."""
     kv = filled(300)
     before = kv.machine.auth.revision
     entry = (
@@ -144,13 +176,15 @@ def test_a_pause_shows_no_permission_that_came_after_the_keys() -> None:
         1,
         [group(DeleteRangeRequest(**K), AuthChange(role_add={"name": "r"}), TxnRequest(), PutRequest(key=b"a"))],
     )
-    kv.machine.step_cost, seen = 1, []
+    kv.machine.step_cost = 1
+    seen = []
     apply_in_steps(kv.machine, [entry], lambda: seen.append((kv.machine.auth.revision, len(kv.machine.auth.roles))))
     assert set(seen) == {(before, 0)}
     assert list(kv.machine.auth.roles) == ["r"]
 
 
 def test_only_the_node_that_answers_reads_for_a_response() -> None:
+    """A transaction asks for 8 MiB 127 times. Applying it reads almost nothing, even on the node that answers."""
     kv = filled(8, bytes(1 << 20))
     request = TxnRequest(success=[op(PutRequest(key=b"flag")), *[op(RangeRequest(**K))] * 127])
     kv.machine.answers_for = (2, 2)
@@ -160,12 +194,14 @@ def test_only_the_node_that_answers_reads_for_a_response() -> None:
     [[lazy_response]] = kv.machine.apply(1001, 1, [group(request)])
     assert isinstance(lazy_response, LazyResponse)
     assert kv.store.reads < 30
+    # The size is noticed only when the lazy response is encoded, here with a limit of 64 MiB.
     with pytest.raises(ranges.TooLarge):
         finish(Encoder(64 << 20, 1 << 20).encode(lazy_response.reader, lazy_response))
 
 
 @pytest.mark.parametrize(("size", "is_lazy"), [(60_000, False), (70_000, True)])
 def test_a_result_that_may_have_to_wait_for_its_client_is_a_lazy_response(size: int, is_lazy: bool) -> None:
+    """A result above 64 KiB is lazy, both outside and inside a session. The client gets the whole value either way."""
     kv = filled(1, bytes(size))
     request = TxnRequest(success=[op(RangeRequest(**K))])
     [results] = kv.machine.apply(1000, 1, [group(request, in_session(kv.call(SessionOpen()).session, 1, request))])
@@ -174,6 +210,10 @@ def test_a_result_that_may_have_to_wait_for_its_client_is_a_lazy_response(size: 
 
 
 def test_many_large_results_of_one_entry_do_not_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Forty calls read 50,000 bytes each, and the batch's room of 930,000 bytes is used up by the 19th.
+
+    The other 21 results are lazy. When all calls are retried in one entry, those 21 stored answers are withheld.
+    """
     monkeypatch.setattr(machines, "RESULT_BYTES_MAX", 930_000)
     kv = filled(1, bytes(50_000))
     sessions = [kv.call(SessionOpen()).session for _ in range(40)]
@@ -188,6 +228,9 @@ def test_many_large_results_of_one_entry_do_not_stay_in_memory(monkeypatch: pyte
 
 
 def test_a_user_who_takes_over_a_session_does_not_get_its_keys() -> None:
+    """An anonymous call's stored answer holds a key. A user without rights retries the call, and the answer is
+    withheld.
+    """
     kv = filled(1)
     call = in_session(kv.call(SessionOpen()).session, 1, DeleteRangeRequest(**K, prev_kv=True))
     assert kv.call(call).prev_kvs
@@ -196,6 +239,7 @@ def test_a_user_who_takes_over_a_session_does_not_get_its_keys() -> None:
         AuthChange(user_grant_role={"user": "root", "role": "root"}),
         AuthChange(enable=auth_pb2.AuthEnableRequest()),
     )
+    # `WITHOUT_LOGIN` marks the identity of a client certificate, which never becomes outdated.
     as_shop = AsUser(IDENTITY.pack(kv.machine.auth.users["shop"].id, WITHOUT_LOGIN), call)
     assert kv.apply(as_shop, as_shop) == [Withheld(kv.machine.revision, is_forbidden=True)] * 2
     kv.machine = StateMachine(kv.store)
@@ -203,39 +247,52 @@ def test_a_user_who_takes_over_a_session_does_not_get_its_keys() -> None:
 
 
 def test_range_compares_pause() -> None:
-    kv, pauses = filled(500), []
+    kv = filled(500)
+    pauses = []
     exists = Compare(**K, target="VERSION", result="GREATER", version=0)
     apply_in_steps(
         kv.machine, [(1000, 1, [group(TxnRequest(compare=[exists] * 20))])], lambda: pauses.append(kv.store.reads)
     )
+    # The 20 compares visit 500 keys each, and there is a pause for at least every 300 keys.
     assert len(pauses) > 20 * 500 / 300
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_past", [False, True])
 def test_a_list_in_pages_reads_each_key_a_few_times(is_past: bool) -> None:
+    """A list of 5,000 keys takes 50 pages, at the current or at a fixed revision, while another key changes."""
     kv = filled(5000)
     kv.apply(*(PutRequest(key=b"k/%06d" % n) for n in range(5000)))  # so that every key has a history
-    revision, kv.store.reads = kv.machine.revision * is_past, 0
+    revision = kv.machine.revision * is_past
+    kv.store.reads = 0
     start = b"k/"
     for listed in range(0, 5000, 100):
         kv.put(b"other")
         page = kv.range(start, b"k0", limit=100, revision=revision)
-        assert (page.count, page.more) == (5000 - listed, listed < 4900)
+        assert page.count == 5000 - listed
+        assert page.more == (listed < 4900)
         start = page.kvs[-1].key + b"\0"
-    assert kv.store.reads < 8 * 5000  # counting the rest for each page would read 25 times
+    # Counting the remaining keys anew for each page would read each key 25 times on average.
+    assert kv.store.reads < 8 * 5000
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("changes", [0, 3, 200], ids=["none", "few", "more than a page"])
 def test_pages_from_several_nodes_are_counted_at_their_revision(changes: int) -> None:
-    chance, kv = random.Random(changes), filled(2000)
-    revision, pasts = kv.machine.revision, [Pasts(1 << 20) for _ in range(3)]
+    """The pages of a list at a fixed revision stay right, although `changes` random writes come before each page.
+
+    Each `Pasts` is one node's cache of earlier reads of that revision. The pages use three of them in turn.
+    """
+    chance = random.Random(changes)
+    kv = filled(2000)
+    revision = kv.machine.revision
+    pasts = [Pasts(1 << 20) for _ in range(3)]
     start = b"k/"
     for number in range(20):
         for _ in range(changes):
             key = chance.choice([b"j/%06d", b"k/%06d", b"k/%06d/a", b"l/%06d"]) % chance.randrange(2000)
-            put, delete = PutRequest(key=key), DeleteRangeRequest(key=key)
+            put = PutRequest(key=key)
+            delete = DeleteRangeRequest(key=key)
             kv.apply(*chance.choice([[put], [delete], [delete, put], [put, delete]]))
         if number == 10:
             kv.compact(revision)
@@ -243,28 +300,34 @@ def test_pages_from_several_nodes_are_counted_at_their_revision(changes: int) ->
         reader = kv.machine.reader(kv.machine.view())
         reader.index.pasts = pasts[number % 3]
         page = ranges.read_range(reader, RangeRequest(key=start, range_end=b"k0", limit=100, revision=revision))
-        assert (page.count, page.kvs[0].key) == (2000 - 100 * number, b"k/%06d" % (100 * number))
+        assert page.count == 2000 - 100 * number
+        assert page.kvs[0].key == b"k/%06d" % (100 * number)
         start = page.kvs[-1].key + b"\0"
 
 
 @pytest.mark.parametrize("keys_only", [False, True])
 def test_keys_are_encoded_as_protobuf_encodes_them(keys_only: bool) -> None:
+    """The hand-written encoder gives protobuf's bytes for negative leases and for lengths at the limits of varints."""
     kv = Driver()
     leases = (0, 1, -1, (1 << 63) - 1, -(1 << 63))
     kv.apply(*(LeaseGrantRequest(ID=lease, TTL=60) for lease in leases[1:]))
+    # A version of 130 needs a varint of two bytes.
     kv.apply(*[PutRequest(key=b"k/often")] * 130)
     for number, size in enumerate((0, 1, 127, 128, 16_383, 16_384, PART_BYTES, 5)):
         kv.apply(PutRequest(key=b"k/%d" % number + bytes(size % 200), value=bytes(size), lease=leases[number % 5]))
-    request, reader = RangeRequest(**K, keys_only=keys_only), kv.machine.reader()
+    request = RangeRequest(**K, keys_only=keys_only)
+    reader = kv.machine.reader()
     parts = finish(Encoder(1 << 30, 1 << 30).encode(reader, LazyResponse(RangeResponse(), [Read(request, reader.now)])))
     found = kv.machine.range(request).kvs
     assert {each.lease for each in found} == set(leases)
     assert b"".join(parts[1:]) == RangeResponse(kvs=found).SerializeToString()
+    # The first part holds the header. With values, the one of `PART_BYTES` ends a part, and a third part follows.
     assert len(parts) == (2 if keys_only else 3)
 
 
 @pytest.mark.parametrize("sort", [{}, {"sort_target": "CREATE", "sort_order": "ASCEND"}])
 def test_the_head_of_a_long_line_costs_as_much_as_that_of_a_short_one(sort: dict[str, str]) -> None:
+    """Taking the first key of a queue 50 times reads the same number of entries for 500 keys as for 10,000."""
     reads = []
     for length in (500, 10_000):
         kv = filled(length)
@@ -279,6 +342,7 @@ def test_the_head_of_a_long_line_costs_as_much_as_that_of_a_short_one(sort: dict
 
 
 def test_long_keys_and_values_are_sorted_by_all_their_bytes() -> None:
+    """The keys differ only after 200 bytes and the values only after 100, which a sort by a prefix would miss."""
     kv = Driver()
     items = {b"k" * 200 + bytes([n]): b"v" * 100 + bytes([n * 7 % 5]) for n in range(20)}
     kv.apply(*(PutRequest(key=key, value=value) for key, value in items.items()))
@@ -297,6 +361,10 @@ def test_an_inverted_range_has_no_keys_whatever_was_counted_before() -> None:
 
 
 def test_a_rehearsal_costs_what_the_transaction_will() -> None:
+    """`rehearse` estimates the cost of a transaction's ranges, in units of about one key. The range is empty now.
+
+    Ten reads still cost 1,000 keys each, if they read the past or follow the transaction's own 1,000 puts.
+    """
     kv = filled(1000)
     past = op(RangeRequest(**K, revision=kv.machine.revision, limit=1, sort_order="DESCEND"))
     kv.delete(b"k/", b"k0")
@@ -309,7 +377,8 @@ def test_a_rehearsal_costs_what_the_transaction_will() -> None:
     "operation", [RangeRequest(key=b"none"), DeleteRangeRequest(key=b"none"), RangeRequest(key=b"none", revision=1)]
 )
 def test_operations_that_find_nothing_pause_too(operation) -> None:
-    kv, pauses = filled(1), []
+    kv = filled(1)
+    pauses = []
     apply_in_steps(
         kv.machine, [(1000, 1, [group(TxnRequest(success=[op(operation)] * 2000))])], lambda: pauses.append(1)
     )
@@ -317,6 +386,7 @@ def test_operations_that_find_nothing_pause_too(operation) -> None:
 
 
 def test_results_outside_of_sessions_are_complete_while_the_batch_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each result has 10,000 bytes, so the third uses up the room of 25,000 bytes, and the last two are lazy."""
     monkeypatch.setattr(machines, "RESULT_BYTES_MAX", 25_000)
     kv = Driver()
     kv.put(b"k", bytes(10_000))
@@ -325,7 +395,7 @@ def test_results_outside_of_sessions_are_complete_while_the_batch_has_room(monke
     assert [isinstance(result, LazyResponse) for result in results] == [False] * 3 + [True] * 2
 
 
-def test_the_neighbouring_keys_of_a_lease_are_found_by_a_few_scans() -> None:
+def test_revoking_a_lease_does_not_call_the_store_for_each_of_its_keys() -> None:
     kv = filled(2_000, lease=7)
     with (
         patch.object(kv.store, "get", wraps=kv.store.get) as get,
@@ -337,6 +407,7 @@ def test_the_neighbouring_keys_of_a_lease_are_found_by_a_few_scans() -> None:
 
 
 def test_the_size_of_the_pieces_can_be_lowered_so_that_the_simulator_meets_them() -> None:
+    """With `spill_changes` at 1, an entry of 100 small transactions is written in many small pieces."""
     kv = filled(0)
     kv.machine.spill_changes = 1
     kv.apply(*(TxnRequest(success=[op(PutRequest(key=b"%d" % number))]) for number in range(100)))
@@ -344,6 +415,7 @@ def test_the_size_of_the_pieces_can_be_lowered_so_that_the_simulator_meets_them(
 
 
 def test_the_scattered_keys_of_a_lease_are_looked_up_without_reading_those_between_them() -> None:
+    """Every 20th key belongs to the lease. Revoking it reads only a few entries for each of its own 128 keys."""
     kv = filled(STEP_COST * 20)
     kv.apply(*(PutRequest(key=b"k/%06d" % (20 * number), lease=7) for number in range(STEP_COST)))
     kv.store.reads = 0

@@ -1,4 +1,9 @@
-"""Each rule of etcd's transactions separately."""
+"""Tests each rule of etcd's transactions separately.
+
+The fixture `kv` is a `Driver` of a real, empty state machine at revision 1, without any lease. It applies each write as
+one log entry, and returns the response or a `Refusal`. `kv.txn` takes the compares, the success branch and the failure
+branch. `kv.apply` puts requests into one entry even if they only read, and `kv.values()` reads keys into a dict.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +25,7 @@ def kv() -> Driver:
 
 
 def holds(kv: Driver, **fields: Any) -> bool:
+    """Return whether a compare with these fields succeeds, and check that it makes no revision."""
     response = kv.txn(compare=[Compare(**fields)])
     assert response.header.revision == kv.machine.revision
     succeeded: bool = response.succeeded
@@ -84,6 +90,7 @@ def test_a_compare_of_a_range_must_hold_for_every_key(kv: Driver) -> None:
 
 
 def test_the_value_of_another_target_counts_as_zero(kv: Driver) -> None:
+    """If a compare sets another field than that of its target, it compares the target with zero or an empty value."""
     kv.put(b"a", b"1")
     assert not holds(kv, key=b"a", target=Compare.VERSION, create_revision=1)
     assert holds(kv, key=b"a", target=Compare.VERSION, result=GREATER, create_revision=5)
@@ -91,6 +98,7 @@ def test_the_value_of_another_target_counts_as_zero(kv: Driver) -> None:
 
 
 def test_numbers_from_the_future_are_taken_as_etcd_does(kv: Driver) -> None:
+    """The number 17 is in neither enum. An unknown target compares as equal, and an unknown result always holds."""
     kv.put(b"a", b"1")
     assert holds(kv, key=b"a", target=17, result=EQUAL)
     assert not holds(kv, key=b"a", target=17, result=GREATER)
@@ -174,7 +182,9 @@ def test_a_refused_transaction_changes_nothing(kv: Driver) -> None:
         result = kv.txn([], [put(b"c"), DeleteRangeRequest(key=b"a"), bad])
         assert isinstance(result, Refusal)
         assert result.code is code
-        assert (kv.machine.revision, kv.values()) == (2, {b"a": b"1"})
+        assert kv.machine.revision == 2
+        assert kv.values() == {b"a": b"1"}
+    # An invalid operation in the branch that is not taken does no harm.
     assert kv.txn([], [put(b"c")], [put(b"b", lease=5)]).succeeded
 
 
@@ -184,6 +194,7 @@ def test_a_revision_made_by_the_transaction_itself_is_in_the_future(kv: Driver) 
 
 
 def test_puts_are_checked_before_ranges(kv: Driver) -> None:
+    """Both operations are invalid. As in etcd, the put's error is reported although the range comes first."""
     assert kv.txn([], [get(b"a", revision=9), put(b"b", lease=5)]).code is RefusalCode.LEASE_NOT_FOUND
 
 
@@ -202,6 +213,7 @@ def test_keeping_a_value_that_the_transaction_deleted_is_refused_whole(kv: Drive
 
 
 def test_a_key_may_be_written_twice_where_validation_lets_it_pass(kv: Driver) -> None:
+    """A delete and a put of one key in one transaction run in order, and both make an event in the same revision."""
     kv.put(b"a", b"0")
     kv.apply(txn([], [DeleteRangeRequest(key=b"a"), put(b"a", b"1")]))
     assert kv.range(b"a").kvs[0].version == 1
@@ -224,6 +236,7 @@ def test_read_only_transactions(kv: Driver) -> None:
     assert response.header.revision == 2
     assert response.responses[0].response_range.kvs[0].value == b"1"
     assert response.responses[1].response_txn.succeeded
+    # Through the log, the transaction gives the same response. Only that attempt and the put have made entries.
     assert response == kv.apply(request)[0]
     assert kv.machine.applied_index == 2
     with pytest.raises(Refused):
@@ -245,6 +258,7 @@ def test_a_transaction_is_serializable_if_it_has_ranges_and_all_of_them_are() ->
     assert is_serializable(txn([], [stale]))
     assert is_serializable(txn([compare], [], [stale, stale]))
     assert not is_serializable(txn([compare], [stale], [stale, get(b"a")]))
+    # These have no range of their own, or have a nested transaction.
     for nothing_said in (txn(), txn([compare]), txn([], [stale], [txn([compare])]), txn([], [txn([], [stale])])):
         assert not is_serializable(nothing_said)
     assert not is_serializable(TxnRequest(guards=[Guard(key=b"a", token=2)], success=[op(stale)]))

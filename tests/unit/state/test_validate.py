@@ -1,4 +1,9 @@
-"""Requests that are refused before they are proposed, with etcd's texts."""
+"""Tests the validation that refuses a request before it is proposed, with etcd's error texts.
+
+Each `check_...` function raises `InvalidRequest` or returns, so a bare call asserts that the request is valid. Without
+`LIMITS`, the defaults apply: 1.5 MiB for a request and 128 operations for a transaction, as in etcd. A request may have
+8 guards.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +57,7 @@ def txn(*success: Any, failure: Any = (), compare: Any = ()) -> TxnRequest:
 
 
 def fault(check: Any, request: Any) -> InvalidRequest:
+    """Return the error with which `check` refuses the request under `LIMITS`."""
     with pytest.raises(InvalidRequest) as invalid:
         check(request, LIMITS)
     return invalid.value
@@ -65,8 +71,12 @@ def test_keys(check: Any, request_type: Any) -> None:
     assert fault(check, request_type()).text == "etcdserver: key is not provided"
     check(request_type(key=b"k" * 10), LIMITS)
     invalid = fault(check, request_type(key=b"k" * 11))
-    assert (invalid.code, invalid.field, invalid.limit, invalid.actual) == (InvalidCode.KEY_TOO_LARGE, "key", 10, 11)
+    assert invalid.code == InvalidCode.KEY_TOO_LARGE
+    assert invalid.field == "key"
+    assert invalid.limit == 10
+    assert invalid.actual == 11
     assert invalid.text == "etcdserver: key is too large: key has 11 bytes, the limit is 10"
+    # A range end may be one byte longer than a key, so that it can follow the longest key.
     if request_type is not PutRequest:
         check(request_type(key=b"k", range_end=b"k" * 11), LIMITS)
         assert fault(check, request_type(key=b"k", range_end=b"k" * 12)).field == "range_end"
@@ -105,6 +115,7 @@ def test_number_of_operations(place: str) -> None:
 
 
 def test_nested_transactions_share_the_rest_of_the_outer_limit() -> None:
+    """The limit is 4. A nested transaction may have as many operations as the outer one has left."""
     get = RangeRequest(key=b"a")
     check_txn(txn(txn(get, get, get)), LIMITS)
     assert fault(check_txn, txn(txn(get, get, get, get))).code is InvalidCode.TOO_MANY_OPS
@@ -147,6 +158,7 @@ def test_every_operation_is_checked() -> None:
     ],
 )
 def test_writing_a_key_twice(request_: TxnRequest) -> None:
+    """A transaction is refused if one path through its branches puts a key twice, or both puts and deletes it."""
     with pytest.raises(InvalidRequest, match="etcdserver: duplicate key given in txn request"):
         check_txn(request_)
 
@@ -187,7 +199,8 @@ def test_guards(check: Any, request_type: Any) -> None:
         ([Guard(key=b"k", token=-(2**63))], InvalidCode.GUARD_TOKEN, "guards.token"),
     ):
         invalid = fault(check, guarded(*bad))
-        assert (invalid.code, invalid.field) == (code, field)
+        assert invalid.code == code
+        assert invalid.field == field
 
 
 def test_guards_inside_a_transaction() -> None:
@@ -225,7 +238,8 @@ def test_sessions() -> None:
     ):
         with pytest.raises(InvalidRequest) as invalid:
             check_session_call(**{**good, field: value})
-        assert (invalid.value.code, invalid.value.field) == (InvalidCode.SESSION_CALL, field)
+        assert invalid.value.code == InvalidCode.SESSION_CALL
+        assert invalid.value.field == field
 
 
 KEY = st.binary(max_size=2)
@@ -233,6 +247,7 @@ KEY = st.binary(max_size=2)
 
 @given(st.lists(st.tuples(KEY, st.none() | KEY), max_size=8), st.lists(KEY, max_size=20))
 def test_a_union_of_intervals(intervals: list[tuple[bytes, bytes | None]], keys: list[bytes]) -> None:
+    """`_Spans` contains a key exactly if one of the added intervals does, and keeps its intervals sorted and apart."""
     spans = _Spans()
     for start, stop in intervals:
         spans.add(start, stop)
