@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,7 +20,7 @@ from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, PutResponse, Range
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.state import mvcc
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.keys import RECORD_PREFIX, STATE_KEY
+from raftkv.state.keys import HISTORY_PREFIX, RECORD_PREFIX, STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.operations import Operations
 from raftkv.state.ranges import read_range
@@ -265,7 +266,7 @@ def test_commands_of_one_entry_see_each_other(kv: Driver) -> None:
 
 
 def test_a_key_with_a_long_history_is_found_by_seeking(kv: Driver) -> None:
-    """So many versions on both sides of the revision that the reader must seek past them, between two other keys."""
+    """Key b has so many versions that a reader of the past seeks past them, without losing its neighbours a and c."""
     kv.put(b"a", b"first")
     kv.put(b"c", b"last")
     for number in range(3 * mvcc._SKIPS_BEFORE_SEEK):
@@ -273,7 +274,16 @@ def test_a_key_with_a_long_history_is_found_by_seeking(kv: Driver) -> None:
     kv.delete(b"\0", b"\0")
     for number in range(3 * mvcc._SKIPS_BEFORE_SEEK):
         revision = 4 + number
-        assert kv.values(revision=revision) == {b"a": b"first", b"b": b"%d" % number, b"c": b"last"}
+        expected = {b"a": b"first", b"b": b"%d" % number, b"c": b"last"}
+        assert kv.values(revision=revision) == expected
+        # The in-memory index answers without reading the history, so the read is repeated without the index.
+        reader = kv.machine.reader().without_index()
+        reader.iterate = Mock(wraps=reader.iterate)
+        response = read_range(reader, RangeRequest(**ALL, revision=revision))
+        assert {item.key: item.value for item in response.kvs} == expected
+        # Each seek opens another iterator, which starts within the history of b or directly after it.
+        starts = [call.args[0] for call in reader.iterate.call_args_list]
+        assert any(start.startswith(HISTORY_PREFIX + b"b") for start in starts)
     assert kv.values() == {}
 
 
