@@ -133,11 +133,20 @@ def test_large_results_hash_as_in_the_released_versions() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("by_lease", [False, True])
 def test_a_large_delete_pauses_and_writes_in_pieces(by_lease: bool) -> None:
+    """Between two pauses, fewer than 5,000 of the 20,000 keys are read or deleted. No write holds all of them."""
     kv = filled(20_000, lease=7)
     reads_at_pauses = [0]
+    keys_at_pauses = [20_000]
+
+    def note_progress() -> None:
+        reads_at_pauses.append(kv.store.reads)
+        keys_at_pauses.append(kv.machine.index.keys_in_memory)
+
     request = LeaseRevokeRequest(ID=7) if by_lease else DeleteRangeRequest(**K)
     revision = kv.machine.revision
-    apply_in_steps(kv.machine, [(1000, 1, [group(request)])], lambda: reads_at_pauses.append(kv.store.reads))
+    apply_in_steps(kv.machine, [(1000, 1, [group(request)])], note_progress)
+    assert keys_at_pauses[-1] == 0
+    assert max(before - after for before, after in pairwise(keys_at_pauses)) < 5000
     assert max(after - before for before, after in pairwise(reads_at_pauses)) < 5000
     assert kv.store.largest_write < 20_000
     assert kv.machine.revision == revision + 1
