@@ -348,12 +348,19 @@ def test_the_removal_of_many_entries_is_torn_in_its_last_write_only(
     log.close()
 
 
-def test_a_repair_never_touches_a_store_that_is_open(original: Original) -> None:
-    file = newest_log_file(original.log._engine.path)
+def test_a_repair_never_touches_a_store_that_is_open(tmp_path: Path) -> None:
+    """A write that is under way looks like a torn one. A second opener is refused before it cuts that write off."""
+    log = new_log(tmp_path)
+    file = newest_log_file(tmp_path / "log")
+    start = file.stat().st_size
+    log._watermark.advance = lambda batch: None  # type: ignore[method-assign]
+    log.append(HardState(1, 0, 0), [entry(1, 1, bytes(range(256)) * 30)])
+    flip_it(file, start)
     before = file.read_bytes()
     with pytest.raises(Exception, match="open in this process"):
-        open_log(original.log._engine.path.parent)
+        open_log(tmp_path)
     assert file.read_bytes() == before
+    log.close()
 
 
 # Records that LevelDB finds intact, but that do not form the chain.
