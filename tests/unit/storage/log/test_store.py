@@ -21,6 +21,7 @@ from raftkv.storage.log import keys
 from raftkv.storage.log.index import RECENT_BYTES_MAX
 from raftkv.storage.log.store import LogStore
 from tests.support import ROOT
+from tests.support.waiting import until
 from tests.unit.storage.contracts import CONF, MISTAKES, entries, entry, everything, prepare_for_mistakes
 from tests.unit.storage.stores import IDENTITY, fill, image, new_log, open_log
 
@@ -152,6 +153,9 @@ def test_space_is_freed_while_entries_are_written(tmp_path: Path) -> None:
                 found = open_log(left)
                 assert everything(found) == written[index - 20 :]
                 found.close()
+        # 12 MB were written, and all but the last 20 entries are compacted.
+        may_reclaim.set()
+        until(lambda: log.size_bytes() < 3_000_000)
     finally:
         ended.set()
         may_reclaim.set()
